@@ -17,42 +17,42 @@ use rustix::io::Errno;
 use crate::fault::Fault;
 
 /// Name of the service user that `install` creates.
-pub const SERVERS: &str = "nimsforest";
+pub const SERVICE_USER_NAME: &str = "nimsforest";
 
 /// Subdirectory that a server creates inside its configured store directory.
-const STORE: &str = "jetstream";
-const PASSWD: &str = "/etc/passwd";
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const STORE_SUBDIR: &str = "jetstream";
+const PASSWD_PATH: &str = "/etc/passwd";
+const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// Recursion limit, far deeper than any real store.
-const DEEPEST: u32 = 32;
+const MAX_CHOWN_DEPTH: u32 = 32;
 
 /// A local user account, as listed in `/etc/passwd`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Account {
+pub struct ServiceUser {
     pub name: String,
     pub uid: u32,
     pub gid: u32,
     pub home: PathBuf,
 }
 
-impl Account {
+impl ServiceUser {
     /// Looks up the user `name`. Returns `None` if no name is given or this process already runs as that user.
     ///
     /// # Errors
     /// Fails with `engine_user` if the user does not exist or this process may not start programs as another user.
-    pub fn of(name: Option<&str>) -> Result<Option<Self>, Fault> {
+    pub fn lookup(name: Option<&str>) -> Result<Option<Self>, Fault> {
         let Some(name) = name else { return Ok(None) };
         let fault = |message: String| Fault::new(Reason::EngineUser, message);
-        let users =
-            std::fs::read_to_string(PASSWD).map_err(|err| fault(format!("cannot read {PASSWD}: {err}")))?;
-        let account = find(&users, name)
-            .ok_or_else(|| fault(format!("service user {name} does not exist in {PASSWD}")))?;
-        let own = rustix::process::geteuid().as_raw();
-        match account.uid == own {
+        let passwd =
+            std::fs::read_to_string(PASSWD_PATH).map_err(|err| fault(format!("cannot read {PASSWD_PATH}: {err}")))?;
+        let user = find_in_passwd(&passwd, name)
+            .ok_or_else(|| fault(format!("service user {name} does not exist in {PASSWD_PATH}")))?;
+        let current_uid = rustix::process::geteuid().as_raw();
+        match user.uid == current_uid {
             true => Ok(None),
-            false if own == 0 => Ok(Some(account)),
+            false if current_uid == 0 => Ok(Some(user)),
             false => Err(fault(format!("cannot start servers as user {name}: the agent is not root"))
-                .advise("run the agent as root, or remove engine.user from agent.yaml")),
+                .with_remedy("run the agent as root, or remove engine.user from agent.yaml")),
         }
     }
 
@@ -60,16 +60,16 @@ impl Account {
     ///
     /// # Errors
     /// Fails with `engine_user`, naming the outermost directory that the user cannot enter.
-    pub fn reach(&self, path: &Path) -> Result<(), Fault> {
-        let closed = self.closed(path);
-        let Some(dir) = closed.first().map(|dir| dir.display()) else { return Ok(()) };
+    pub fn check_access(&self, path: &Path) -> Result<(), Fault> {
+        let inaccessible = self.inaccessible_ancestors(path);
+        let Some(dir) = inaccessible.first().map(|dir| dir.display()) else { return Ok(()) };
         let message = format!("user {} cannot enter {dir} to access {}", self.name, path.display());
-        Err(Fault::new(Reason::EngineUser, message).advise(format!("chmod o+x {dir}")))
+        Err(Fault::new(Reason::EngineUser, message).with_remedy(format!("chmod o+x {dir}")))
     }
 
     /// Returns the ancestors of `path` that the user cannot enter, outermost first.
-    pub fn closed(&self, path: &Path) -> Vec<PathBuf> {
-        let enters = |dir: &Metadata| {
+    pub fn inaccessible_ancestors(&self, path: &Path) -> Vec<PathBuf> {
+        let can_enter = |dir: &Metadata| {
             let bit = match (dir.uid() == self.uid, dir.gid() == self.gid) {
                 (true, _) => 0o100,
                 (_, true) => 0o010,
@@ -77,9 +77,9 @@ impl Account {
             };
             dir.permissions().mode() & bit != 0
         };
-        let closed =
-            |dir: &&Path| std::fs::metadata(dir).is_ok_and(|found| found.is_dir() && !enters(&found));
-        let mut dirs: Vec<_> = path.ancestors().skip(1).filter(closed).map(Path::to_owned).collect();
+        let is_inaccessible =
+            |dir: &&Path| std::fs::metadata(dir).is_ok_and(|metadata| metadata.is_dir() && !can_enter(&metadata));
+        let mut dirs: Vec<_> = path.ancestors().skip(1).filter(is_inaccessible).map(Path::to_owned).collect();
         dirs.reverse();
         dirs
     }
@@ -89,32 +89,32 @@ impl Account {
     ///
     /// # Errors
     /// Fails with `engine_user` if ownership cannot be changed.
-    pub fn give(&self, dir: &Path) -> Result<(), Fault> {
-        let given = rustix::fs::openat(CWD, dir, DIRECTORY, Mode::empty()).and_then(|top| {
-            let found = rustix::fs::fstat(&top)?;
+    pub fn chown_store(&self, dir: &Path) -> Result<(), Fault> {
+        let result = rustix::fs::openat(CWD, dir, OPEN_DIR_FLAGS, Mode::empty()).and_then(|top_dir| {
+            let stat = rustix::fs::fstat(&top_dir)?;
             // The user cannot have planted links in a directory that it does not own yet. The top directory changes
             // owner last, so that an interrupted run is repeated under the same assumption.
-            let strange = found.st_uid != self.uid;
-            let flags = if strange { DIRECTORY } else { DIRECTORY | OFlags::NOFOLLOW };
-            match rustix::fs::openat(&top, STORE, flags, Mode::empty()) {
+            let is_first_chown = stat.st_uid != self.uid;
+            let flags = if is_first_chown { OPEN_DIR_FLAGS } else { OPEN_DIR_FLAGS | OFlags::NOFOLLOW };
+            match rustix::fs::openat(&top_dir, STORE_SUBDIR, flags, Mode::empty()) {
                 Ok(store) => {
-                    self.give_all(&store, strange, DEEPEST)?;
-                    self.take(&store, &rustix::fs::fstat(&store)?)?;
+                    self.chown_recursive(&store, is_first_chown, MAX_CHOWN_DEPTH)?;
+                    self.chown_entry(&store, &rustix::fs::fstat(&store)?)?;
                 }
                 // There is no store yet, or it is a symlink, which is followed only on the first run.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(err) => return Err(err),
             }
-            self.take(&top, &found)
+            self.chown_entry(&top_dir, &stat)
         });
-        given.map_err(|err| {
+        result.map_err(|err| {
             let message =
                 format!("failed to change the owner of {} to user {}: {err}", dir.display(), self.name);
             Fault::new(Reason::EngineUser, message)
         })
     }
 
-    fn give_all(&self, dir: &OwnedFd, strange: bool, depth: u32) -> Result<(), Errno> {
+    fn chown_recursive(&self, dir: &OwnedFd, is_first_chown: bool, depth: u32) -> Result<(), Errno> {
         if depth == 0 {
             return Err(Errno::LOOP);
         }
@@ -125,42 +125,42 @@ impl Account {
                 continue;
             }
             // Open the entry before inspecting it, so that it cannot be swapped between the check and the chown.
-            let held = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let held = match rustix::fs::openat(dir, name, held, Mode::empty()) {
+            let fd = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let fd = match rustix::fs::openat(dir, name, fd, Mode::empty()) {
                 Err(Errno::NOENT) => continue,
-                held => held?,
+                fd => fd?,
             };
-            let found = rustix::fs::fstat(&held)?;
-            match FileType::from_raw_mode(found.st_mode) {
+            let stat = rustix::fs::fstat(&fd)?;
+            match FileType::from_raw_mode(stat.st_mode) {
                 FileType::Directory => {
-                    let inner = rustix::fs::openat(&held, ".", DIRECTORY, Mode::empty())?;
-                    self.give_all(&inner, strange, depth - 1)?;
-                    self.take(&held, &found)?;
+                    let inner = rustix::fs::openat(&fd, ".", OPEN_DIR_FLAGS, Mode::empty())?;
+                    self.chown_recursive(&inner, is_first_chown, depth - 1)?;
+                    self.chown_entry(&fd, &stat)?;
                 }
                 // A file with several links may be a hard link that the user made to someone else's file.
-                FileType::RegularFile if strange || found.st_nlink == 1 => self.take(&held, &found)?,
+                FileType::RegularFile if is_first_chown || stat.st_nlink == 1 => self.chown_entry(&fd, &stat)?,
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn take(&self, held: impl AsFd, found: &Stat) -> Result<(), Errno> {
-        if (found.st_uid, found.st_gid) == (self.uid, self.gid) {
+    fn chown_entry(&self, fd: impl AsFd, stat: &Stat) -> Result<(), Errno> {
+        if (stat.st_uid, stat.st_gid) == (self.uid, self.gid) {
             return Ok(());
         }
         let (owner, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
-        rustix::fs::chownat(held, "", Some(owner), Some(group), AtFlags::EMPTY_PATH)
+        rustix::fs::chownat(fd, "", Some(owner), Some(group), AtFlags::EMPTY_PATH)
     }
 }
 
 /// Finds the user `name` in the contents of `/etc/passwd`.
-fn find(users: &str, name: &str) -> Option<Account> {
-    users.lines().find_map(|line| {
+fn find_in_passwd(passwd: &str, name: &str) -> Option<ServiceUser> {
+    passwd.lines().find_map(|line| {
         let fields: Vec<_> = line.split(':').collect();
-        let [found, _, uid, gid, _, home, ..] = fields[..] else { return None };
+        let [entry_name, _, uid, gid, _, home, ..] = fields[..] else { return None };
         let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
-        (found == name).then(|| Account { name: name.to_owned(), uid, gid, home: home.into() })
+        (entry_name == name).then(|| ServiceUser { name: name.to_owned(), uid, gid, home: home.into() })
     })
 }
 
@@ -171,29 +171,29 @@ mod tests {
 
     use super::*;
 
-    fn account(uid: u32) -> Account {
-        Account { name: "n".into(), uid, gid: uid, home: "/".into() }
+    fn test_user(uid: u32) -> ServiceUser {
+        ServiceUser { name: "n".into(), uid, gid: uid, home: "/".into() }
     }
 
     #[test]
     fn user_lookup_matches_the_whole_name() {
-        let users = "root:x:0:0:root:/root:/bin/sh\nnimsforest2:x:7:7::/:\nbroken\n\
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nnimsforest2:x:7:7::/:\nbroken\n\
                      nimsforest:x:998:997:NATS:/var/lib/nimsforest/home:/usr/sbin/nologin\n";
-        let found = find(users, SERVERS).unwrap();
-        assert_eq!((found.uid, found.gid), (998, 997));
-        assert_eq!(found.home, Path::new("/var/lib/nimsforest/home"));
-        assert_eq!(find(users, "nims"), None);
-        assert_eq!(find(users, "broken"), None);
+        let user = find_in_passwd(passwd, SERVICE_USER_NAME).unwrap();
+        assert_eq!((user.uid, user.gid), (998, 997));
+        assert_eq!(user.home, Path::new("/var/lib/nimsforest/home"));
+        assert_eq!(find_in_passwd(passwd, "nims"), None);
+        assert_eq!(find_in_passwd(passwd, "broken"), None);
     }
 
     #[test]
     fn lookup_returns_none_for_no_name_or_current_user_and_fails_for_unknown_user() {
-        assert_eq!(Account::of(None), Ok(None));
-        let fault = Account::of(Some("no-such-user")).unwrap_err();
+        assert_eq!(ServiceUser::lookup(None), Ok(None));
+        let fault = ServiceUser::lookup(Some("no-such-user")).unwrap_err();
         assert_eq!(fault.reason, Reason::EngineUser);
         if rustix::process::geteuid().is_root() {
-            assert_eq!(Account::of(Some("root")), Ok(None));
-            assert_eq!(Account::of(Some("nobody")).unwrap().unwrap().uid, 65534);
+            assert_eq!(ServiceUser::lookup(Some("root")), Ok(None));
+            assert_eq!(ServiceUser::lookup(Some("nobody")).unwrap().unwrap().uid, 65534);
         }
     }
 
@@ -201,16 +201,16 @@ mod tests {
     fn inaccessible_ancestor_is_reported_with_a_chmod_remedy() {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
-        let closed = dir.path().join("closed");
-        fs::create_dir_all(closed.join("in")).unwrap();
-        fs::set_permissions(&closed, Permissions::from_mode(0o700)).unwrap();
-        let stranger = account(54_321);
-        assert_eq!(stranger.closed(&closed.join("in/server")), [closed.as_path()]);
-        let fault = stranger.reach(&closed.join("in/server")).unwrap_err();
-        assert_eq!(fault.remedy(), format!("chmod o+x {}", closed.display()));
-        assert_eq!(stranger.reach(&closed), Ok(()), "only the ancestors must be accessible");
-        let owner = account(fs::metadata(&closed).unwrap().uid());
-        assert_eq!(owner.reach(&closed.join("in/server")), Ok(()));
+        let inaccessible = dir.path().join("closed");
+        fs::create_dir_all(inaccessible.join("in")).unwrap();
+        fs::set_permissions(&inaccessible, Permissions::from_mode(0o700)).unwrap();
+        let other_user = test_user(54_321);
+        assert_eq!(other_user.inaccessible_ancestors(&inaccessible.join("in/server")), [inaccessible.as_path()]);
+        let fault = other_user.check_access(&inaccessible.join("in/server")).unwrap_err();
+        assert_eq!(fault.remedy(), format!("chmod o+x {}", inaccessible.display()));
+        assert_eq!(other_user.check_access(&inaccessible), Ok(()), "only the ancestors must be accessible");
+        let owner = test_user(fs::metadata(&inaccessible).unwrap().uid());
+        assert_eq!(owner.check_access(&inaccessible.join("in/server")), Ok(()));
     }
 
     /// Needs root, like the mount tests.
@@ -229,8 +229,8 @@ mod tests {
         symlink(&secret, store.join("jetstream/link")).unwrap();
         fs::write(store.join("other"), "").unwrap();
         let owner = |path: &Path| fs::symlink_metadata(path).unwrap().uid();
-        let user = account(54_321);
-        user.give(&store).unwrap();
+        let user = test_user(54_321);
+        user.chown_store(&store).unwrap();
         for path in [&store, &store.join("jetstream/$G"), &block] {
             assert_eq!(owner(path), 54_321, "{}", path.display());
         }
@@ -240,7 +240,7 @@ mod tests {
         // From here on the user owns the store and could have created any link in it.
         fs::hard_link(&secret, store.join("jetstream/hard")).unwrap();
         fs::write(store.join("jetstream/restored"), "").unwrap();
-        user.give(&store).unwrap();
+        user.chown_store(&store).unwrap();
         assert_eq!(owner(&store.join("jetstream/restored")), 54_321);
         assert_eq!(owner(&secret), 0, "a hard-linked file must keep its owner");
     }

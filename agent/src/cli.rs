@@ -10,29 +10,29 @@ use forest_core::program::Sha256;
 use forest_core::time;
 use url::Url;
 
-use crate::settings::Download;
+use crate::settings::DownloadSource;
 
 /// Turns a bare machine into a NATS cluster node and keeps it healthy.
 #[derive(Debug, Parser)]
-#[command(name = "forest-agent", version = forest_core::build::FULL.as_str(), arg_required_else_help = true, propagate_version = true)]
+#[command(name = "forest-agent", version = forest_core::build::FULL_VERSION.as_str(), arg_required_else_help = true, propagate_version = true)]
 #[command(after_help = "Examples:\n  forest-agent check\n  forest-agent status --wait 2m")]
-pub struct Cli {
+pub struct AgentCli {
     /// The subcommand to run.
     #[command(subcommand)]
-    pub command: Command,
+    pub command: AgentCommand,
 }
 
 /// The subcommands of forest-agent.
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub enum AgentCommand {
     /// Run the daemon: reconcile this node, supervise the engine and serve /health
     #[command(after_help = "Examples:\n  forest-agent run\n  forest-agent run --config ./agent.yaml")]
-    Run(Common),
+    Run(CommonArgs),
     /// Install the systemd units, then enable and start the agent
     #[command(after_help = "Examples:\n  \
         forest-agent install\n  \
         forest-agent install --config /srv/agent.yaml")]
-    Install(Common),
+    Install(CommonArgs),
     /// Remove the units, firewall rules, mount and downloaded binaries; keep the node's data
     #[command(after_help = "Examples:\n  forest-agent uninstall\n  forest-agent uninstall --data")]
     Uninstall {
@@ -41,12 +41,12 @@ pub enum Command {
         data: bool,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Run the mount helper on the socket passed as standard input (started by forest-share.service)
     #[command(hide = true)]
     #[command(after_help = "Examples:\n  forest-agent mount --config /etc/morpheus/agent.yaml")]
-    Mount(Common),
+    Mount(CommonArgs),
     /// Add or update this node's entry in the registry
     #[command(after_help = "Examples:\n  forest-agent register --dry-run\n  forest-agent register")]
     Register {
@@ -55,13 +55,13 @@ pub enum Command {
         dry_run: bool,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Dry-run every step of `run`: show what would change, and what would fail and why
     #[command(after_help = "Examples:\n  \
         forest-agent check\n  \
         forest-agent check --config ./agent.yaml --json")]
-    Check(Common),
+    Check(CommonArgs),
     /// Check that this binary can read the node's state; upgrades run this on the new binary
     #[command(hide = true)]
     #[command(after_help = "Examples:\n  forest-agent check-state /var/lib/forest-agent")]
@@ -70,7 +70,7 @@ pub enum Command {
         state_dir: Option<PathBuf>,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Remove this node from the forest: evacuate its streams, stop the engine and deregister
     #[command(after_help = "Examples:\n  forest-agent leave\n  forest-agent leave --force")]
@@ -80,19 +80,19 @@ pub enum Command {
         force: bool,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Rejoin the forest with an empty store, after this node left or was removed
     #[command(after_help = "Examples:\n  forest-agent rejoin && forest-agent status --wait 6m")]
-    Rejoin(Common),
+    Rejoin(CommonArgs),
     /// Switch the share to another account, read from standard input as JSON (source, username, password)
     #[command(after_help = "Examples:\n  forest-agent remount < account.json")]
-    Remount(Common),
+    Remount(CommonArgs),
     /// Restart the engine with the current configuration, draining its clients first (lame duck mode)
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
         /// Maximum time to wait for the engine to become healthy
-        #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
         /// Allow an older server version, if it can read all streams
         #[arg(long)]
@@ -102,17 +102,17 @@ pub enum Command {
         accept_empty_store: bool,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Move NimsForest to this standby node without losing acknowledged messages
     #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
     Promote {
         /// Maximum time to wait for NimsForest to run on this node
-        #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Remove a permanently dead node from the JetStream meta group and the registry
     #[command(after_help = "Examples:\n  \
@@ -126,19 +126,19 @@ pub enum Command {
         rescue: bool,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Import the streams of a standalone nats-server's store into the forest; the old store is kept
     #[command(after_help = "Examples:\n  \
         forest-agent import-store\n  \
         forest-agent import-store --leave-behind LOGS")]
-    TakeOver {
+    ImportStore {
         /// Skip this stream, which then remains only in the old store; can be repeated
         #[arg(long, value_name = "STREAM")]
         leave_behind: Vec<String>,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Download, verify and switch to a new agent or engine binary; only an engine upgrade restarts the engine
     #[command(after_help = "Examples:\n  \
@@ -147,20 +147,20 @@ pub enum Command {
     Upgrade {
         /// The new binaries and the upgrade options.
         #[command(flatten)]
-        newer: Box<Newer>,
+        args: Box<UpgradeArgs>,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Show this node's health report (/health)
     #[command(after_help = "Examples:\n  forest-agent status\n  forest-agent status --wait 2m")]
     Status {
         /// Wait for all checks to pass; give up after this long without progress (for example 60s or 2m)
-        #[arg(long, value_name = "TIME", value_parser = time::span)]
+        #[arg(long, value_name = "TIME", value_parser = time::parse_duration)]
         wait: Option<Duration>,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Print a shell completion script
     #[command(after_help = "Examples:\n  forest-agent completions bash >> ~/.bashrc")]
@@ -169,13 +169,13 @@ pub enum Command {
         shell: Shell,
         /// Options shared by all commands.
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
 }
 
 /// Arguments of `upgrade`.
 #[derive(Debug, Clone, Args)]
-pub struct Newer {
+pub struct UpgradeArgs {
     /// URL of the new forest-agent binary (https, http or file)
     #[arg(long, value_name = "URL", value_parser = parse_url, requires = "agent_sha256")]
     agent: Option<Url>,
@@ -195,19 +195,19 @@ pub struct Newer {
     #[arg(long)]
     pub dry_run: bool,
     /// Maximum time to wait for the engine to become healthy
-    #[arg(long, value_name = "TIME", value_parser = time::span, default_value = "180s")]
+    #[arg(long, value_name = "TIME", value_parser = time::parse_duration, default_value = "180s")]
     pub wait: Duration,
 }
 
-impl Newer {
+impl UpgradeArgs {
     /// Returns the URL and digest of the new agent binary, if one was given.
-    pub fn agent(&self) -> Option<Download> {
-        Some(Download { url: self.agent.clone()?, sha256: self.agent_sha256? })
+    pub fn agent(&self) -> Option<DownloadSource> {
+        Some(DownloadSource { url: self.agent.clone()?, sha256: self.agent_sha256? })
     }
 
     /// Returns the URL and digest of the new engine binary, if one was given.
-    pub fn engine(&self) -> Option<Download> {
-        Some(Download { url: self.engine.clone()?, sha256: self.engine_sha256? })
+    pub fn engine(&self) -> Option<DownloadSource> {
+        Some(DownloadSource { url: self.engine.clone()?, sha256: self.engine_sha256? })
     }
 }
 
@@ -221,7 +221,7 @@ fn parse_url(text: &str) -> Result<Url, String> {
 
 /// Options that every command takes.
 #[derive(Debug, Clone, Args)]
-pub struct Common {
+pub struct CommonArgs {
     /// Path of agent.yaml
     #[arg(
         long,
@@ -235,7 +235,7 @@ pub struct Common {
     pub json: bool,
 }
 
-impl Command {
+impl AgentCommand {
     /// Returns whether the command must be refused if the node's state has an unknown format. Only commands that cannot
     /// change the state are exempt, so that an operator can still diagnose the node.
     pub fn needs_readable_state(&self) -> bool {
@@ -243,7 +243,7 @@ impl Command {
     }
 
     /// Returns the options that all commands share.
-    pub fn common(&self) -> &Common {
+    pub fn common(&self) -> &CommonArgs {
         match self {
             Self::Run(common)
             | Self::Install(common)
@@ -258,7 +258,7 @@ impl Command {
             | Self::Restart { common, .. }
             | Self::Promote { common, .. }
             | Self::Forget { common, .. }
-            | Self::TakeOver { common, .. }
+            | Self::ImportStore { common, .. }
             | Self::Upgrade { common, .. }
             | Self::Status { common, .. }
             | Self::Completions { common, .. } => common,
@@ -274,35 +274,35 @@ mod tests {
 
     #[test]
     fn cli_definition_passes_clap_assertions() {
-        Cli::command().debug_assert();
+        AgentCli::command().debug_assert();
     }
 
     #[test]
     fn upgrade_requires_a_supported_url_together_with_a_valid_digest() {
-        let newer = |more: &[&str]| match Cli::try_parse_from([&["forest-agent", "upgrade"], more].concat()) {
-            Ok(Cli { command: Command::Upgrade { newer, .. } }) => Ok(newer.engine()),
+        let parse_engine = |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
+            Ok(AgentCli { command: AgentCommand::Upgrade { args: parse_engine, .. } }) => Ok(parse_engine.engine()),
             Ok(_) => Ok(None),
             Err(err) => Err(err.kind()),
         };
         let digest = "0f".repeat(32);
-        let given =
-            newer(&["--engine", "file:///mnt/forest/bin/x", "--engine-sha256", &digest]).unwrap().unwrap();
-        assert_eq!((given.url.path(), given.sha256), ("/mnt/forest/bin/x", Sha256([15; 32])));
-        assert_eq!(newer(&[]), Ok(None));
-        for wrong in [
+        let download =
+            parse_engine(&["--engine", "file:///mnt/forest/bin/x", "--engine-sha256", &digest]).unwrap().unwrap();
+        assert_eq!((download.url.path(), download.sha256), ("/mnt/forest/bin/x", Sha256([15; 32])));
+        assert_eq!(parse_engine(&[]), Ok(None));
+        for invalid_args in [
             &["--engine", "file:///x"][..],
             &["--engine-sha256", &digest],
             &["--engine", "ftp://h/x", "--engine-sha256", &digest],
             &["--engine", "file:///x", "--engine-sha256", &digest[1..]],
         ] {
-            assert!(newer(wrong).is_err(), "{wrong:?}");
+            assert!(parse_engine(invalid_args).is_err(), "{invalid_args:?}");
         }
     }
 
     #[test]
     fn wait_option_parses_durations_and_plain_seconds() {
-        let wait = |text: &str| match Cli::try_parse_from(["forest-agent", "status", "--wait", text]) {
-            Ok(Cli { command: Command::Status { wait, .. } }) => wait,
+        let wait = |text: &str| match AgentCli::try_parse_from(["forest-agent", "status", "--wait", text]) {
+            Ok(AgentCli { command: AgentCommand::Status { wait, .. } }) => wait,
             _ => None,
         };
         assert_eq!(wait("60s"), Some(Duration::from_secs(60)));

@@ -7,27 +7,27 @@ use clap::CommandFactory as _;
 use clap_complete::env::Shells;
 use clap_complete::{CompleteEnv, Shell};
 
-use crate::cli::Cli;
+use crate::cli::AgentCli;
 
 /// Environment variable that marks a completion request.
-const ASKS: &str = "COMPLETE";
+const COMPLETION_ENV_VAR: &str = "COMPLETE";
 
 /// Returns the script that registers this program as its own completer in `shell`.
 pub fn script(shell: Shell) -> String {
     let (mut script, name) = (Vec::new(), "forest-agent");
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
         // Writing to a vector cannot fail.
-        let _ = shell.write_registration(ASKS, name, name, name, &mut script);
+        let _ = shell.write_registration(COMPLETION_ENV_VAR, name, name, name, &mut script);
     }
     String::from_utf8_lossy(&script).trim().to_owned()
 }
 
 /// Handles a completion request and returns the exit code. Returns `None` if this invocation is not such a request.
-pub fn answer() -> Option<ExitCode> {
-    let here = std::env::current_dir().ok();
-    let asked = CompleteEnv::with_factory(Cli::command).var(ASKS);
-    match asked.try_complete(std::env::args_os(), here.as_deref()) {
-        Ok(answered) => answered.then_some(ExitCode::SUCCESS),
+pub fn handle_request() -> Option<ExitCode> {
+    let current_dir = std::env::current_dir().ok();
+    let completer = CompleteEnv::with_factory(AgentCli::command).var(COMPLETION_ENV_VAR);
+    match completer.try_complete(std::env::args_os(), current_dir.as_deref()) {
+        Ok(is_handled) => is_handled.then_some(ExitCode::SUCCESS),
         Err(err) => {
             // If printing the error fails, there is nowhere else to report it.
             let _ = err.print();

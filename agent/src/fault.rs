@@ -1,11 +1,11 @@
 //! The error type of steps and health checks: a stable reason code and a message.
 
-pub use forest_core::error::{chain, innermost};
+pub use forest_core::error::{format_chain, root_cause_message};
 use forest_core::reason::Reason;
 use forest_core::version::UnsupportedVersion;
 
 /// Remedy for errors caused by missing privileges.
-pub const SUDO: &str = "run with sudo";
+pub const SUDO_REMEDY: &str = "run with sudo";
 
 /// A failure with a stable reason code. `Display` prints only the message, which states what was attempted, on what,
 /// and with what result.
@@ -16,43 +16,43 @@ pub struct Fault {
     /// Message for the operator: a lowercase fragment without a full stop. It never contains a secret.
     pub message: String,
     /// Remedy specific to this fault. With `None`, the reason's default remedy applies.
-    pub advice: Option<String>,
+    pub remedy_override: Option<String>,
     /// Message shown to untrusted callers. It contains no path, host, user or log line. With `None`, they see the
     /// reason's generic description.
-    pub public: Option<String>,
+    pub public_override: Option<String>,
 }
 
 impl Fault {
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), advice: None, public: None }
+        Self { reason, message: message.into(), remedy_override: None, public_override: None }
     }
 
     /// Sets a remedy specific to this fault.
-    pub fn advise(mut self, advice: impl Into<String>) -> Self {
-        self.advice = Some(advice.into());
+    pub fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
+        self.remedy_override = Some(remedy.into());
         self
     }
 
     /// Sets the text that untrusted callers see instead of the message.
-    pub fn withhold(mut self, public: impl Into<String>) -> Self {
+    pub fn with_public_message(mut self, message: impl Into<String>) -> Self {
         // Drop the full stop, because a remedy is appended to the same sentence.
-        self.public = Some(public.into().trim_end_matches('.').to_owned());
+        self.public_override = Some(message.into().trim_end_matches('.').to_owned());
         self
     }
 
     /// Marks the message as safe for untrusted callers. Use this only if it identifies nothing but nodes.
-    pub fn open(self) -> Self {
+    pub fn mark_public(self) -> Self {
         let message = self.message.clone();
-        self.withhold(message)
+        self.with_public_message(message)
     }
 
     /// Returns the message to show to untrusted callers.
-    pub fn for_strangers(&self) -> &str {
-        self.public.as_deref().unwrap_or(self.reason.meaning().trim().trim_end_matches('.'))
+    pub fn public_message(&self) -> &str {
+        self.public_override.as_deref().unwrap_or(self.reason.meaning().trim().trim_end_matches('.'))
     }
 
     pub fn remedy(&self) -> &str {
-        self.advice.as_deref().unwrap_or(self.reason.remedy())
+        self.remedy_override.as_deref().unwrap_or(self.reason.remedy())
     }
 }
 

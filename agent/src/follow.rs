@@ -22,139 +22,139 @@ use forest_core::secrets;
 use notify::{Config, Event, PollWatcher, RecursiveMode, Watcher};
 use tokio::sync::{mpsc, watch};
 
-use crate::files::{FileIdentity, identity, identity_of};
-use crate::settings::Settings;
+use crate::files::{FileIdentity, file_identity, identity_from_metadata};
+use crate::settings::AgentSettings;
 
 /// Duration of fast polling after a change, because one change is usually followed by more.
-const BUSY: Duration = Duration::from_secs(10);
+const FAST_POLL_TTL: Duration = Duration::from_secs(10);
 /// Maximum time to detect a file that was modified in place, without the lease, on an idle share.
-const IN_PLACE: Duration = Duration::from_secs(30);
+const FULL_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polling intervals.
 #[derive(Debug, Clone, Copy)]
-struct Pace {
-    busy: Duration,
-    quiet: Duration,
+struct PollIntervals {
+    active: Duration,
+    idle: Duration,
     /// Maximum time for which polling the directory's timestamp replaces polling the files.
-    by_directory: Duration,
+    full_poll: Duration,
 }
 
-const ON_A_DISK: Pace =
-    Pace { busy: Duration::from_millis(25), quiet: Duration::from_secs(1), by_directory: Duration::ZERO };
+const LOCAL_DISK_INTERVALS: PollIntervals =
+    PollIntervals { active: Duration::from_millis(25), idle: Duration::from_secs(1), full_poll: Duration::ZERO };
 /// The kernel queries the file server at most once a second, however often we poll.
-const ON_A_SHARE: Pace =
-    Pace { busy: Duration::from_millis(250), quiet: Duration::from_secs(2), by_directory: IN_PLACE };
+const SHARE_INTERVALS: PollIntervals =
+    PollIntervals { active: Duration::from_millis(250), idle: Duration::from_secs(2), full_poll: FULL_POLL_INTERVAL };
 
 /// Delay after which the second of a write has certainly passed, provided the server's clock runs at our rate.
-const SECOND: Duration = Duration::from_millis(1100);
+const MTIME_SETTLE_DELAY: Duration = Duration::from_millis(1100);
 
 /// Handle of the watcher thread. Dropping it stops the thread, once any blocked read has returned.
 #[derive(Debug)]
-pub struct Follower {
-    _until_dropped: thread_mpsc::Sender<()>,
+pub struct RegistryWatcher {
+    _stop_on_drop: thread_mpsc::Sender<()>,
 }
 
 /// Receiver of change notifications.
 #[derive(Debug)]
-pub struct Changes {
-    hints: mpsc::Receiver<()>,
+pub struct RegistryChanges {
+    notifications: mpsc::Receiver<()>,
     /// Deadline by which the next poll should have completed.
-    due: watch::Receiver<Instant>,
+    poll_deadline: watch::Receiver<Instant>,
 }
 
-impl Changes {
+impl RegistryChanges {
     /// Waits for a change. Returns `None` if the watcher has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<()> {
-        self.hints.recv().await
+        self.notifications.recv().await
     }
 
     /// Returns whether a change would be detected. This is `false` while a poll hangs or the directory is inaccessible.
-    pub fn are_heard(&self, now: Instant) -> bool {
-        now < *self.due.borrow()
+    pub fn is_watcher_healthy(&self, now: Instant) -> bool {
+        now < *self.poll_deadline.borrow()
     }
 }
 
-impl Follower {
+impl RegistryWatcher {
     /// Starts the watcher on its own thread, which may block on the share indefinitely. Notifications do not identify
     /// the file that changed.
-    pub fn start(settings: &Settings) -> io::Result<(Self, Changes)> {
+    pub fn start(settings: &AgentSettings) -> io::Result<(Self, RegistryChanges)> {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
-        let files = [settings.registry.clone(), dir.join(secrets::files(&settings.forest).file)];
-        Self::of(dir.to_owned(), files, if settings.share.is_some() { ON_A_SHARE } else { ON_A_DISK })
+        let files = [settings.registry.clone(), dir.join(secrets::document_paths(&settings.forest).file)];
+        Self::for_paths(dir.to_owned(), files, if settings.share.is_some() { SHARE_INTERVALS } else { LOCAL_DISK_INTERVALS })
     }
 
-    fn of(dir: PathBuf, files: [PathBuf; 2], pace: Pace) -> io::Result<(Self, Changes)> {
-        let ((teller, hints), (promise, due)) = (mpsc::channel(1), watch::channel(Instant::now()));
-        let (until_dropped, ended) = thread_mpsc::channel();
-        let work = move || follow(&dir, files, pace, &teller, &promise, &ended);
+    fn for_paths(dir: PathBuf, files: [PathBuf; 2], intervals: PollIntervals) -> io::Result<(Self, RegistryChanges)> {
+        let ((notify_tx, notifications), (deadline_tx, poll_deadline)) = (mpsc::channel(1), watch::channel(Instant::now()));
+        let (stop_tx, stop_rx) = thread_mpsc::channel();
+        let work = move || run_watch_loop(&dir, files, intervals, &notify_tx, &deadline_tx, &stop_rx);
         std::thread::Builder::new().name("registry-follow".to_owned()).spawn(work)?;
-        Ok((Self { _until_dropped: until_dropped }, Changes { hints, due }))
+        Ok((Self { _stop_on_drop: stop_tx }, RegistryChanges { notifications, poll_deadline }))
     }
 }
 
-fn follow(
+fn run_watch_loop(
     dir: &Path,
     files: [PathBuf; 2],
-    pace: Pace,
-    teller: &mpsc::Sender<()>,
-    promise: &watch::Sender<Instant>,
-    ended: &thread_mpsc::Receiver<()>,
+    intervals: PollIntervals,
+    notify_tx: &mpsc::Sender<()>,
+    deadline_tx: &watch::Sender<Instant>,
+    stop_rx: &thread_mpsc::Receiver<()>,
 ) {
-    let (changed, changes) = thread_mpsc::channel();
-    let Some(mut watched) = Watched::new(files, changed) else { return };
-    let (mut known, mut stirred, mut looked) = (None, Instant::now(), Instant::now());
-    let mut again: Option<Instant> = None;
+    let (change_tx, changes) = thread_mpsc::channel();
+    let Some(mut watched) = WatchedFiles::new(files, change_tx) else { return };
+    let (mut last_identity, mut last_change, mut last_poll) = (None, Instant::now(), Instant::now());
+    let mut renotify_at: Option<Instant> = None;
     loop {
-        let found = identity(dir);
-        if std::mem::replace(&mut known, found) != found {
-            stirred = Instant::now();
+        let dir_identity = file_identity(dir);
+        if std::mem::replace(&mut last_identity, dir_identity) != dir_identity {
+            last_change = Instant::now();
         }
-        let is_busy = stirred.elapsed() < BUSY;
-        if is_busy || looked.elapsed() >= pace.by_directory {
-            watched.look();
-            looked = Instant::now();
+        let is_active = last_change.elapsed() < FAST_POLL_TTL;
+        if is_active || last_poll.elapsed() >= intervals.full_poll {
+            watched.poll();
+            last_poll = Instant::now();
         }
         let has_changed = changes.try_iter().count() > 0;
-        let is_over = again.is_some_and(|again| again <= Instant::now());
-        if has_changed || is_over {
+        let should_renotify = renotify_at.is_some_and(|renotify_at| renotify_at <= Instant::now());
+        if has_changed || should_renotify {
             // A full channel means that a notification is already pending.
-            let _ = teller.try_send(());
-            again = has_changed.then(|| Instant::now() + SECOND);
+            let _ = notify_tx.try_send(());
+            renotify_at = has_changed.then(|| Instant::now() + MTIME_SETTLE_DELAY);
         }
-        let pause = if is_busy { pace.busy } else { pace.quiet };
-        if found.is_some() {
-            promise.send_replace(Instant::now() + pause + SECOND);
+        let interval = if is_active { intervals.active } else { intervals.idle };
+        if dir_identity.is_some() {
+            deadline_tx.send_replace(Instant::now() + interval + MTIME_SETTLE_DELAY);
         }
-        if ended.recv_timeout(pause) != Err(RecvTimeoutError::Timeout) {
+        if stop_rx.recv_timeout(interval) != Err(RecvTimeoutError::Timeout) {
             return;
         }
     }
 }
 
 /// The watched paths. Each is watched only while it is a regular file.
-struct Watched {
+struct WatchedFiles {
     files: [PathBuf; 2],
     /// Identities of the files at the last poll.
-    known: [Option<FileIdentity>; 2],
+    identities: [Option<FileIdentity>; 2],
     /// Paths reported by the watcher's initial scan. A file that is missing at that moment is not watched.
-    found: Arc<Mutex<BTreeSet<PathBuf>>>,
-    changed: thread_mpsc::Sender<()>,
+    watched_paths: Arc<Mutex<BTreeSet<PathBuf>>>,
+    change_tx: thread_mpsc::Sender<()>,
     watcher: PollWatcher,
 }
 
-impl Watched {
-    fn new(files: [PathBuf; 2], changed: thread_mpsc::Sender<()>) -> Option<Self> {
-        let found = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
-        let (seen, told) = (Arc::clone(&found), changed.clone());
+impl WatchedFiles {
+    fn new(files: [PathBuf; 2], change_tx: thread_mpsc::Sender<()>) -> Option<Self> {
+        let watched_paths = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
+        let (scanned_paths, event_tx) = (Arc::clone(&watched_paths), change_tx.clone());
         // Errors count as changes. The next pass reports a file that cannot be read.
-        let heard = move |_: notify::Result<Event>| {
-            let _ = told.send(());
+        let on_event = move |_: notify::Result<Event>| {
+            let _ = event_tx.send(());
         };
-        let first = move |path: notify::Result<PathBuf>| {
-            lock(&seen).extend(path.ok());
+        let on_initial_scan = move |path: notify::Result<PathBuf>| {
+            lock(&scanned_paths).extend(path.ok());
         };
-        match PollWatcher::with_initial_scan(heard, Config::default().with_manual_polling(), first) {
-            Ok(watcher) => Some(Self { files, known: [None; 2], found, changed, watcher }),
+        match PollWatcher::with_initial_scan(on_event, Config::default().with_manual_polling(), on_initial_scan) {
+            Ok(watcher) => Some(Self { files, identities: [None; 2], watched_paths, change_tx, watcher }),
             Err(err) => {
                 tracing::warn!(%err, "failed to start the registry watcher; polling in every pass instead");
                 None
@@ -164,15 +164,15 @@ impl Watched {
 
     /// Polls the files. Creation, deletion and a change of file type are detected here, because `PollWatcher` would
     /// list a directory and cannot watch a missing path.
-    fn look(&mut self) {
+    fn poll(&mut self) {
         let mut is_any_watched = false;
-        for (file, known) in self.files.iter().zip(&mut self.known) {
-            let found = std::fs::symlink_metadata(file).ok().filter(std::fs::Metadata::is_file);
-            let (is_file, found) = (found.is_some(), found.as_ref().map(identity_of));
-            if std::mem::replace(known, found) != found {
-                let _ = self.changed.send(());
+        for (file, last_identity) in self.files.iter().zip(&mut self.identities) {
+            let current = std::fs::symlink_metadata(file).ok().filter(std::fs::Metadata::is_file);
+            let (is_file, current) = (current.is_some(), current.as_ref().map(identity_from_metadata));
+            if std::mem::replace(last_identity, current) != current {
+                let _ = self.change_tx.send(());
             }
-            let was_file = lock(&self.found).contains(file);
+            let was_file = lock(&self.watched_paths).contains(file);
             if is_file == was_file {
                 is_any_watched |= is_file;
                 continue;
@@ -180,10 +180,10 @@ impl Watched {
             let _ = if is_file {
                 self.watcher.watch(file, RecursiveMode::NonRecursive)
             } else {
-                lock(&self.found).remove(file);
+                lock(&self.watched_paths).remove(file);
                 self.watcher.unwatch(file)
             };
-            let _ = self.changed.send(());
+            let _ = self.change_tx.send(());
         }
         if is_any_watched {
             let _ = self.watcher.poll();
@@ -191,8 +191,8 @@ impl Watched {
     }
 }
 
-fn lock(found: &Mutex<BTreeSet<PathBuf>>) -> MutexGuard<'_, BTreeSet<PathBuf>> {
-    found.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(paths: &Mutex<BTreeSet<PathBuf>>) -> MutexGuard<'_, BTreeSet<PathBuf>> {
+    paths.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -205,7 +205,7 @@ mod tests {
 
     /// Applies `change` until it is detected. It repeats because a change made while the watch is starting can be
     /// missed.
-    async fn heard(changes: &mut Changes, change: impl Fn(&str)) {
+    async fn repeat_until_detected(changes: &mut RegistryChanges, change: impl Fn(&str)) {
         for number in 10..70 {
             // The new contents have the same length and are usually written within the same second.
             change(&number.to_string());
@@ -220,23 +220,23 @@ mod tests {
     async fn watcher_detects_created_modified_and_replaced_files() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
-        let (_follower, mut changes) = Follower::of(dir.path().to_owned(), files.clone(), ON_A_DISK).unwrap();
+        let (_watcher, mut changes) = RegistryWatcher::for_paths(dir.path().to_owned(), files.clone(), LOCAL_DISK_INTERVALS).unwrap();
         for file in &files {
-            heard(&mut changes, |text| fs::write(file, text).unwrap()).await;
-            heard(&mut changes, |text| fs::write(file, text).unwrap()).await;
+            repeat_until_detected(&mut changes, |text| fs::write(file, text).unwrap()).await;
+            repeat_until_detected(&mut changes, |text| fs::write(file, text).unwrap()).await;
             let new = dir.path().join("new");
-            heard(&mut changes, |text| {
+            repeat_until_detected(&mut changes, |text| {
                 fs::write(&new, text).unwrap();
                 fs::rename(&new, file).unwrap();
             })
             .await;
             // A FIFO in the file's place is detected and does not block the watcher.
-            heard(&mut changes, |_| {
+            repeat_until_detected(&mut changes, |_| {
                 fs::remove_file(file).unwrap();
                 mknodat(CWD, file, FileType::Fifo, Mode::from_raw_mode(0o600), 0).unwrap();
             })
             .await;
-            heard(&mut changes, |text| {
+            repeat_until_detected(&mut changes, |text| {
                 fs::write(&new, text).unwrap();
                 fs::rename(&new, file).unwrap();
             })
@@ -248,14 +248,14 @@ mod tests {
     async fn watcher_is_reported_unreliable_while_its_directory_is_missing() {
         let dir = tempfile::tempdir().unwrap();
         let files = ["registry.json", "secrets.json"].map(|name| dir.path().join(name));
-        let (_follower, mut changes) =
-            Follower::of(dir.path().join("gone"), files.clone(), ON_A_DISK).unwrap();
-        heard(&mut changes, |text| fs::write(&files[0], text).unwrap()).await;
-        let asked = Instant::now();
-        assert!(!changes.are_heard(asked));
+        let (_watcher, mut changes) =
+            RegistryWatcher::for_paths(dir.path().join("gone"), files.clone(), LOCAL_DISK_INTERVALS).unwrap();
+        repeat_until_detected(&mut changes, |text| fs::write(&files[0], text).unwrap()).await;
+        let checked_at = Instant::now();
+        assert!(!changes.is_watcher_healthy(checked_at));
         fs::create_dir(dir.path().join("gone")).unwrap();
-        changes.due.changed().await.unwrap();
-        assert!(changes.are_heard(asked));
-        assert!(!changes.are_heard(Instant::now() + BUSY), "a hung poll makes the watcher unhealthy");
+        changes.poll_deadline.changed().await.unwrap();
+        assert!(changes.is_watcher_healthy(checked_at));
+        assert!(!changes.is_watcher_healthy(Instant::now() + FAST_POLL_TTL), "a hung poll makes the watcher unhealthy");
     }
 }

@@ -7,33 +7,33 @@ use std::io;
 use std::path::Path;
 use std::sync::LazyLock;
 
-use crate::files::{FileError, put};
+use crate::files::{FileError, write_atomic};
 
 /// Returns the instance id stored in `state_dir` (16 hexadecimal digits). If there is no valid id, creates one durably
 /// with mode 0600 if `may_create` is set, and returns `None` otherwise.
-pub fn of(state_dir: &Path, writes: bool) -> Result<Option<String>, FileError> {
+pub fn load_or_create(state_dir: &Path, may_create: bool) -> Result<Option<String>, FileError> {
     let path = state_dir.join("instance");
     match std::fs::read_to_string(&path) {
-        Ok(text) if is_id(text.trim()) => return Ok(Some(text.trim().to_owned())),
+        Ok(text) if is_valid_id(text.trim()) => return Ok(Some(text.trim().to_owned())),
         Ok(_) => tracing::warn!(path = %path.display(), "ignoring corrupt instance id file"),
         Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => {}
         Err(source) => return Err(FileError { action: "read", path, source }),
     }
-    if !writes {
+    if !may_create {
         return Ok(None);
     }
     let id = format!("{:016x}", rand::random::<u64>());
-    put(&path, id.as_bytes(), 0o600)?;
+    write_atomic(&path, id.as_bytes(), 0o600)?;
     Ok(Some(id))
 }
 
 /// Returns a random id that is unique to this process. A cloned machine shares every persisted id, but not this one.
-pub fn of_process() -> &'static str {
+pub fn process_instance_id() -> &'static str {
     static ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
     &ID
 }
 
-fn is_id(text: &str) -> bool {
+fn is_valid_id(text: &str) -> bool {
     text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
@@ -46,19 +46,19 @@ mod tests {
     #[test]
     fn instance_id_is_created_once_and_never_in_read_only_mode() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(of(dir.path(), false).unwrap(), None);
+        assert_eq!(load_or_create(dir.path(), false).unwrap(), None);
         assert!(!dir.path().join("instance").exists());
-        let id = of(dir.path(), true).unwrap();
-        assert!(id.as_deref().is_some_and(is_id));
-        assert_eq!((of(dir.path(), true).unwrap(), of(dir.path(), false).unwrap()), (id.clone(), id.clone()));
+        let id = load_or_create(dir.path(), true).unwrap();
+        assert!(id.as_deref().is_some_and(is_valid_id));
+        assert_eq!((load_or_create(dir.path(), true).unwrap(), load_or_create(dir.path(), false).unwrap()), (id.clone(), id.clone()));
         let mode = std::fs::metadata(dir.path().join("instance")).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
 
         for damaged in [&b""[..], b"0123", b"\xff\xfe", b"0123456789abcdeg"] {
             std::fs::write(dir.path().join("instance"), damaged).unwrap();
-            assert_eq!(of(dir.path(), false).unwrap(), None);
-            assert_ne!(of(dir.path(), true).unwrap(), id);
+            assert_eq!(load_or_create(dir.path(), false).unwrap(), None);
+            assert_ne!(load_or_create(dir.path(), true).unwrap(), id);
         }
-        assert!(of(Path::new("/nowhere"), true).is_err());
+        assert!(load_or_create(Path::new("/nowhere"), true).is_err());
     }
 }

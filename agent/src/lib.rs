@@ -43,19 +43,19 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 
-pub use commands::Environment;
+pub use commands::ProcessEnv;
 
 /// Parses the command line and runs the command.
-pub fn main(environment: &Environment) -> ExitCode {
-    if let Some(code) = completion::answer() {
+pub fn main(environment: &ProcessEnv) -> ExitCode {
+    if let Some(code) = completion::handle_request() {
         return code;
     }
     // This must precede any use of TLS. Unless reqwest and async-nats use the same crypto provider, rustls panics at
     // the first handshake.
-    jetstream::monitor::install_crypto();
+    jetstream::monitor::install_crypto_provider();
     forest_core::umask::restrict();
-    match cli::Cli::try_parse() {
+    match cli::AgentCli::try_parse() {
         Ok(cli) => commands::run(&cli, environment),
-        Err(refusal) => commands::help(&refusal),
+        Err(error) => commands::print_clap_output(&error),
     }
 }

@@ -18,16 +18,16 @@ pub struct LogEnv {
 
 /// Initializes logging for the process. Further calls have no effect.
 pub fn init(env: &LogEnv) {
-    let given = env.filter.as_deref().map(str::parse::<Targets>).transpose();
-    let (filter, refused) = match given {
+    let parsed = env.filter.as_deref().map(str::parse::<Targets>).transpose();
+    let (filter, parse_error) = match parsed {
         Ok(filter) => (filter, None),
         Err(err) => (None, Some(err)),
     };
-    let filter = filter.unwrap_or_else(usual);
+    let filter = filter.unwrap_or_else(default_filter);
     let registry = tracing_subscriber::registry().with(filter);
     let journald =
-        if stderr_is(env.journal_stream.as_deref()) { tracing_journald::layer().ok() } else { None };
-    let done = match journald {
+        if is_stderr_journal(env.journal_stream.as_deref()) { tracing_journald::layer().ok() } else { None };
+    let result = match journald {
         Some(layer) => registry.with(layer.with_syslog_identifier("forest-agent".to_owned())).try_init(),
         None => {
             let layer = tracing_subscriber::fmt::layer()
@@ -37,10 +37,10 @@ pub fn init(env: &LogEnv) {
             registry.with(layer).try_init()
         }
     };
-    if let Err(err) = done {
+    if let Err(err) = result {
         tracing::debug!("logging is already initialized: {err}");
     }
-    if let Some(err) = refused {
+    if let Some(err) = parse_error {
         tracing::warn!(
             "ignoring invalid FOREST_AGENT_LOG filter: {err}; use a value such as info,hyper=warn"
         );
@@ -48,14 +48,14 @@ pub fn init(env: &LogEnv) {
 }
 
 /// Returns the default log filter.
-fn usual() -> Targets {
-    let quiet = ["async_nats", "hyper"].map(|target| (target, LevelFilter::WARN));
-    Targets::new().with_default(LevelFilter::INFO).with_targets(quiet)
+fn default_filter() -> Targets {
+    let noisy_crates = ["async_nats", "hyper"].map(|target| (target, LevelFilter::WARN));
+    Targets::new().with_default(LevelFilter::INFO).with_targets(noisy_crates)
 }
 
 /// Returns whether stderr is the stream named in `JOURNAL_STREAM`. A child of a unit inherits the variable, but not
 /// always the stream.
-fn stderr_is(journal_stream: Option<&str>) -> bool {
+fn is_stderr_journal(journal_stream: Option<&str>) -> bool {
     let Some((device, inode)) = journal_stream.and_then(|text| text.split_once(':')) else {
         return false;
     };
@@ -72,9 +72,9 @@ mod tests {
     #[test]
     fn stderr_is_the_journal_only_if_device_and_inode_match() {
         let stat = rustix::fs::fstat(std::io::stderr().as_fd()).unwrap();
-        assert!(stderr_is(Some(&format!("{}:{}", stat.st_dev, stat.st_ino))));
-        assert!(!stderr_is(Some(&format!("{}:{}", stat.st_dev, stat.st_ino + 1))));
-        assert!(!stderr_is(Some("nonsense")));
-        assert!(!stderr_is(None));
+        assert!(is_stderr_journal(Some(&format!("{}:{}", stat.st_dev, stat.st_ino))));
+        assert!(!is_stderr_journal(Some(&format!("{}:{}", stat.st_dev, stat.st_ino + 1))));
+        assert!(!is_stderr_journal(Some("nonsense")));
+        assert!(!is_stderr_journal(None));
     }
 }

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use forest_agent::Environment;
+use forest_agent::ProcessEnv;
 
 fn main() -> ExitCode {
-    forest_agent::main(&Environment::of_process())
+    forest_agent::main(&ProcessEnv::from_process())
 }

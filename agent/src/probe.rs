@@ -10,204 +10,204 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::registry::{Entry, Node};
+use forest_core::registry::{NodeEntry, PeerNode};
 use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 
-use crate::calm::at_rest;
+use crate::calm::idle_poll_interval;
 use crate::child::ChildStatus;
-use crate::cluster::machine::kept_duty;
+use crate::cluster::machine::witness_assignment_for;
 use crate::cluster::view;
-use crate::engine::probe::{Probe, Target};
-use crate::forward::Trouble;
-use crate::jetstream::client::Link;
-use crate::jetstream::monitor::{Monitor, Route, Routez, dialable};
-use crate::jetstream::signs::{Signs, Sound, greeting};
-use crate::node::{EngineObservation, Observation, Peer, Seen, SysAt, View};
-use crate::settings::{EngineKind, Settings};
-use holdings::Holdings;
-use pace::{Agenda, EAGER, eager_pause};
+use crate::engine::probe::{EngineProbe, ProbeTarget};
+use crate::forward::ProxyErrorReceiver;
+use crate::jetstream::client::CachedClient;
+use crate::jetstream::monitor::{MonitoringClient, RoutezEntry, Routez, dial_address};
+use crate::jetstream::signs::{Liveness, PortStatus, probe_client_port};
+use crate::node::{EngineProbeResult, ProbeResult, PeerProbe, ObservedState, SystemEndpoint, ClusterView};
+use crate::settings::{EngineKind, AgentSettings};
+use holdings::UsageProber;
+use pace::{ProbeTriggerState, MIN_PROBE_INTERVAL, fast_probe_interval};
 
 /// Timeout of a single request.
-const DEADLINE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum delay before a log line triggers a probe, so that an engine that logs constantly is not probed more often.
-const TALKATIVE: Duration = Duration::from_secs(1);
+const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);
 
 /// Runs the probe loop until the reconciler closes its channels. `engine_pid` carries the engine's pid, `status` its
 /// supervisor's status, and `observed` the observed state, which lists the peers.
 pub async fn run(
-    settings: Arc<Settings>,
-    mut running: watch::Receiver<Option<u32>>,
+    settings: Arc<AgentSettings>,
+    mut engine_pid: watch::Receiver<Option<u32>>,
     mut status: watch::Receiver<ChildStatus>,
-    mut seen: watch::Receiver<Seen>,
-    observations: mpsc::Sender<Observation>,
-    trouble: Option<Trouble>,
+    mut observed: watch::Receiver<ObservedState>,
+    results: mpsc::Sender<ProbeResult>,
+    proxy_errors: Option<ProxyErrorReceiver>,
 ) {
-    let (mut probe, monitor) = match (Probe::new(DEADLINE), Monitor::new(DEADLINE)) {
+    let (mut probe, monitor) = match (EngineProbe::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
         (Ok(probe), Ok(monitor)) => (probe, monitor),
         (Err(err), _) | (_, Err(err)) => {
             tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
             return;
         }
     };
-    let target = target(&settings);
-    let (mut link, mut holdings) = (Link::default(), Holdings::default());
-    let (mut eager, mut last) = (0, Agenda::default());
+    let target = engine_target(&settings);
+    let (mut client, mut usage) = (CachedClient::default(), UsageProber::default());
+    let (mut fast_probes, mut previous_key) = (0, ProbeTriggerState::default());
     // Peers that had a route at the previous probe.
-    let mut routed: BTreeSet<String> = BTreeSet::new();
+    let mut routed_peers: BTreeSet<String> = BTreeSet::new();
     loop {
-        let begun = Instant::now();
-        let pid = *running.borrow_and_update();
+        let started_at = Instant::now();
+        let pid = *engine_pid.borrow_and_update();
         status.mark_unchanged();
-        let known = seen.borrow().clone();
-        let targets = known.followed().others.clone();
-        let sys = SysAt::of(&settings, &known);
-        let said = known.lives.said().filter(|_| known.lives.pid() == pid);
-        probe.looks_at(pid);
+        let state = observed.borrow().clone();
+        let targets = state.peers().peers.clone();
+        let system_endpoint = SystemEndpoint::select(&settings, &state);
+        let startup = state.nimsforest_runs.startup().filter(|_| state.nimsforest_runs.pid() == pid);
+        probe.set_pid(pid);
         let servers = async {
-            let engine = if pid.is_some() { Some(probe.look(&target).await) } else { None };
-            let view = view::look(&mut link, &monitor, engine.as_ref().zip(pid), sys, &targets).await;
+            let engine = if pid.is_some() { Some(probe.run(&target).await) } else { None };
+            let view = view::observe_cluster(&mut client, &monitor, engine.as_ref().zip(pid), system_endpoint, &targets).await;
             (engine, view)
         };
-        let knocks = targets.iter().map(|peer| reach(peer, routed.contains(peer.id.as_str())));
-        let api = said.and_then(|said| said.api);
+        let peer_connects = targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
+        let api = startup.and_then(|startup| startup.api_address);
         let application = async {
             match api {
-                Some(at) => Some(monitor.health(at).await.map_err(|err| err.to_string())),
+                Some(at) => Some(monitor.check_nimsforest_health(at).await.map_err(|err| err.to_string())),
                 None => None,
             }
         };
-        let looks = async { tokio::join!(servers, join_all(knocks), application) };
-        let ((engine, view), knocks, application) = tokio::select! {
-            looked = looks => looked,
+        let probes = async { tokio::join!(servers, join_all(peer_connects), application) };
+        let ((engine, view), peer_connects, nimsforest_health) = tokio::select! {
+            outputs = probes => outputs,
             // The engine process changed. The old one will not respond, so start again with the new one.
-            Ok(()) = running.changed() => continue,
+            Ok(()) = engine_pid.changed() => continue,
         };
         let routes = engine.as_ref().and_then(|engine| engine.routez.as_ref().ok());
-        let peers = targets.into_iter().zip(knocks);
-        let own = stranger::own_entry(&settings, &known);
-        let own = own.as_ref();
-        let peers = join_all(peers.map(|(peer, knock)| judge(peer, knock, routes, own)));
-        let holdings = holdings.look(&monitor, target.monitor, pid, engine.as_ref());
-        let witness = witness(&settings, &known, engine.as_ref(), &view);
-        let (peers, witness, jetstream) = tokio::join!(peers, witness, holdings);
-        routed = peers.iter().filter(|peer| peer.route).map(|peer| peer.node.clone()).collect();
-        let shut = trouble.as_ref().and_then(|trouble| trouble.borrow().clone());
-        let at = Instant::now();
-        let observation = Observation { pid, engine, witness, peers, application, view, jetstream, shut, at };
-        let works = !known.is_active(&settings)
-            || known.lives.pid().is_some_and(|_| known.lives.lacks(begun).is_none());
-        let well = observation.engine_is_well() && observation.jetstream_is_well() && works;
-        let agenda = Agenda::of(&known);
+        let peers = targets.into_iter().zip(peer_connects);
+        let own_entry = stranger::own_entry(&settings, &state);
+        let own_entry = own_entry.as_ref();
+        let peers = join_all(peers.map(|(peer, connect_result)| evaluate_peer(peer, connect_result, routes, own_entry)));
+        let usage = usage.probe(&monitor, target.monitor, pid, engine.as_ref());
+        let witness = probe_witness(&settings, &state, engine.as_ref(), &view);
+        let (peers, witness, jetstream) = tokio::join!(peers, witness, usage);
+        routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
+        let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
+        let finished_at = Instant::now();
+        let observation = ProbeResult { pid, engine, witness, peers, nimsforest_health, view, jetstream, proxy_error, finished_at };
+        let is_nimsforest_ok = !state.is_active_node(&settings)
+            || state.nimsforest_runs.pid().is_some_and(|_| state.nimsforest_runs.not_ready_fault(started_at).is_none());
+        let is_engine_ok = observation.is_engine_healthy() && observation.is_jetstream_healthy() && is_nimsforest_ok;
+        let key = ProbeTriggerState::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
-        let is_awaited = (observation.engine.is_some() && !well) || agenda.is_under_way(&observation);
-        let is_well = well && !is_awaited && !observation.lacks_anything();
-        if observations.send(observation).await.is_err() {
+        let is_transitioning = (observation.engine.is_some() && !is_engine_ok) || key.is_membership_changing(&observation);
+        let is_healthy = is_engine_ok && !is_transitioning && !observation.has_connectivity_problem();
+        if results.send(observation).await.is_err() {
             return;
         }
-        eager = if is_awaited && last == agenda { eager + 1 } else { 0 };
-        last = agenda;
+        fast_probes = if is_transitioning && previous_key == key { fast_probes + 1 } else { 0 };
+        previous_key = key;
         // The interval is measured from start to start, so that a probe that waited for an unreachable peer does not
         // delay the next one.
-        let usual = settings.poll_interval.saturating_sub(begun.elapsed());
-        let rests = known.at_rest && is_well;
-        let rest =
-            if rests { at_rest(settings.poll_interval).saturating_sub(begun.elapsed()) } else { usual };
-        let pause = if is_awaited { eager_pause(eager, begun.elapsed()).min(rest) } else { rest };
+        let normal_delay = settings.poll_interval.saturating_sub(started_at.elapsed());
+        let is_idle = state.is_idle && is_healthy;
+        let max_delay =
+            if is_idle { idle_poll_interval(settings.poll_interval).saturating_sub(started_at.elapsed()) } else { normal_delay };
+        let delay = if is_transitioning { fast_probe_interval(fast_probes, started_at.elapsed()).min(max_delay) } else { max_delay };
         tokio::select! {
-            () = tokio::time::sleep(pause.max(EAGER.min(settings.poll_interval))) => {}
-            changed = running.changed() => if changed.is_err() { return },
-            () = news(&mut seen, |seen| Agenda::of(seen) != last || (rests && !seen.at_rest)) => {}
+            () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => {}
+            changed = engine_pid.changed() => if changed.is_err() { return },
+            () = wait_for_state(&mut observed, |observed| ProbeTriggerState::from_observed(observed) != previous_key || (is_idle && !observed.is_idle)) => {}
             // An unhealthy engine may log endlessly and is already probed often enough.
-            () = line(&mut status), if is_well => {}
+            () = wait_for_log_line(&mut status), if is_healthy => {}
         }
     }
 }
 
 /// Waits until the observed state satisfies `predicate`.
-async fn news(seen: &mut watch::Receiver<Seen>, new: impl FnMut(&Seen) -> bool) {
+async fn wait_for_state(observed: &mut watch::Receiver<ObservedState>, predicate: impl FnMut(&ObservedState) -> bool) {
     // An error means that the sender is gone and the prober is about to stop.
-    let _ = seen.wait_for(new).await;
+    let _ = observed.wait_for(predicate).await;
 }
 
 /// Waits until the engine logs a line, as it does when a route closes or the leader changes.
-async fn line(status: &mut watch::Receiver<ChildStatus>) {
-    tokio::time::sleep(TALKATIVE).await;
+async fn wait_for_log_line(status: &mut watch::Receiver<ChildStatus>) {
+    tokio::time::sleep(LOG_TRIGGER_DELAY).await;
     let _ = status.changed().await;
 }
 
 /// Probes the local witness. Its port is probed only if the meta group does not list it as current.
-async fn witness(
-    settings: &Settings,
-    seen: &Seen,
-    engine: Option<&EngineObservation>,
-    view: &View,
-) -> Option<(u32, Signs)> {
-    let pid = seen.witness.pid?;
-    let duty = kept_duty(seen.record()?, settings.node.as_str())?;
-    let jetstream = match &view.group {
-        Some(group) => Some(group.has_current(&duty.name)),
+async fn probe_witness(
+    settings: &AgentSettings,
+    observed: &ObservedState,
+    engine: Option<&EngineProbeResult>,
+    view: &ClusterView,
+) -> Option<(u32, Liveness)> {
+    let pid = observed.witness.pid?;
+    let assignment = witness_assignment_for(observed.cluster_record()?, settings.node.as_str())?;
+    let jetstream_available = match &view.meta_group {
+        Some(group) => Some(group.has_current_member(&assignment.name)),
         // Without a meta leader, the witness counts as failing only if the engine's own JetStream is up.
-        None => engine.and_then(|engine| engine.signs().jetstream).filter(|there| *there).map(|_| false),
+        None => engine.and_then(|engine| engine.liveness().jetstream_available).filter(|is_up| *is_up).map(|_| false),
     };
-    let sound = match jetstream {
-        Some(true) => Sound::Heard,
-        _ => greeting(dialable(settings.witness_listen().client), DEADLINE).await,
+    let port_status = match jetstream_available {
+        Some(true) => PortStatus::Responding,
+        _ => probe_client_port(dial_address(settings.witness_listen().client), REQUEST_TIMEOUT).await,
     };
-    Some((pid, Signs { sound, jetstream }))
+    Some((pid, Liveness { port_status, jetstream_available }))
 }
 
-fn target(settings: &Settings) -> Target {
+fn engine_target(settings: &AgentSettings) -> ProbeTarget {
     let client = match settings.engine.kind {
         EngineKind::NatsServer => Some(settings.listen.client),
         // NimsForest picks a random client port and reports it in `/varz`.
         EngineKind::Nimsforest => None,
     };
-    Target { node: settings.node.clone(), monitor: settings.listen.monitor, client }
+    ProbeTarget { node: settings.node.clone(), monitor: settings.listen.monitor, client }
 }
 
 /// Checks that the peer's cluster port is reachable. If a route to the peer exists, reaching its monitoring port is
 /// enough, because every connection to the cluster port leaves two lines in the peer's log.
-async fn reach(target: &Node, routed: bool) -> Result<(), String> {
-    if routed && knock(target.monitor(), DEADLINE / 2).await.is_ok() {
+async fn check_peer_reachable(target: &PeerNode, has_route: bool) -> Result<(), String> {
+    if has_route && try_connect(target.monitor_addr(), REQUEST_TIMEOUT / 2).await.is_ok() {
         return Ok(());
     }
-    knock(target.routes(), DEADLINE).await
+    try_connect(target.cluster_addr(), REQUEST_TIMEOUT).await
 }
 
-async fn knock(at: SocketAddr, deadline: Duration) -> Result<(), String> {
-    let port = at.port();
-    match tokio::time::timeout(deadline, TcpStream::connect(at)).await {
+async fn try_connect(address: SocketAddr, timeout: Duration) -> Result<(), String> {
+    let port = address.port();
+    match tokio::time::timeout(timeout, TcpStream::connect(address)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(err)) => Err(format!("TCP {port}: {err}")),
-        Err(_) => Err(format!("TCP {port}: connect timed out after {} s", deadline.as_secs())),
+        Err(_) => Err(format!("TCP {port}: connect timed out after {} s", timeout.as_secs())),
     }
 }
 
-async fn judge(
-    target: Node,
-    knock: Result<(), String>,
+async fn evaluate_peer(
+    target: PeerNode,
+    connect_result: Result<(), String>,
     routes: Option<&Routez>,
-    own: Option<&Entry>,
-) -> Peer {
-    let (tcp, error) = (knock.is_ok(), knock.err());
-    let routes = routes.filter(|_| tcp).map_or(&[][..], |routez| &routez.routes);
-    let stands = routes.iter().find(|route| route.remote_name == target.id.as_str());
-    let (route, rtt) = (stands.is_some(), stands.and_then(Route::round_trip));
+    own_entry: Option<&NodeEntry>,
+) -> PeerProbe {
+    let (reachable, error) = (connect_result.is_ok(), connect_result.err());
+    let routes = routes.filter(|_| reachable).map_or(&[][..], |routez| &routez.routes);
+    let peer_route = routes.iter().find(|route| route.remote_name == target.id.as_str());
+    let (has_route, rtt) = (peer_route.is_some(), peer_route.and_then(RoutezEntry::round_trip));
     // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
     // drops packets silently.
-    let silent = error.as_ref().is_some_and(|error| !error.contains("refused"));
-    let sees = match own.filter(|_| silent && !target.address.ip().is_loopback()) {
-        Some(own) => stranger::seen_as(target.agent(), own).await,
+    let is_dropped = error.as_ref().is_some_and(|error| !error.contains("refused"));
+    let unlisted_source = match own_entry.filter(|_| is_dropped && !target.address.ip().is_loopback()) {
+        Some(own_entry) => stranger::unlisted_source_address(target.agent_addr(), own_entry).await,
         None => None,
     };
     let error = match error {
-        Some(error) if sees.is_some() => {
+        Some(error) if unlisted_source.is_some() => {
             Some(format!("{error}; the peer sees a source address that is not in this node's registry entry"))
         }
-        None if !route => Some("the peer is reachable but has no route to this node".to_owned()),
+        None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
         error => error,
     };
-    Peer { node: target.id.into(), address: target.address.to_string(), tcp, route, rtt, error, sees }
+    PeerProbe { node: target.id.into(), address: target.address.to_string(), reachable, has_route, rtt, error, unlisted_source }
 }

@@ -5,42 +5,42 @@ use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::settings::Settings;
-use crate::state::{File, Kept, StateFile};
+use crate::settings::AgentSettings;
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 /// Contents of the removal marker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Removal {
+pub struct RemovalRecord {
     forest_id: String,
     node_id: String,
     time: String,
 }
 
-impl Kept for Removal {
-    const FILE: File = File::Removed;
+impl Persisted for RemovalRecord {
+    const KIND: StateFileKind = StateFileKind::RemovalMarker;
 
-    fn names(&self) -> Option<(&str, &str)> {
+    fn owner_ids(&self) -> Option<(&str, &str)> {
         Some((&self.forest_id, &self.node_id))
     }
 }
 
-pub type RemovalMarker = StateFile<Removal>;
+pub type RemovalMarker = StateFile<RemovalRecord>;
 
 impl RemovalMarker {
-    pub fn since(&self) -> Option<String> {
+    pub fn removed_at(&self) -> Option<String> {
         Some(self.read()?.time)
     }
 
     /// Writes the marker durably, with `removed_at` as the time of removal.
-    pub fn note(&self, since: &str) -> Result<(), Fault> {
-        let (forest_id, node_id) = self.whose();
-        self.write(&Removal { forest_id, node_id, time: since.to_owned() })
+    pub fn record(&self, removed_at: &str) -> Result<(), Fault> {
+        let (forest_id, node_id) = self.owner_ids();
+        self.write(&RemovalRecord { forest_id, node_id, time: removed_at.to_owned() })
     }
 }
 
 /// Returns the fault that a removed node reports.
-pub fn fault(settings: &Settings, since: &str) -> Fault {
-    let Settings { node, forest, .. } = settings;
-    let message = format!("{node} was removed from forest {forest} at {since}, so its engine is stopped");
+pub fn removed_fault(settings: &AgentSettings, removed_at: &str) -> Fault {
+    let AgentSettings { node, forest, .. } = settings;
+    let message = format!("{node} was removed from forest {forest} at {removed_at}, so its engine is stopped");
     Fault::new(Reason::Removed, message)
 }

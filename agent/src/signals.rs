@@ -2,10 +2,10 @@
 //!
 //! The signals are blocked in every thread from startup and read from the kernel's queue one at a time. The signal mask
 //! and pending signals survive an exec, so a SIGTERM that arrives while a new agent binary replaces this process
-//! reaches the new agent. ([`execute`] performs that exec and leaves the signals blocked.)
+//! reaches the new agent. ([`exec_replace`] performs that exec and leaves the signals blocked.)
 //!
 //! Child processes must start with no signals blocked, but the standard library passes the mask on. They are therefore
-//! spawned inside [`unblocked`]. A signal that arrives during that moment goes to a handler, which produces the same
+//! spawned inside [`with_signals_unblocked`]. A signal that arrives during that moment goes to a handler, which produces the same
 //! request as the queue would.
 
 use std::convert::Infallible;
@@ -26,7 +26,7 @@ use tokio::task::JoinHandle;
 
 /// A request to the reconciler, triggered by a signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Request {
+pub enum SignalRequest {
     /// Stop the child processes and exit.
     Stop,
     /// Replace this process with a new agent binary and leave the child processes running.
@@ -35,17 +35,17 @@ pub enum Request {
 
 /// The blocked signal set, and whether a stop has been requested.
 #[derive(Debug)]
-pub struct Signals {
+pub struct BlockedSignals {
     mask: SigSet,
-    stop: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
 }
 
-impl Signals {
+impl BlockedSignals {
     /// Blocks the signals in this thread and in all threads that it starts later. Call this before starting any thread.
     pub fn block() -> io::Result<Self> {
-        let mask = ours();
+        let mask = handled_signals();
         mask.thread_block()?;
-        Ok(Self { mask, stop: Arc::default() })
+        Ok(Self { mask, stop_requested: Arc::default() })
     }
 
     /// Spawns a task that forwards signals as requests. SIGTERM and SIGINT request a stop, and SIGHUP requests a
@@ -54,28 +54,28 @@ impl Signals {
         deprecated,
         reason = "the replacement API is unsafe, which this workspace forbids; SignalFd meets its contract"
     )]
-    pub fn listen(&self, requests: mpsc::UnboundedSender<Request>) -> io::Result<Listener> {
+    pub fn listen(&self, requests: mpsc::UnboundedSender<SignalRequest>) -> io::Result<SignalListener> {
         let flags = SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC;
         let queue = AsyncFd::new(SignalFd::with_flags(&self.mask, flags)?)?;
-        let mut handlers = Handlers::install()?;
-        let stop = Arc::clone(&self.stop);
-        Ok(Listener(tokio::spawn(async move {
-            let Err(err) = hand_on(&queue, &mut handlers, &stop, &requests).await;
+        let mut handlers = SignalHandlers::install()?;
+        let stop = Arc::clone(&self.stop_requested);
+        Ok(SignalListener(tokio::spawn(async move {
+            let Err(err) = forward_signals(&queue, &mut handlers, &stop, &requests).await;
             tracing::error!(%err, "failed to read signals; SIGTERM, SIGINT and SIGHUP are no longer handled");
         })))
     }
 
     /// Returns whether a stop has been requested at any time.
-    pub fn stop_was_asked(&self) -> bool {
-        self.stop.load(Ordering::Acquire)
+    pub fn is_stop_requested(&self) -> bool {
+        self.stop_requested.load(Ordering::Acquire)
     }
 }
 
 /// Handle of the task that forwards signals.
 #[derive(Debug)]
-pub struct Listener(JoinHandle<()>);
+pub struct SignalListener(JoinHandle<()>);
 
-impl Listener {
+impl SignalListener {
     /// Stops the task. After this returns, new signals stay pending in the kernel's queue.
     pub async fn close(self) {
         self.0.abort();
@@ -84,42 +84,42 @@ impl Listener {
     }
 }
 
-fn ours() -> SigSet {
+fn handled_signals() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
 }
 
 /// Runs `start` with the signals unblocked in this thread only, so that the child it spawns does not inherit the mask.
-pub fn unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
-    let before = ours().thread_swap_mask(SigmaskHow::SIG_UNBLOCK)?;
-    let started = start();
-    before.thread_set_mask()?;
-    Ok(started)
+pub fn with_signals_unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
+    let previous_mask = handled_signals().thread_swap_mask(SigmaskHow::SIG_UNBLOCK)?;
+    let result = start();
+    previous_mask.thread_set_mask()?;
+    Ok(result)
 }
 
 /// Handlers for signals that arrive while a child is being spawned.
-struct Handlers {
+struct SignalHandlers {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
     hup: tokio::signal::unix::Signal,
 }
 
-impl Handlers {
+impl SignalHandlers {
     fn install() -> io::Result<Self> {
         let [term, int, hup] = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::hangup()];
         Ok(Self { term: signal(term)?, int: signal(int)?, hup: signal(hup)? })
     }
 
     /// Waits for the next signal. Cancel safe, because each `recv` is.
-    async fn next(&mut self) -> Request {
+    async fn next_request(&mut self) -> SignalRequest {
         tokio::select! {
-            _ = self.term.recv() => Request::Stop,
-            _ = self.int.recv() => Request::Stop,
-            _ = self.hup.recv() => Request::Reload,
+            _ = self.term.recv() => SignalRequest::Stop,
+            _ = self.int.recv() => SignalRequest::Stop,
+            _ = self.hup.recv() => SignalRequest::Reload,
         }
     }
 }
 
-async fn next(queue: &AsyncFd<SignalFd>) -> io::Result<Request> {
+async fn next_request(queue: &AsyncFd<SignalFd>) -> io::Result<SignalRequest> {
     loop {
         let mut ready = queue.readable().await?;
         let Some(info) = queue.get_ref().read_signal()? else {
@@ -127,24 +127,24 @@ async fn next(queue: &AsyncFd<SignalFd>) -> io::Result<Request> {
             continue;
         };
         return Ok(match i32::try_from(info.ssi_signo).map(Signal::try_from) {
-            Ok(Ok(Signal::SIGHUP)) => Request::Reload,
-            _ => Request::Stop,
+            Ok(Ok(Signal::SIGHUP)) => SignalRequest::Reload,
+            _ => SignalRequest::Stop,
         });
     }
 }
 
-async fn hand_on(
+async fn forward_signals(
     queue: &AsyncFd<SignalFd>,
-    handlers: &mut Handlers,
+    handlers: &mut SignalHandlers,
     stop: &AtomicBool,
-    requests: &mpsc::UnboundedSender<Request>,
+    requests: &mpsc::UnboundedSender<SignalRequest>,
 ) -> io::Result<Infallible> {
     loop {
         let request = tokio::select! {
-            request = next(queue) => request?,
-            request = handlers.next() => request,
+            request = next_request(queue) => request?,
+            request = handlers.next_request() => request,
         };
-        if request == Request::Stop {
+        if request == SignalRequest::Stop {
             stop.store(true, Ordering::Release);
         }
         // Sending fails once the reconciler has exited. A stop request is still recorded above.
@@ -154,13 +154,13 @@ async fn hand_on(
 
 /// Replaces this process with `binary`, with the signals still blocked and `stdin` as its standard input. Returns only
 /// on failure.
-pub fn execute(program: &Path, args: impl IntoIterator<Item = OsString>, stdin: OwnedFd) -> io::Error {
+pub fn exec_replace(binary: &Path, args: impl IntoIterator<Item = OsString>, stdin: OwnedFd) -> io::Error {
     let run = || -> io::Result<Infallible> {
-        let program = CString::new(program.as_os_str().as_bytes())?;
+        let binary = CString::new(binary.as_os_str().as_bytes())?;
         let args = args.into_iter().map(|arg| CString::new(arg.as_bytes()));
-        let args: Vec<_> = std::iter::once(Ok(program.clone())).chain(args).collect::<Result<_, _>>()?;
+        let args: Vec<_> = std::iter::once(Ok(binary.clone())).chain(args).collect::<Result<_, _>>()?;
         rustix::stdio::dup2_stdin(stdin)?;
-        Ok(nix::unistd::execv(&program, &args)?)
+        Ok(nix::unistd::execv(&binary, &args)?)
     };
     match run() {
         Ok(never) => match never {},

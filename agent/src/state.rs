@@ -11,22 +11,22 @@ use forest_core::reason::Reason;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::fault::{Fault, chain};
-use crate::files::{FileIdentity, identity, put};
-use crate::settings::Settings;
+use crate::fault::{Fault, format_chain};
+use crate::files::{FileIdentity, file_identity, write_atomic};
+use crate::settings::AgentSettings;
 
 pub mod format;
 
 /// All state files. Each variant describes its file and what happens if the file is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum File {
+pub enum StateFileKind {
     /// Join marker. If it is lost, the store shows whether this node is a member, and no bootstrap happens without
     /// consulting the store.
-    Cluster,
+    JoinMarker,
     /// JetStream limits. If they are lost, they are taken from the running server or derived again before a start.
-    Limits,
+    JetStreamLimits,
     /// Store identity. If it is lost, the marker inside the store is used.
-    Store,
+    StoreIdentity,
     /// Server version for the downgrade guard. If it is lost, the server's log and the store are used.
     EngineVersion,
     /// Version of the server embedded in NimsForest. If it is lost, the next run of NimsForest supplies it.
@@ -34,38 +34,38 @@ pub enum File {
     /// The node's certificate. If it is lost, a new one is issued.
     Certificate,
     /// Removal marker. If it is lost, the tombstone in the registry is used.
-    Removed,
+    RemovalMarker,
     /// Leave request. If it is lost, the request is dropped.
-    Leave,
+    LeaveRequest,
     /// Restart request. If it is lost, the request is dropped.
-    Restart,
+    RestartRequest,
     /// Journal of a store import. If it is lost during an import, the operator must intervene.
-    TakeOver,
+    StoreImport,
     /// Launch digest of the engine, kept until reboot. If it is lost, the process is assumed to match the current
     /// configuration.
-    EngineStarted,
+    LaunchDigest,
     /// Pending routes of the engine, kept until reboot. If the file is lost, the engine reloads its routes once more.
-    EngineBehind,
+    PendingRoutes,
     /// Credentials that the witness has loaded, kept until reboot. If the file is lost, the witness is assumed to use
     /// the current ones.
     WitnessCredentials,
 }
 
-impl File {
-    fn path(self, Settings { state_dir, runtime_dir, .. }: &Settings) -> PathBuf {
+impl StateFileKind {
+    fn path(self, AgentSettings { state_dir, runtime_dir, .. }: &AgentSettings) -> PathBuf {
         match self {
-            Self::Cluster => state_dir.join("cluster.json"),
-            Self::Limits => state_dir.join("limits.json"),
-            Self::Store => state_dir.join("store.json"),
+            Self::JoinMarker => state_dir.join("cluster.json"),
+            Self::JetStreamLimits => state_dir.join("limits.json"),
+            Self::StoreIdentity => state_dir.join("store.json"),
             Self::EngineVersion => state_dir.join("engine-version.json"),
             Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),
             Self::Certificate => state_dir.join("certificate.json"),
-            Self::Removed => state_dir.join("removed"),
-            Self::Leave => state_dir.join("leave.json"),
-            Self::Restart => state_dir.join("restart.json"),
-            Self::TakeOver => state_dir.join("store-import.json"),
-            Self::EngineStarted => runtime_dir.join("launch-digest.json"),
-            Self::EngineBehind => runtime_dir.join("pending-routes.json"),
+            Self::RemovalMarker => state_dir.join("removed"),
+            Self::LeaveRequest => state_dir.join("leave.json"),
+            Self::RestartRequest => state_dir.join("restart.json"),
+            Self::StoreImport => state_dir.join("store-import.json"),
+            Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
+            Self::PendingRoutes => runtime_dir.join("pending-routes.json"),
             Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
         }
     }
@@ -73,22 +73,22 @@ impl File {
 
 /// Identities of the files through which commands send requests to the running agent, and the device and inode of the
 /// store directory.
-pub type Requests = ([Option<FileIdentity>; 4], Option<(u64, u64)>);
+pub type RequestFileIdentities = ([Option<FileIdentity>; 4], Option<(u64, u64)>);
 
 /// Returns the current identities of the request files and the store, for change detection. It does not read the files.
-pub fn requests(settings: &Settings) -> Requests {
-    let files = [File::Removed, File::Leave, File::Restart, File::TakeOver];
-    let store = identity(&settings.engine.data_dir).map(|(device, inode, _)| (device, inode));
-    (files.map(|file| identity(&file.path(settings))), store)
+pub fn request_file_identities(settings: &AgentSettings) -> RequestFileIdentities {
+    let files = [StateFileKind::RemovalMarker, StateFileKind::LeaveRequest, StateFileKind::RestartRequest, StateFileKind::StoreImport];
+    let store = file_identity(&settings.engine.data_dir).map(|(device, inode, _)| (device, inode));
+    (files.map(|file| file_identity(&file.path(settings))), store)
 }
 
 /// A value that is persisted in a state file.
-pub trait Kept: Serialize + DeserializeOwned {
-    const FILE: File;
+pub trait Persisted: Serialize + DeserializeOwned {
+    const KIND: StateFileKind;
 
     /// Returns the forest and node ids in the value, if it has them. A file left in `state_dir` by another node is
     /// ignored.
-    fn names(&self) -> Option<(&str, &str)> {
+    fn owner_ids(&self) -> Option<(&str, &str)> {
         None
     }
 }
@@ -98,17 +98,17 @@ pub struct StateFile<T> {
     path: PathBuf,
     forest: ForestId,
     node: NodeId,
-    kept: PhantomData<T>,
+    value_type: PhantomData<T>,
 }
 
-impl<T: Kept> StateFile<T> {
-    pub fn new(settings: &Settings) -> Self {
+impl<T: Persisted> StateFile<T> {
+    pub fn new(settings: &AgentSettings) -> Self {
         let (forest, node) = (settings.forest.clone(), settings.node.clone());
-        Self { path: T::FILE.path(settings), forest, node, kept: PhantomData }
+        Self { path: T::KIND.path(settings), forest, node, value_type: PhantomData }
     }
 
     /// Returns this state file with a different path.
-    pub fn at(self, path: PathBuf) -> Self {
+    pub fn with_path(self, path: PathBuf) -> Self {
         Self { path, ..self }
     }
 
@@ -117,27 +117,27 @@ impl<T: Kept> StateFile<T> {
     }
 
     /// Returns the ids of the forest and node that own the file.
-    pub(crate) fn whose(&self) -> (String, String) {
+    pub(crate) fn owner_ids(&self) -> (String, String) {
         (self.forest.to_string(), self.node.to_string())
     }
 
     /// Reads the file. Returns `None` if it is missing, unreadable, damaged or belongs to another node.
     pub fn read(&self) -> Option<T> {
-        self.look().ok().flatten()
+        self.try_read().ok().flatten()
     }
 
     /// Reads the file like `read`, but returns an error for an I/O failure instead of treating the file as missing.
-    pub fn look(&self) -> Result<Option<T>, Fault> {
+    pub fn try_read(&self) -> Result<Option<T>, Fault> {
         let path = self.path.display();
         let bytes = match fs::read(&self.path) {
             Ok(bytes) => bytes,
             Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(err) => return Err(Fault::new(Reason::StateDir, format!("cannot read {path}: {err}"))),
         };
-        let said = serde_json::from_slice::<T>(&bytes);
-        let said = said.inspect_err(|err| tracing::debug!(%path, %err, "ignoring corrupt state file")).ok();
-        let mine = (self.forest.as_str(), self.node.as_str());
-        Ok(said.filter(|said| said.names().is_none_or(|names| names == mine)))
+        let value = serde_json::from_slice::<T>(&bytes);
+        let value = value.inspect_err(|err| tracing::debug!(%path, %err, "ignoring corrupt state file")).ok();
+        let own_ids = (self.forest.as_str(), self.node.as_str());
+        Ok(value.filter(|value| value.owner_ids().is_none_or(|ids| ids == own_ids)))
     }
 
     /// Returns whether the file exists but cannot be parsed.
@@ -147,12 +147,12 @@ impl<T: Kept> StateFile<T> {
 
     /// Writes the file durably. A file that already has these contents is left untouched.
     pub fn write(&self, value: &T) -> Result<(), Fault> {
-        let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, chain(err));
+        let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
         let text = serde_json::to_vec(value).map_err(|err| fault(&err))?;
-        if fs::read(&self.path).is_ok_and(|found| found == text) {
+        if fs::read(&self.path).is_ok_and(|existing| existing == text) {
             return Ok(());
         }
-        put(&self.path, &text, 0o600).map_err(|err| fault(&err))
+        write_atomic(&self.path, &text, 0o600).map_err(|err| fault(&err))
     }
 
     /// Deletes the file. A missing file is not an error.

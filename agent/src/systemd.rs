@@ -2,39 +2,39 @@
 
 use sd_notify::NotifyState;
 
-use crate::node::Findings;
+use crate::node::CheckResults;
 
 /// Sends notifications to systemd through `NOTIFY_SOCKET`. It does nothing if that variable is not set.
 #[derive(Debug, Clone, Copy)]
-pub struct Notifier {
-    watchdog: bool,
+pub struct SystemdNotifier {
+    watchdog_enabled: bool,
 }
 
-impl Notifier {
+impl SystemdNotifier {
     /// Creates a notifier, reading from the environment whether systemd's watchdog is enabled.
-    pub fn of_process() -> Self {
-        Self { watchdog: sd_notify::watchdog_enabled().is_some() }
+    pub fn from_env() -> Self {
+        Self { watchdog_enabled: sd_notify::watchdog_enabled().is_some() }
     }
 
     /// Reports that the reconciler and `/health` are running.
-    pub fn ready(self) {
+    pub fn notify_ready(self) {
         send(&[NotifyState::Ready, NotifyState::Status("reconciling")]);
     }
 
     /// Pings systemd's watchdog, if it is enabled, to show that the reconciler is making progress.
-    pub fn alive(self) {
-        if self.watchdog {
+    pub fn ping_watchdog(self) {
+        if self.watchdog_enabled {
             send(&[NotifyState::Watchdog]);
         }
     }
 
     /// Sets the line that `systemctl status` shows. [`status_text`] builds the text.
-    pub fn status(self, text: &str) {
+    pub fn set_status(self, text: &str) {
         send(&[NotifyState::Status(text)]);
     }
 
     /// Reports that a new agent binary is replacing this process.
-    pub fn reloading(self) {
+    pub fn notify_reloading(self) {
         match NotifyState::monotonic_usec_now() {
             Ok(now) => send(&[NotifyState::Reloading, now]),
             Err(_) => send(&[NotifyState::Reloading]),
@@ -42,17 +42,17 @@ impl Notifier {
     }
 
     /// Reports that the agent is stopping its child processes.
-    pub fn stopping(self) {
+    pub fn notify_stopping(self) {
         send(&[NotifyState::Stopping]);
     }
 }
 
 /// Returns the status line: the current step, followed by the first check that does not pass.
-pub fn status_text(step: &str, findings: &Findings) -> String {
-    let ill = findings.iter().into_iter().find(|(_, finding)| finding.reason.is_some());
-    match ill {
+pub fn status_text(step: &str, checks: &CheckResults) -> String {
+    let first_problem = checks.iter().into_iter().find(|(_, check)| check.reason.is_some());
+    match first_problem {
         None => step.to_owned(),
-        Some((key, finding)) => format!("{step}; {key}: {}", finding.output),
+        Some((key, check)) => format!("{step}; {key}: {}", check.output),
     }
 }
 

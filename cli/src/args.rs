@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The output format of a command's result.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
-pub enum Form {
+pub enum OutputFormat {
     /// Human-readable tables
     #[default]
     Table,
@@ -24,10 +24,10 @@ pub enum Form {
 
 /// Options that every command accepts.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Global {
+pub struct GlobalArgs {
     /// Output format
     #[arg(long, short, global = true, value_enum, value_name = "FORMAT", default_value_t)]
-    pub output: Form,
+    pub output: OutputFormat,
     /// Shorthand for -o json
     #[arg(long, global = true, conflicts_with = "output")]
     pub json: bool,
@@ -48,7 +48,7 @@ pub struct Global {
 /// Who may reach the NATS monitoring port (8222) of new machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Monitoring {
+pub enum MonitoringAccess {
     /// Any address
     #[default]
     Open,
@@ -59,7 +59,7 @@ pub enum Monitoring {
 /// Environment variables and files for the engines. Values are never passed as arguments, because every local
 /// user can read those.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Gifts {
+pub struct LaunchOptionArgs {
     /// Pass this variable from your environment to the engines; repeatable
     #[arg(long, value_name = "NAME")]
     pub env: Vec<String>,
@@ -73,18 +73,18 @@ pub struct Gifts {
     pub files: Vec<PathBuf>,
 }
 
-impl Global {
+impl GlobalArgs {
     /// Returns the output format. `--json` selects JSON.
     #[must_use]
-    pub fn form(&self) -> Form {
-        if self.json { Form::Json } else { self.output }
+    pub fn output_format(&self) -> OutputFormat {
+        if self.json { OutputFormat::Json } else { self.output }
     }
 }
 
-impl Gifts {
+impl LaunchOptionArgs {
     /// Renders these options as command-line arguments, each with a leading space, for a suggested retry command.
     #[must_use]
-    pub fn again(&self) -> String {
+    pub fn to_command_line(&self) -> String {
         let env = self.env.iter().map(|name| format!(" --env {name}"));
         let file = self.env_file.iter().map(|path| format!(" --env-file {}", path.display()));
         let files = self.files.iter().map(|path| format!(" --file {}", path.display()));
@@ -94,32 +94,32 @@ impl Gifts {
 
 /// The `--timeout` option.
 #[derive(Debug, Clone, Copy, Args)]
-pub struct Timeout {
+pub struct TimeoutArg {
     /// Maximum wait for the nodes to become healthy (default: 60s; on remote machines, 15m for new nodes and
     /// 5m for each upgraded node)
-    #[arg(long = "timeout", value_name = "DURATION", value_parser = patience)]
+    #[arg(long = "timeout", value_name = "DURATION", value_parser = parse_timeout)]
     pub limit: Option<Duration>,
 }
 
 /// Parses a timeout between one second and one hour, such as `60`, `60s` or `2m`.
-fn patience(text: &str) -> Result<Duration, String> {
-    match time::span(text)? {
-        limit if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&limit) => Ok(limit),
+fn parse_timeout(text: &str) -> Result<Duration, String> {
+    match time::parse_duration(text)? {
+        timeout if (Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) => Ok(timeout),
         _ => Err("the timeout must be between 1s and 1h".to_owned()),
     }
 }
 
-impl Timeout {
+impl TimeoutArg {
     /// Returns the value of `--timeout`, or the given default if the flag is absent.
     #[must_use]
-    pub fn or(self, usual: Duration) -> Duration {
-        self.limit.unwrap_or(usual)
+    pub fn unwrap_or(self, default: Duration) -> Duration {
+        self.limit.unwrap_or(default)
     }
 }
 
 /// The binaries that nodes run, and the existing machines to run them on.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Programs {
+pub struct BinaryArgs {
     /// Path of forest-agent (default: next to morpheus, then in PATH)
     #[arg(long, value_name = "FILE")]
     pub agent_binary: Option<PathBuf>,
@@ -136,29 +136,29 @@ pub struct Programs {
     pub machines: Vec<String>,
 }
 
-impl Programs {
+impl BinaryArgs {
     /// Returns whether any binary was named on the command line.
     #[must_use]
-    pub fn is_any(&self) -> bool {
+    pub fn has_binary_path(&self) -> bool {
         self.agent_binary.is_some() || self.engine_binary.is_some() || self.forest_binary.is_some()
     }
 }
 
 /// Maximum length of a forest name. It leaves room for `<forest>-node-<n>` to be a valid node ID.
-const MAX_NAME: usize = 40;
+const MAX_FOREST_NAME_LEN: usize = 40;
 
 /// Parses a forest name and enforces the length limit.
-pub(crate) fn forest_name(text: &str) -> Result<ForestId, String> {
+pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, String> {
     let name: ForestId = text.parse().map_err(|err: forest_core::id::IdError| err.to_string())?;
-    if text.len() > MAX_NAME {
-        return Err(format!("a forest name may have at most {MAX_NAME} characters, but this one has {}", text.len()));
+    if text.len() > MAX_FOREST_NAME_LEN {
+        return Err(format!("a forest name may have at most {MAX_FOREST_NAME_LEN} characters, but this one has {}", text.len()));
     }
     Ok(name)
 }
 
 /// Returns the ID of the `n`th node of a forest, or `None` if the result is not a valid ID.
 #[must_use]
-pub fn node_name(forest: &ForestId, n: u64) -> Option<NodeId> {
+pub fn nth_node_id(forest: &ForestId, n: u64) -> Option<NodeId> {
     format!("{forest}-node-{n}").parse().ok()
 }
 
@@ -168,10 +168,10 @@ mod tests {
 
     #[test]
     fn forest_name_limit_leaves_room_for_node_ids() {
-        assert!(forest_name(&"a".repeat(40)).is_ok());
-        assert!(forest_name(&"a".repeat(41)).unwrap_err().contains("41"));
-        assert!(forest_name("Grove").unwrap_err().contains("capital"));
-        let longest = forest_name(&"a".repeat(40)).unwrap();
-        assert!(node_name(&longest, u64::MAX).is_none() || node_name(&longest, 9999).is_some());
+        assert!(parse_forest_name(&"a".repeat(40)).is_ok());
+        assert!(parse_forest_name(&"a".repeat(41)).unwrap_err().contains("41"));
+        assert!(parse_forest_name("Grove").unwrap_err().contains("capital"));
+        let longest = parse_forest_name(&"a".repeat(40)).unwrap();
+        assert!(nth_node_id(&longest, u64::MAX).is_none() || nth_node_id(&longest, 9999).is_some());
     }
 }

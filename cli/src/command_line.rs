@@ -10,13 +10,13 @@ use forest_core::reason::Reason;
 use serde_json::json;
 
 use crate::commands::{Cli, Command};
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, CliError};
 use crate::ui;
 
 /// A command line that runs no command: a request for help or the version, or a usage error.
 #[derive(Debug)]
-pub struct Refusal {
-    clap: clap::Error,
+pub struct ParseExit {
+    error: clap::Error,
     json: bool,
 }
 
@@ -26,72 +26,72 @@ pub struct Refusal {
 /// `shrink` destroy data, so they always require an explicit name.
 ///
 /// # Errors
-/// Returns a [`Refusal`] for a usage error, and also if help or the version was requested.
+/// Returns a [`ParseExit`] for a usage error, and also if help or the version was requested.
 pub fn parse(
     arguments: impl IntoIterator<Item = OsString>,
-    usual: impl FnOnce() -> Option<String>,
-) -> Result<(Cli, Vec<OsString>), Box<Refusal>> {
+    default_forest: impl FnOnce() -> Option<String>,
+) -> Result<(Cli, Vec<OsString>), Box<ParseExit>> {
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     let parsed = Cli::try_parse_from(&arguments);
-    if parsed.as_ref().is_err_and(lacks_a_forest)
-        && let Some(forest) = usual()
+    if parsed.as_ref().is_err_and(is_missing_forest_error)
+        && let Some(forest) = default_forest()
     {
         arguments.push(forest.into());
-        let meant = Cli::try_parse_from(&arguments).ok();
+        let with_default = Cli::try_parse_from(&arguments).ok();
         if let Some(cli) =
-            meant.filter(|cli| !matches!(cli.command, Command::Teardown(_) | Command::Shrink(_)))
+            with_default.filter(|cli| !matches!(cli.command, Command::Teardown(_) | Command::Shrink(_)))
         {
             return Ok((cli, arguments));
         }
     }
     match parsed {
         Ok(cli) => Ok((cli, arguments)),
-        Err(clap) => Err(Box::new(Refusal { clap, json: is_for_programs(&arguments) })),
+        Err(error) => Err(Box::new(ParseExit { error, json: requests_structured_output(&arguments) })),
     }
 }
 
 /// Returns whether an unparsable command line requests JSON or YAML. A JSON error serves both, because JSON is valid
 /// YAML.
-fn is_for_programs(arguments: &[OsString]) -> bool {
-    let words: Vec<_> = arguments.iter().map(|word| word.to_string_lossy()).collect();
-    let forms = ["json", "yaml"];
-    let alone = |word: &str| {
-        let form = word.strip_prefix("--output=").or_else(|| word.strip_prefix("-o"));
-        word == "--json" || form.is_some_and(|form| forms.contains(&form.trim_start_matches('=')))
+fn requests_structured_output(arguments: &[OsString]) -> bool {
+    let args: Vec<_> = arguments.iter().map(|arg| arg.to_string_lossy()).collect();
+    let formats = ["json", "yaml"];
+    let is_format_flag = |arg: &str| {
+        let format = arg.strip_prefix("--output=").or_else(|| arg.strip_prefix("-o"));
+        arg == "--json" || format.is_some_and(|format| formats.contains(&format.trim_start_matches('=')))
     };
-    words.iter().any(|word| alone(word))
-        || words.windows(2).any(|pair| ["-o", "--output"].contains(&&*pair[0]) && forms.contains(&&*pair[1]))
+    args.iter().any(|arg| is_format_flag(arg))
+        || args.windows(2).any(|pair| ["-o", "--output"].contains(&&*pair[0]) && formats.contains(&&*pair[1]))
 }
 
-fn lacks_a_forest(err: &clap::Error) -> bool {
-    let lacks = err.get(ContextKind::InvalidArg);
+fn is_missing_forest_error(err: &clap::Error) -> bool {
+    let missing = err.get(ContextKind::InvalidArg);
     err.kind() == ErrorKind::MissingRequiredArgument
-        && matches!(lacks, Some(ContextValue::Strings(names)) if names.as_slice() == ["<FOREST>"])
+        && matches!(missing, Some(ContextValue::Strings(names)) if names.as_slice() == ["<FOREST>"])
 }
 
-impl Refusal {
+impl ParseExit {
     /// Prints help to stdout or a usage error to stderr, and returns the exit code. If machine-readable output was
     /// requested, the error goes to stdout as JSON.
-    pub fn show(&self) -> ExitCode {
-        if self.json && self.clap.use_stderr() {
-            let failure = Failure::new(Reason::Usage, self.clap.render().to_string().trim());
-            let text = json!({"error": failure.json()});
+    pub fn print(&self) -> ExitCode {
+        if self.json && self.error.use_stderr() {
+            let error = CliError::new(Reason::Usage, self.error.render().to_string().trim());
+            let text = json!({"error": error.to_json()});
             // The exit code reports the failure even if printing fails.
-            let _ = ui::print(&format!("{text:#}"));
-            return ExitCode::from(Exit::Usage as u8);
+            let _ = ui::print_stdout(&format!("{text:#}"));
+            return ExitCode::from(ExitKind::Usage as u8);
         }
-        let exit = match self.clap.print() {
-            _ if self.clap.use_stderr() => {
-                if lacks_a_forest(&self.clap) {
-                    ui::note("\nto see the existing forests, run `morpheus list`", "\n");
+        let exit = match self.error.print() {
+            _ if self.error.use_stderr() => {
+                if is_missing_forest_error(&self.error) {
+                    ui::print_stderr("\nto see the existing forests, run `morpheus list`", "\n");
                 }
-                Exit::Usage
+                ExitKind::Usage
             }
             Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
-                ui::note(&format!("error: failed to write to standard output: {err}"), "\n");
-                Exit::Failed
+                ui::print_stderr(&format!("error: failed to write to standard output: {err}"), "\n");
+                ExitKind::Failed
             }
-            _ => Exit::Done,
+            _ => ExitKind::Success,
         };
         ExitCode::from(exit as u8)
     }
@@ -101,7 +101,7 @@ impl Refusal {
 mod tests {
     use super::*;
 
-    fn parsed(line: &str) -> Result<Cli, Box<Refusal>> {
+    fn parse_line(line: &str) -> Result<Cli, Box<ParseExit>> {
         parse(line.split(' ').map(OsString::from), || Some("grove".to_owned())).map(|(cli, _)| cli)
     }
 
@@ -116,24 +116,24 @@ mod tests {
             ("morpheus statsu json", false),
             ("morpheus status grove --json -o yaml", true),
         ] {
-            assert_eq!(parsed(line).unwrap_err().json, json, "{line}");
+            assert_eq!(parse_line(line).unwrap_err().json, json, "{line}");
         }
     }
 
     #[test]
     fn default_forest_is_used_when_none_is_named_except_for_destructive_commands() {
         assert!(
-            matches!(parsed("morpheus status").unwrap().command, Command::Status(args) if args.forest == "grove")
+            matches!(parse_line("morpheus status").unwrap().command, Command::Status(args) if args.forest == "grove")
         );
         assert!(
-            matches!(parsed("morpheus logs -f").unwrap().command, Command::Logs(args) if args.forest == "grove")
+            matches!(parse_line("morpheus logs -f").unwrap().command, Command::Logs(args) if args.forest == "grove")
         );
         assert!(
-            matches!(parsed("morpheus status elm").unwrap().command, Command::Status(args) if args.forest == "elm")
+            matches!(parse_line("morpheus status elm").unwrap().command, Command::Status(args) if args.forest == "elm")
         );
-        for refused in ["morpheus teardown", "morpheus teardown --yes", "morpheus shrink", "morpheus statsu"]
+        for line in ["morpheus teardown", "morpheus teardown --yes", "morpheus shrink", "morpheus statsu"]
         {
-            parsed(refused).unwrap_err();
+            parse_line(line).unwrap_err();
         }
     }
 }

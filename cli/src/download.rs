@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_core::error::innermost;
+use forest_core::error::root_cause_message;
 use reqwest::StatusCode;
 use reqwest::redirect::Policy;
 use url::{Host, Url};
@@ -25,22 +25,22 @@ pub enum DownloadError {
 
 impl From<reqwest::Error> for DownloadError {
     fn from(err: reqwest::Error) -> Self {
-        Self::Transfer(innermost(&err.without_url()))
+        Self::Transfer(root_cause_message(&err.without_url()))
     }
 }
 
 /// How well a connection is protected against tampering, from least to most.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Protection {
+pub enum TransportSecurity {
     Unprotected,
     /// Plain HTTP that does not leave this machine.
     Loopback,
     Tls,
 }
 
-impl Protection {
+impl TransportSecurity {
     /// Returns the protection of a connection to `url`.
-    pub fn of(url: &Url) -> Self {
+    pub fn for_url(url: &Url) -> Self {
         match (url.scheme(), url.host()) {
             ("https", _) => Self::Tls,
             ("http", Some(Host::Ipv4(ip))) if ip.is_loopback() => Self::Loopback,
@@ -65,11 +65,11 @@ pub async fn get(
 ) -> Result<Vec<u8>, DownloadError> {
     let redirects = Policy::custom(|attempt| match check_redirect(attempt.previous(), attempt.url()) {
         Ok(()) => attempt.follow(),
-        Err(reason) => attempt.error(reason),
+        Err(cause) => attempt.error(cause),
     });
     let mut client =
         reqwest::Client::builder().connect_timeout(timeout).read_timeout(timeout).redirect(redirects);
-    if Protection::of(url) == Protection::Loopback {
+    if TransportSecurity::for_url(url) == TransportSecurity::Loopback {
         // A proxy would carry the unencrypted request off this machine.
         client = client.no_proxy();
     }
@@ -94,7 +94,7 @@ fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
     if visited.len() > MAX_REDIRECTS {
         return Err("too many redirects");
     }
-    if visited.iter().any(|url| Protection::of(url) > Protection::of(next)) {
+    if visited.iter().any(|url| TransportSecurity::for_url(url) > TransportSecurity::for_url(next)) {
         return Err("refused a redirect to an unencrypted connection");
     }
     Ok(())
@@ -104,20 +104,20 @@ fn check_redirect(visited: &[Url], next: &Url) -> Result<(), &'static str> {
 mod tests {
     use super::*;
 
-    fn follows(from: &str, to: &str) -> bool {
+    fn is_redirect_allowed(from: &str, to: &str) -> bool {
         check_redirect(&[from.parse().unwrap()], &to.parse().unwrap()).is_ok()
     }
 
     #[test]
     fn redirect_from_https_to_http_is_refused() {
-        assert!(!follows("https://a.example/file", "http://a.example/file"));
-        assert!(!follows("https://a.example/file", "http://127.0.0.1/file"));
+        assert!(!is_redirect_allowed("https://a.example/file", "http://a.example/file"));
+        assert!(!is_redirect_allowed("https://a.example/file", "http://127.0.0.1/file"));
     }
 
     #[test]
     fn redirect_that_keeps_or_adds_protection_is_followed() {
-        assert!(follows("https://a.example/file", "https://b.example/file"));
-        assert!(follows("http://a.example/file", "http://b.example/file"));
-        assert!(follows("http://[::1]/file", "https://b.example/file"));
+        assert!(is_redirect_allowed("https://a.example/file", "https://b.example/file"));
+        assert!(is_redirect_allowed("http://a.example/file", "http://b.example/file"));
+        assert!(is_redirect_allowed("http://[::1]/file", "https://b.example/file"));
     }
 }

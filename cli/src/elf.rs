@@ -8,17 +8,17 @@ use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _}
 
 /// CPU architecture of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Architecture {
+pub(crate) enum CpuArchitecture {
     /// The API's `x86`.
     X86,
     /// The API's `arm`.
     Arm,
 }
 
-impl Architecture {
+impl CpuArchitecture {
     /// Parses the API's name for an architecture.
-    pub(crate) fn of_api(word: &str) -> Option<Self> {
-        match word {
+    pub(crate) fn from_api_name(name: &str) -> Option<Self> {
+        match name {
             "x86" => Some(Self::X86),
             "arm" => Some(Self::Arm),
             _ => None,
@@ -26,7 +26,7 @@ impl Architecture {
     }
 
     /// Parses a target name, `x86_64` or `aarch64`.
-    pub(crate) fn of_name(name: &str) -> Option<Self> {
+    pub(crate) fn from_target_name(name: &str) -> Option<Self> {
         [Self::X86, Self::Arm].into_iter().find(|architecture| architecture.name() == name)
     }
 
@@ -39,7 +39,7 @@ impl Architecture {
     }
 }
 
-impl fmt::Display for Architecture {
+impl fmt::Display for CpuArchitecture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }
@@ -47,9 +47,9 @@ impl fmt::Display for Architecture {
 
 /// A version of the GNU C library.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Glibc(pub u32, pub u32);
+pub(crate) struct GlibcVersion(pub u32, pub u32);
 
-impl fmt::Display for Glibc {
+impl fmt::Display for GlibcVersion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.0, self.1)
     }
@@ -57,11 +57,11 @@ impl fmt::Display for Glibc {
 
 /// Platform requirements of an executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Needs {
+pub(crate) struct PlatformRequirements {
     /// Required CPU architecture.
-    pub architecture: Architecture,
+    pub architecture: CpuArchitecture,
     /// Minimum glibc version, or `None` if the executable does not need glibc.
-    pub glibc: Option<Glibc>,
+    pub glibc: Option<GlibcVersion>,
 }
 
 /// Reason why a file's requirements cannot be determined.
@@ -72,7 +72,7 @@ pub(crate) enum ElfError {
     NotElf(String),
     /// The architecture is unsupported. Holds the ELF machine number.
     #[error("is built for an unsupported CPU architecture (ELF machine {0})")]
-    Machine(u16),
+    UnsupportedMachine(u16),
 }
 
 impl From<object::read::Error> for ElfError {
@@ -82,7 +82,7 @@ impl From<object::read::Error> for ElfError {
 }
 
 /// Parses an executable and returns its requirements.
-pub(crate) fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
+pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<PlatformRequirements, ElfError> {
     let header = FileHeader64::<Endianness>::parse(bytes)?;
     let endian = header.endian()?;
     let kind = header.e_type(endian);
@@ -90,9 +90,9 @@ pub(crate) fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
         return Err(ElfError::NotElf("it is an object file or a core dump".to_owned()));
     }
     let architecture = match header.e_machine(endian) {
-        EM_X86_64 => Architecture::X86,
-        EM_AARCH64 => Architecture::Arm,
-        other => return Err(ElfError::Machine(other)),
+        EM_X86_64 => CpuArchitecture::X86,
+        EM_AARCH64 => CpuArchitecture::Arm,
+        other => return Err(ElfError::UnsupportedMachine(other)),
     };
     let sections = header.sections(endian, bytes)?;
     let mut glibc = None;
@@ -102,11 +102,11 @@ pub(crate) fn needs(bytes: &[u8]) -> Result<Needs, ElfError> {
         while let Some((_, mut versions)) = libraries.next()? {
             while let Some(version) = versions.next()? {
                 let name = version.name(endian, strings)?;
-                glibc = glibc.max(std::str::from_utf8(name).ok().and_then(glibc_of));
+                glibc = glibc.max(std::str::from_utf8(name).ok().and_then(parse_glibc_version));
             }
         }
     }
-    Ok(Needs { architecture, glibc })
+    Ok(PlatformRequirements { architecture, glibc })
 }
 
 /// Returns whether `bytes` is an ELF file that contains all of its segments, which a truncated executable does not.
@@ -118,13 +118,13 @@ pub(crate) fn is_complete(bytes: &[u8]) -> bool {
 }
 
 /// Parses a symbol version such as `GLIBC_2.34` or `GLIBC_2.2.5`. The patch number is ignored.
-fn glibc_of(name: &str) -> Option<Glibc> {
+fn parse_glibc_version(name: &str) -> Option<GlibcVersion> {
     let mut numbers = name.strip_prefix("GLIBC_")?.split('.');
-    Some(Glibc(numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
+    Some(GlibcVersion(numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
 /// Returns the glibc version of a Hetzner image, or `None` if the image is unknown.
-pub(crate) fn glibc_of_image(image: &str) -> Option<Glibc> {
+pub(crate) fn image_glibc_version(image: &str) -> Option<GlibcVersion> {
     // A distribution release keeps the glibc version that it shipped with.
     let minor = match image {
         "debian-11" => 31,
@@ -134,7 +134,7 @@ pub(crate) fn glibc_of_image(image: &str) -> Option<Glibc> {
         "debian-13" => 41,
         _ => return None,
     };
-    Some(Glibc(2, minor))
+    Some(GlibcVersion(2, minor))
 }
 
 #[cfg(test)]
@@ -145,25 +145,25 @@ mod tests {
 
     #[test]
     fn test_binary_requires_the_host_architecture() {
-        let own = std::fs::read(std::env::current_exe().unwrap()).unwrap();
-        let needs = needs(&own).unwrap();
-        assert_eq!(needs.architecture.name(), std::env::consts::ARCH);
-        assert!(needs.glibc.is_none_or(|glibc| glibc >= Glibc(2, 2)), "{needs:?}");
+        let test_binary = std::fs::read(std::env::current_exe().unwrap()).unwrap();
+        let requirements = parse_requirements(&test_binary).unwrap();
+        assert_eq!(requirements.architecture.name(), std::env::consts::ARCH);
+        assert!(requirements.glibc.is_none_or(|glibc| glibc >= GlibcVersion(2, 2)), "{requirements:?}");
     }
 
     #[test]
     fn non_executables_are_rejected() {
         for bytes in [&b""[..], b"#!/bin/sh\n", b"\x7fELF", b"MZ"] {
-            assert!(matches!(needs(bytes), Err(ElfError::NotElf(_))));
+            assert!(matches!(parse_requirements(bytes), Err(ElfError::NotElf(_))));
         }
     }
 
     #[test]
     fn versions_compare_by_number() {
-        assert_eq!(glibc_of("GLIBC_2.2.5"), Some(Glibc(2, 2)));
-        assert!(glibc_of("GLIBC_2.9") < glibc_of("GLIBC_2.34"));
-        assert_eq!((glibc_of("GLIBC_PRIVATE"), glibc_of("GCC_3.0")), (None, None));
-        assert!(glibc_of_image("debian-12") < glibc_of_image("ubuntu-24.04"));
+        assert_eq!(parse_glibc_version("GLIBC_2.2.5"), Some(GlibcVersion(2, 2)));
+        assert!(parse_glibc_version("GLIBC_2.9") < parse_glibc_version("GLIBC_2.34"));
+        assert_eq!((parse_glibc_version("GLIBC_PRIVATE"), parse_glibc_version("GCC_3.0")), (None, None));
+        assert!(image_glibc_version("debian-12") < image_glibc_version("ubuntu-24.04"));
     }
 
     proptest! {
@@ -172,7 +172,7 @@ mod tests {
             if elf {
                 bytes.splice(0..0, *b"\x7fELF\x02\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x02\x00\x3e\x00");
             }
-            let _ = needs(&bytes);
+            let _ = parse_requirements(&bytes);
         }
     }
 }

@@ -7,7 +7,7 @@ use forest_core::secret::Secret;
 
 /// Returns whether a variable is reserved for morpheus. The configuration may refer to such a variable, and it is not
 /// passed on to other programs.
-pub fn is_own(name: &str) -> bool {
+pub fn is_reserved(name: &str) -> bool {
     ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"].contains(&name)
         || name.starts_with("MORPHEUS_")
 }
@@ -18,11 +18,11 @@ pub struct Environment(HashMap<String, Secret>);
 
 impl Environment {
     /// Reads the environment of this process. Variables that are not valid UTF-8 are ignored.
-    pub fn of_process() -> Self {
-        let text = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
+    pub fn from_process() -> Self {
+        let to_utf8 = |(name, value): (std::ffi::OsString, std::ffi::OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?.into()))
         };
-        Self(std::env::vars_os().filter_map(text).collect())
+        Self(std::env::vars_os().filter_map(to_utf8).collect())
     }
 
     /// Returns the value of a variable that is set and not empty.
@@ -31,8 +31,8 @@ impl Environment {
     }
 
     /// Returns the names of the set variables that are reserved for morpheus.
-    pub fn own_names(&self) -> Vec<String> {
-        self.0.keys().filter(|name| is_own(name)).cloned().collect()
+    pub fn reserved_names(&self) -> Vec<String> {
+        self.0.keys().filter(|name| is_reserved(name)).cloned().collect()
     }
 
     /// Returns the directories in which to search for binaries, in order.
@@ -52,9 +52,9 @@ impl Environment {
     }
 
     /// Returns an XDG base directory: `variable` if it is an absolute path, or else `default` under the home directory.
-    pub fn xdg(&self, variable: &str, default: &str) -> Option<PathBuf> {
-        let given = self.get(variable).map(PathBuf::from);
-        given
+    pub fn xdg_dir(&self, variable: &str, default: &str) -> Option<PathBuf> {
+        let configured = self.get(variable).map(PathBuf::from);
+        configured
             .filter(|path| path.is_absolute())
             .or_else(|| Some(PathBuf::from(self.get("HOME")?).join(default)))
     }
@@ -62,8 +62,8 @@ impl Environment {
 
 impl<const N: usize> From<[(&str, &str); N]> for Environment {
     fn from(pairs: [(&str, &str); N]) -> Self {
-        let own = |(name, value): (&str, &str)| (name.to_owned(), value.into());
-        Self(pairs.into_iter().map(own).collect())
+        let to_owned = |(name, value): (&str, &str)| (name.to_owned(), value.into());
+        Self(pairs.into_iter().map(to_owned).collect())
     }
 }
 
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn xdg_directory_ignores_relative_paths() {
-        let dir = |pairs: [(&str, &str); 2]| Environment::from(pairs).xdg("XDG_STATE_HOME", ".local/state");
+        let dir = |pairs: [(&str, &str); 2]| Environment::from(pairs).xdg_dir("XDG_STATE_HOME", ".local/state");
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "/s")]), Some("/s".into()));
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "s")]), Some("/h/.local/state".into()));
         assert_eq!(dir([("HOME", ""), ("XDG_STATE_HOME", "")]), None);

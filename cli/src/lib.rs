@@ -44,20 +44,20 @@ use provider::local::launch;
 /// Parses the command line, runs the command, prints its outcome and returns the exit code.
 pub fn main() -> ExitCode {
     forest_core::umask::restrict();
-    let words: Vec<OsString> = std::env::args_os().collect();
-    if let Some(code) = launch::detached(&words) {
+    let args: Vec<OsString> = std::env::args_os().collect();
+    if let Some(code) = launch::exec_if_detach_invocation(&args) {
         return code;
     }
-    let environment = Environment::of_process();
-    if let Some(code) = completions::answer(&environment, &words) {
+    let environment = Environment::from_process();
+    if let Some(code) = completions::handle_request(&environment, &args) {
         return code;
     }
-    match command_line::parse(words.iter().cloned(), || commands::meant(&environment)) {
-        Ok((cli, words)) => {
-            let ui = ui::Ui::new(&cli.global, &environment, words);
+    match command_line::parse(args.iter().cloned(), || commands::default_forest(&environment)) {
+        Ok((cli, args)) => {
+            let ui = ui::Ui::new(&cli.global, &environment, args);
             work::run(cli, environment, &ui)
         }
-        Err(refusal) => refusal.show(),
+        Err(exit) => exit.print(),
     }
 }
 

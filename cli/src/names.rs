@@ -5,31 +5,31 @@ use std::path::Path;
 
 use forest_core::id::ForestId;
 
-const FIRST: [&str; 16] = [
+const ADJECTIVES: [&str; 16] = [
     "amber", "autumn", "clear", "deep", "early", "gentle", "golden", "green", "hidden", "misty", "mossy",
     "quiet", "silver", "sunny", "wild", "young",
 ];
-const SECOND: [&str; 16] = [
+const NOUNS: [&str; 16] = [
     "alder", "beech", "birch", "cedar", "elm", "fern", "glade", "grove", "hazel", "larch", "maple", "oak",
     "pine", "rowan", "willow", "wood",
 ];
 
 /// Returns a name that is not `taken`, deterministically for a given seed. A number is appended once all word pairs are
 /// taken.
-pub(crate) fn fresh(seed: u64, taken: impl Fn(&ForestId) -> bool) -> ForestId {
-    let words = FIRST.len() * SECOND.len();
-    let start = usize::try_from(seed % words as u64).unwrap_or_default();
+pub(crate) fn generate_unused(seed: u64, is_taken: impl Fn(&ForestId) -> bool) -> ForestId {
+    let combinations = ADJECTIVES.len() * NOUNS.len();
+    let start = usize::try_from(seed % combinations as u64).unwrap_or_default();
     (0usize..)
         .map(|step| {
-            let word = (start + step) % words;
-            let (first, second) = (FIRST[word / SECOND.len()], SECOND[word % SECOND.len()]);
-            match step / words {
-                0 => format!("{first}-{second}"),
-                round => format!("{first}-{second}-{}", round + 1),
+            let index = (start + step) % combinations;
+            let (adjective, noun) = (ADJECTIVES[index / NOUNS.len()], NOUNS[index % NOUNS.len()]);
+            match step / combinations {
+                0 => format!("{adjective}-{noun}"),
+                round => format!("{adjective}-{noun}-{}", round + 1),
             }
         })
         .filter_map(|name| name.parse().ok())
-        .find(|name| !taken(name))
+        .find(|name| !is_taken(name))
         .expect("the sequence of names is infinite, so a free one exists")
 }
 
@@ -52,7 +52,7 @@ mod tests {
     fn generated_names_stay_unique_for_hundreds_of_forests() {
         let mut taken = HashSet::new();
         for _ in 0..600 {
-            let name = fresh(7, |name| taken.contains(name));
+            let name = generate_unused(7, |name| taken.contains(name));
             assert!(name.as_str().len() <= 40 && taken.insert(name));
         }
     }
@@ -60,7 +60,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_seed_gives_a_name(seed: u64) {
-            prop_assert!(!fresh(seed, |_| false).as_str().is_empty());
+            prop_assert!(!generate_unused(seed, |_| false).as_str().is_empty());
         }
     }
 }

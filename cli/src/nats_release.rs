@@ -20,17 +20,17 @@ use std::time::Duration;
 
 use flate2::read::GzDecoder;
 use forest_core::program::Sha256;
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 use tempfile::NamedTempFile;
 use url::Url;
 
-use crate::download::{self, DownloadError, MAX_DOWNLOAD_BYTES, Protection};
+use crate::download::{self, DownloadError, MAX_DOWNLOAD_BYTES, TransportSecurity};
 
 /// The version that morpheus downloads as the engine, and the default of the tests.
-pub const DEFAULT_VERSION: Version = Version::new(2, 15, 1);
+pub const DEFAULT_VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
 /// The version that morpheus downloads to run next to NimsForest. The agent requires the minor version that NimsForest
 /// embeds (docs/nimsforest.md).
-pub const NIMSFOREST_VERSION: Version = Version::new(2, 12, 8);
+pub const NIMSFOREST_VERSION: NatsVersion = NatsVersion::new(2, 12, 8);
 /// The environment variable that replaces the base URL, for example with a mirror.
 pub const BASE_URL_VARIABLE: &str = "MORPHEUS_NATS_RELEASE_URL";
 
@@ -59,21 +59,21 @@ pub enum ReleaseError {
 
 /// The Linux release archive of one nats-server version for one architecture.
 #[derive(Debug, Clone)]
-pub struct Release {
+pub struct NatsRelease {
     /// The archive's file name without `.tar.gz`, which is also its top-level directory.
     name: String,
     archive_url: Url,
     checksums_url: Url,
 }
 
-impl Release {
+impl NatsRelease {
     /// Locates a release without contacting the server.
     ///
     /// `base_url` is the value of [`BASE_URL_VARIABLE`], or `None` for GitHub. `architecture` is `x86_64` or `aarch64`.
     ///
     /// # Errors
     /// [`ReleaseError::InvalidBaseUrl`] or [`ReleaseError::UnsupportedArchitecture`].
-    pub fn new(base_url: Option<&str>, version: Version, architecture: &str) -> Result<Self, ReleaseError> {
+    pub fn new(base_url: Option<&str>, version: NatsVersion, architecture: &str) -> Result<Self, ReleaseError> {
         let go_architecture = match architecture {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -82,7 +82,7 @@ impl Release {
         let base_url = base_url.unwrap_or(OFFICIAL_BASE_URL).trim_end_matches('/');
         let file_url = |file: &str| {
             let url = Url::parse(&format!("{base_url}/v{version}/{file}")).ok();
-            url.filter(is_acceptable).ok_or(ReleaseError::InvalidBaseUrl)
+            url.filter(is_safe_url).ok_or(ReleaseError::InvalidBaseUrl)
         };
         let name = format!("nats-server-v{version}-linux-{go_architecture}");
         Ok(Self {
@@ -114,7 +114,7 @@ impl Release {
         let archive = download::get(&self.archive_url, timeout, on_progress)
             .await
             .map_err(|source| ReleaseError::Download { url: url.clone(), source })?;
-        let actual = Sha256::of(&archive);
+        let actual = Sha256::digest(&archive);
         if actual != expected {
             return Err(ReleaseError::ChecksumMismatch { url, expected, actual });
         }
@@ -148,8 +148,8 @@ pub fn write_executable(path: &Path, contents: &[u8]) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-fn is_acceptable(url: &Url) -> bool {
-    Protection::of(url) != Protection::Unprotected
+fn is_safe_url(url: &Url) -> bool {
+    TransportSecurity::for_url(url) != TransportSecurity::Unprotected
         && url.username().is_empty()
         && url.password().is_none()
         && url.query().is_none()
@@ -192,17 +192,17 @@ mod tests {
 
     #[test]
     fn default_url_is_the_github_release_for_the_architecture() {
-        let version = Version::new(2, 12, 8);
+        let version = NatsVersion::new(2, 12, 8);
         for (architecture, file) in [
             ("x86_64", "nats-server-v2.12.8-linux-amd64.tar.gz"),
             ("aarch64", "nats-server-v2.12.8-linux-arm64.tar.gz"),
         ] {
             assert_eq!(
-                Release::new(None, version, architecture).unwrap().url().as_str(),
+                NatsRelease::new(None, version, architecture).unwrap().url().as_str(),
                 format!("https://github.com/nats-io/nats-server/releases/download/v2.12.8/{file}")
             );
         }
-        let err = Release::new(None, version, "riscv64").unwrap_err();
+        let err = NatsRelease::new(None, version, "riscv64").unwrap_err();
         assert!(matches!(err, ReleaseError::UnsupportedArchitecture(_)), "{err}");
     }
 
@@ -216,18 +216,18 @@ mod tests {
             "https://mirror.example/nats?token=hunter2",
             "https://mirror.example/nats#hunter2",
         ] {
-            let err = Release::new(Some(base_url), DEFAULT_VERSION, "x86_64").unwrap_err();
+            let err = NatsRelease::new(Some(base_url), DEFAULT_VERSION, "x86_64").unwrap_err();
             assert!(matches!(err, ReleaseError::InvalidBaseUrl), "{base_url}: {err}");
         }
     }
 
     #[test]
     fn checksum_is_matched_by_the_whole_file_name() {
-        let wanted = Sha256::of("wanted");
-        let other = Sha256::of("other");
-        let checksums = format!("{other}  a.tar.gz.sig\n{other}  extra.tar.gz\n{wanted}  a.tar.gz\n");
-        assert_eq!(find_checksum(&checksums, "a.tar.gz"), Some(wanted));
-        assert_eq!(find_checksum(&format!("{wanted} *a.tar.gz\r\n"), "a.tar.gz"), Some(wanted));
+        let expected = Sha256::digest("wanted");
+        let other = Sha256::digest("other");
+        let checksums = format!("{other}  a.tar.gz.sig\n{other}  extra.tar.gz\n{expected}  a.tar.gz\n");
+        assert_eq!(find_checksum(&checksums, "a.tar.gz"), Some(expected));
+        assert_eq!(find_checksum(&format!("{expected} *a.tar.gz\r\n"), "a.tar.gz"), Some(expected));
         assert_eq!(find_checksum(&checksums, "b.tar.gz"), None);
     }
 
@@ -236,10 +236,10 @@ mod tests {
         crate::install_tls();
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let base_url = format!("http://{}", listener.local_addr().unwrap());
-        let release = Release::new(Some(&base_url), DEFAULT_VERSION, "x86_64").unwrap();
+        let release = NatsRelease::new(Some(&base_url), DEFAULT_VERSION, "x86_64").unwrap();
 
         let err = release.download(Duration::from_millis(100), |_, _| ()).await.unwrap_err();
 
-        assert!(forest_core::error::chain(&err).contains("timed out"), "{err:?}");
+        assert!(forest_core::error::format_chain(&err).contains("timed out"), "{err:?}");
     }
 }

@@ -2,7 +2,7 @@
 //! so every argument of a remote command must be quoted here.
 
 /// Quotes `word` so that a POSIX shell reads it as one literal argument.
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn quote(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
@@ -14,8 +14,8 @@ mod tests {
     use super::*;
 
     /// Passes the quoted words through a real shell, and returns the arguments that it parsed.
-    fn read_by_a_shell(words: &[String]) -> Vec<String> {
-        let line: Vec<String> = words.iter().map(|word| quoted(word)).collect();
+    fn parse_with_shell(words: &[String]) -> Vec<String> {
+        let line: Vec<String> = words.iter().map(|word| quote(word)).collect();
         let script = format!(r"printf '%s\0' {}", line.join(" "));
         let output = Command::new("/bin/sh").arg("-c").arg(script).output().unwrap();
         assert!(output.status.success(), "{output:?}");
@@ -26,15 +26,15 @@ mod tests {
     #[test]
     fn quoting_preserves_every_byte_through_a_real_shell() {
         // An argument cannot contain NUL. The sampled higher code points cover every UTF-8 lead byte.
-        let more = (0x100..0x11_0000).step_by(0x40).filter_map(char::from_u32);
-        let chars: Vec<char> = ('\u{1}'..='\u{ff}').chain(more).collect();
+        let samples = (0x100..0x11_0000).step_by(0x40).filter_map(char::from_u32);
+        let chars: Vec<char> = ('\u{1}'..='\u{ff}').chain(samples).collect();
         let bytes: BTreeSet<u8> = chars.iter().flat_map(|c| c.to_string().into_bytes()).collect();
         let all = (1..=0xf4).filter(|byte| ![0xc0, 0xc1].contains(byte)).collect();
         assert_eq!(bytes, all, "the sample must cover every byte that can occur in UTF-8");
         let mut words: Vec<String> =
             chars[..0xff].iter().flat_map(|c| [c.to_string(), format!("a{c}b'")]).collect();
-        words.extend(chars.chunks(5000).map(|many| many.iter().collect()));
+        words.extend(chars.chunks(5000).map(|chunk| chunk.iter().collect()));
         words.extend(["", "-n", "$(id)", "a b", "~", "x; reboot", "\\'", "''"].map(str::to_owned));
-        assert_eq!(read_by_a_shell(&words), words);
+        assert_eq!(parse_with_shell(&words), words);
     }
 }

@@ -9,116 +9,116 @@ use std::time::Duration;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Clock as _, Document, Door, DoorError, Files, FsDoor, Kind, Limits, Outcome, Owner, Queue, ReadError,
-    Registry, SystemClock, UpdateError, UpdateOptions, edit_forest, read, update, whole,
+    Clock as _, SharedDocument, Backend, BackendError, DocumentPaths, FsBackend, BackendErrorKind, RegistryTimeouts, UpdateOutcome, ProcessIdentity, UpdateQueue, DocumentReadError,
+    Registry, SystemClock, UpdateError, UpdateOptions, edit_forest, read, update, repair_from_last_good,
 };
 use forest_core::secret::Secret;
-use forest_core::secrets::{self, Secrets};
+use forest_core::secrets::{self, ClusterDocument};
 use serde_json::{Map, Value};
 
-use crate::config::RegistryAt;
-use crate::failure::{Failure, chain};
+use crate::config::RegistryConfig;
+use crate::failure::{CliError, format_error_chain};
 use crate::files;
 use crate::ui::interrupt;
-use crate::webdav::{Client, WebDav};
+use crate::webdav::{WebDavClient, WebDavBackend};
 
 /// Maximum wait for the lease during a trial update.
-const REHEARSAL: Duration = Duration::from_secs(10);
+const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client for the directory that holds the registry and the secrets.
-pub struct Store {
-    door: Box<dyn Door>,
-    files: Files,
+pub struct RegistryClient {
+    backend: Box<dyn Backend>,
+    files: DocumentPaths,
     /// The cached registries of local nodes.
-    copies: Vec<Registry>,
+    node_caches: Vec<Registry>,
 }
 
-impl Store {
+impl RegistryClient {
     /// Opens the registry of the local forests, creating its directory if needed. Local writers take turns through the
     /// `queue` lock. Data that the registry has lost is restored from `node_caches`, the caches of local nodes, including
     /// stopped ones.
-    pub fn local(registry: &Path, queue: &Path, copies: Vec<Registry>) -> Result<Self, Failure> {
-        files::make_dir(registry.parent().unwrap_or(Path::new("/")))?;
-        let store = Self::directory(registry, Some(Arc::new(Queue::new(queue.to_owned()))))?;
-        Ok(Self { copies, ..store })
+    pub fn open_local(registry: &Path, queue: &Path, node_caches: Vec<Registry>) -> Result<Self, CliError> {
+        files::create_private_dir(registry.parent().unwrap_or(Path::new("/")))?;
+        let registry_client = Self::open_directory(registry, Some(Arc::new(UpdateQueue::new(queue.to_owned()))))?;
+        Ok(Self { node_caches, ..registry_client })
     }
 
     /// Opens the configured registry. A remote server is not contacted yet.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the directory does not exist or the HTTP client cannot be created.
-    pub fn configured(at: RegistryAt) -> Result<Self, Failure> {
-        match at {
-            RegistryAt::Directory(path) => Self::directory(&path, None),
-            RegistryAt::Storagebox(place, login) => {
-                let client = Client::new(&place, login)?;
-                let files = Files::of(place.file());
-                Ok(Self { door: Box::new(WebDav::new(place, Box::new(client))), files, copies: Vec::new() })
+    /// Returns a [`CliError`] if the directory does not exist or the HTTP client cannot be created.
+    pub fn open_configured(location: RegistryConfig) -> Result<Self, CliError> {
+        match location {
+            RegistryConfig::Directory(path) => Self::open_directory(&path, None),
+            RegistryConfig::Storagebox(webdav_location, credentials) => {
+                let client = WebDavClient::new(&webdav_location, credentials)?;
+                let files = DocumentPaths::new(webdav_location.file());
+                Ok(Self { backend: Box::new(WebDavBackend::new(webdav_location, Box::new(client))), files, node_caches: Vec::new() })
             }
         }
     }
 
-    fn directory(file: &Path, queue: Option<Arc<Queue>>) -> Result<Self, Failure> {
+    fn open_directory(file: &Path, queue: Option<Arc<UpdateQueue>>) -> Result<Self, CliError> {
         let dir = file.parent().unwrap_or(Path::new("/"));
         let name = file.file_name().unwrap_or_default().to_string_lossy();
-        let door = FsDoor::open(dir, queue).map_err(|err| failed(&err))?;
-        Ok(Self { door: Box::new(door), files: Files::of(&name), copies: Vec::new() })
+        let backend = FsBackend::open(dir, queue).map_err(|err| backend_error(&err))?;
+        Ok(Self { backend: Box::new(backend), files: DocumentPaths::new(&name), node_caches: Vec::new() })
     }
 
     /// Returns the registry with lost data restored from the local nodes' caches, or `None` if nothing was lost.
-    fn recalled(&self, registry: &Registry) -> Option<Registry> {
-        self.copies
+    fn repair_from_caches(&self, registry: &Registry) -> Option<Registry> {
+        self.node_caches
             .iter()
-            .fold(None, |whole, copy| whole.as_ref().unwrap_or(registry).recalled(copy).or(whole))
+            .fold(None, |repaired, cache| repaired.as_ref().unwrap_or(registry).repaired_from(cache).or(repaired))
     }
 
     /// Reads the current registry. A missing file counts as an empty registry, unless a last good copy exists. A
     /// missing directory is an error.
-    pub fn read(&self) -> Result<Registry, Failure> {
-        let found = match read(&*self.door, &SystemClock, &Limits::default(), &self.files) {
+    pub fn read(&self) -> Result<Registry, CliError> {
+        let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
             Ok(snapshot) => {
-                let whole = whole(&*self.door, &self.files, &snapshot.doc).map_err(|err| failed(&err))?;
-                whole.unwrap_or(snapshot.doc)
+                let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc).map_err(|err| backend_error(&err))?;
+                repaired.unwrap_or(snapshot.doc)
             }
-            Err(ReadError::Missing(absent)) if !absent.copy => {
-                self.door.list("").map(|_| Registry::empty()).map_err(|err| failed(&err))?
+            Err(DocumentReadError::Missing(missing)) if !missing.copy => {
+                self.backend.list("").map(|_| Registry::empty()).map_err(|err| backend_error(&err))?
             }
-            Err(ReadError::Unreadable(err)) => return Err(failed(&err)),
-            Err(err) => return Err(Failure::new(err.reason(), self.sentence(&err))),
+            Err(DocumentReadError::Unreadable(err)) => return Err(backend_error(&err)),
+            Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
         };
-        Ok(self.recalled(&found).unwrap_or(found))
+        Ok(self.repair_from_caches(&current).unwrap_or(current))
     }
 
     /// Updates the registry, waiting up to two minutes for other writers.
     ///
     /// # Errors
-    /// Returns the change's own error, or a [`Failure`] that explains what blocked the update.
+    /// Returns the change's own error, or a [`CliError`] that explains what blocked the update.
     pub fn update(
         &self,
-        mut change: impl FnMut(&Registry) -> Result<Option<Registry>, Failure>,
-    ) -> Result<(), Failure> {
+        mut change: impl FnMut(&Registry) -> Result<Option<Registry>, CliError>,
+    ) -> Result<(), CliError> {
         let options = UpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
-        self.change(&options, |found| {
-            let whole = self.recalled(found);
-            Ok(change(whole.as_ref().unwrap_or(found))?.or(whole))
+        self.update_document(&options, |current| {
+            let repaired = self.repair_from_caches(current);
+            Ok(change(repaired.as_ref().unwrap_or(current))?.or(repaired))
         })
     }
 
     /// Reads the secrets of `forest`.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if they are missing or unreadable.
-    pub fn secrets(&self, forest: &ForestId) -> Result<Secrets, Failure> {
-        let files = secrets::files(forest);
-        match read::<Secrets>(&*self.door, &SystemClock, &Limits::default(), &files) {
+    /// Returns a [`CliError`] if they are missing or unreadable.
+    pub fn read_secrets(&self, forest: &ForestId) -> Result<ClusterDocument, CliError> {
+        let files = secrets::document_paths(forest);
+        match read::<ClusterDocument>(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &files) {
             Ok(snapshot) => Ok(snapshot.doc),
-            Err(ReadError::Unreadable(err)) => Err(failed(&err)),
+            Err(DocumentReadError::Unreadable(err)) => Err(backend_error(&err)),
             Err(err) => {
                 let reason = match &err {
-                    ReadError::Missing(_) => Reason::SecretsMissing,
+                    DocumentReadError::Missing(_) => Reason::SecretsMissing,
                     _ => err.reason(),
                 };
-                Err(Failure::new(reason, format!("{}: {}", self.door.shown(&files.file), chain(&err))))
+                Err(CliError::new(reason, format!("{}: {}", self.backend.display_path(&files.file), format_error_chain(&err))))
             }
         }
     }
@@ -127,59 +127,59 @@ impl Store {
     pub fn update_secrets(
         &self,
         forest: &ForestId,
-        change: impl FnMut(&Secrets) -> Result<Option<Secrets>, Failure>,
-    ) -> Result<(), Failure> {
-        self.change(&UpdateOptions { files: secrets::files(forest), ..UpdateOptions::default() }, change)
+        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, CliError>,
+    ) -> Result<(), CliError> {
+        self.update_document(&UpdateOptions { files: secrets::document_paths(forest), ..UpdateOptions::default() }, change)
     }
 
     /// Stores environment variables for the engines of `forest`, creating its secrets file if needed.
-    pub fn put_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), Failure> {
-        match self.door.mkdir(secrets::DIR) {
-            Err(err) if err.kind != Kind::Exists => return Err(failed(&err)),
+    pub fn set_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), CliError> {
+        match self.backend.mkdir(secrets::RECORD_DIR) {
+            Err(err) if err.kind != BackendErrorKind::Exists => return Err(backend_error(&err)),
             _ => {}
         }
-        let set = |(name, value): &(String, Secret)| (name.clone(), Some(value.clone()));
-        let values: Vec<_> = values.iter().map(set).collect();
-        let options = UpdateOptions { create_missing: true, files: secrets::files(forest), intent: None };
-        self.change(&options, |found: &Secrets| Ok(found.with_variables(&values)))
+        let to_update = |(name, value): &(String, Secret)| (name.clone(), Some(value.clone()));
+        let values: Vec<_> = values.iter().map(to_update).collect();
+        let options = UpdateOptions { create_missing: true, files: secrets::document_paths(forest), intent: None };
+        self.update_document(&options, |current: &ClusterDocument| Ok(current.with_env_vars(&values)))
     }
 
-    fn change<D: Document>(
+    fn update_document<D: SharedDocument>(
         &self,
         options: &UpdateOptions,
-        change: impl FnMut(&D) -> Result<Option<D>, Failure>,
-    ) -> Result<(), Failure> {
-        changed(&*self.door, &Limits::default(), options, change)
+        change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+    ) -> Result<(), CliError> {
+        run_update(&*self.backend, &RegistryTimeouts::default(), options, change)
     }
 
     /// Deletes the secrets of `forest`, including backup and quarantined copies. Missing secrets are not an error.
     ///
     /// # Errors
-    /// Returns a [`Failure`] that names the file that could not be deleted.
-    pub fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure> {
-        let files = secrets::files(forest);
-        let copies = format!("{}.corrupt-", files.file);
-        let names = match self.door.list(secrets::DIR) {
+    /// Returns a [`CliError`] that names the file that could not be deleted.
+    pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        let files = secrets::document_paths(forest);
+        let quarantine_prefix = format!("{}.corrupt-", files.file);
+        let names = match self.backend.list(secrets::RECORD_DIR) {
             Ok(names) => names,
-            Err(err) if err.kind == Kind::NotFound => return Ok(()),
-            Err(err) => return Err(failed(&err)),
+            Err(err) if err.kind == BackendErrorKind::NotFound => return Ok(()),
+            Err(err) => return Err(backend_error(&err)),
         };
-        let paths = names.into_iter().map(|name| format!("{}/{name}", secrets::DIR));
-        let of_it =
-            |path: &String| *path == files.file || *path == files.last_good || path.starts_with(&copies);
-        for path in paths.filter(of_it) {
-            match self.door.remove(&path) {
-                Err(err) if err.kind != Kind::NotFound => return Err(failed(&err)),
+        let paths = names.into_iter().map(|name| format!("{}/{name}", secrets::RECORD_DIR));
+        let belongs_to_forest =
+            |path: &String| *path == files.file || *path == files.last_good || path.starts_with(&quarantine_prefix);
+        for path in paths.filter(belongs_to_forest) {
+            match self.backend.remove(&path) {
+                Err(err) if err.kind != BackendErrorKind::NotFound => return Err(backend_error(&err)),
                 _ => {}
             }
         }
         // This succeeds only if the directory is empty.
-        let _ = self.door.rmdir(secrets::DIR);
+        let _ = self.backend.rmdir(secrets::RECORD_DIR);
         Ok(())
     }
 
-    fn sentence(&self, err: &dyn std::error::Error) -> String {
-        format!("{}: {}", self.door.shown(&self.files.file), chain(err))
+    fn describe_error(&self, err: &dyn std::error::Error) -> String {
+        format!("{}: {}", self.backend.display_path(&self.files.file), format_error_chain(err))
     }
 }
 
@@ -187,62 +187,62 @@ impl Store {
 /// again.
 ///
 /// # Errors
-/// Returns the [`Failure`] that a real update would return. If the lease stays held for several seconds, the error
+/// Returns the [`CliError`] that a real update would return. If the lease stays held for several seconds, the error
 /// names its holder.
-pub fn rehearse(door: &dyn Door) -> Result<(), Failure> {
+pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
     // Delay an interruption until the scratch files are deleted.
-    let _under_way = interrupt::Change::begin();
+    let _update_guard = interrupt::RegistryUpdateGuard::new();
     // Later lease holders clean up files with this prefix.
     let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
-    let files = Files { last_good: format!("{file}.good"), file };
+    let files = DocumentPaths { last_good: format!("{file}.good"), file };
     let options = UpdateOptions { create_missing: true, files, intent: None };
-    let limits = Limits { give_up: REHEARSAL, ..Limits::default() };
-    let written = ["first", "second"].into_iter().try_for_each(|status| {
-        changed(door, &limits, &options, |registry: &Registry| {
+    let limits = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
+    let result = ["first", "second"].into_iter().try_for_each(|status| {
+        run_update(backend, &limits, &options, |registry: &Registry| {
             let forest =
-                ForestId::from_str("check").map_err(|err| Failure::new(Reason::Usage, err.to_string()))?;
+                ForestId::from_str("check").map_err(|err| CliError::new(Reason::Usage, err.to_string()))?;
             let edit =
                 |record: &mut Map<String, Value>| drop(record.insert("status".to_owned(), status.into()));
             Ok(edit_forest(registry, &forest, SystemClock.now(), edit))
         })
     });
     for path in [&options.files.file, &options.files.last_good] {
-        match door.remove(path) {
-            Err(err) if err.kind != Kind::NotFound => {
-                tracing::warn!(err = chain(&err), "failed to delete a scratch file from the share");
+        match backend.remove(path) {
+            Err(err) if err.kind != BackendErrorKind::NotFound => {
+                tracing::warn!(err = format_error_chain(&err), "failed to delete a scratch file from the share");
             }
             _ => {}
         }
     }
-    written
+    result
 }
 
-fn changed<D: Document>(
-    door: &dyn Door,
-    limits: &Limits,
+fn run_update<D: SharedDocument>(
+    backend: &dyn Backend,
+    limits: &RegistryTimeouts,
     options: &UpdateOptions,
-    change: impl FnMut(&D) -> Result<Option<D>, Failure>,
-) -> Result<(), Failure> {
-    let _under_way = interrupt::Change::begin();
-    match update(door, &SystemClock, &Owner::current("morpheus"), limits, options, change) {
-        Ok(Outcome::Unchanged | Outcome::Committed { .. }) => Ok(()),
-        Err(UpdateError::Change(failure)) => Err(failure),
-        Err(UpdateError::Door(err)) => Err(failed(&err)),
+    change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+) -> Result<(), CliError> {
+    let _update_guard = interrupt::RegistryUpdateGuard::new();
+    match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), limits, options, change) {
+        Ok(UpdateOutcome::Unchanged | UpdateOutcome::Committed { .. }) => Ok(()),
+        Err(UpdateError::Change(error)) => Err(error),
+        Err(UpdateError::Backend(err)) => Err(backend_error(&err)),
         Err(err) => {
-            let sentence = format!("{}: {}", door.shown(&options.files.file), chain(&err));
-            Err(Failure::new(err.reason().unwrap_or(Reason::RegistryWrite), sentence))
+            let message = format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));
+            Err(CliError::new(err.reason().unwrap_or(Reason::RegistryWrite), message))
         }
     }
 }
 
 /// Converts a backend error, which already names its path or URL, to a command error.
-pub fn failed(err: &DoorError) -> Failure {
+pub fn backend_error(err: &BackendError) -> CliError {
     let reason = err.reason();
-    let sentence = chain(err);
+    let message = format_error_chain(err);
     match reason {
-        Reason::RegistryServerUnfit | Reason::ShareFormat => {
-            Failure::new(reason, format!("{sentence}; {}", reason.remedy()))
+        Reason::RegistryServerUnsupported | Reason::ShareFormat => {
+            CliError::new(reason, format!("{message}; {}", reason.remedy()))
         }
-        _ => Failure::new(reason, sentence),
+        _ => CliError::new(reason, message),
     }
 }

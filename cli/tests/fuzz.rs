@@ -12,72 +12,72 @@ use std::time::{Duration, Instant};
 #[path = "../../fuzz/readers.rs"]
 mod readers;
 
-const MOST_MEMORY: u64 = 64 << 20;
+const MAX_MEMORY_BYTES: u64 = 64 << 20;
 /// The time limit per input, sized for a debug build on a busy machine. A few milliseconds are typical.
-const LONGEST: Duration = Duration::from_secs(30);
+const PARSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn every_parser_stays_within_time_and_memory_limits() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
-    let bombs = bombs();
-    for (name, read) in readers::ALL {
+    let bombs = expanding_inputs();
+    for (name, parse) in readers::ALL {
         let files = fs::read_dir(corpus.join(name)).unwrap().map(|entry| entry.unwrap().path());
         let seeds: Vec<_> = files.map(|path| (path.display().to_string(), fs::read(path).unwrap())).collect();
         assert!(!seeds.is_empty(), "parser {name} has no corpus");
-        for (what, bytes) in seeds.iter().chain(&bombs) {
-            let (before, begun) = (memory("VmRSS:"), Instant::now());
+        for (input_name, bytes) in seeds.iter().chain(&bombs) {
+            let (memory_before, start) = (memory_stat("VmRSS:"), Instant::now());
             // Reset the peak memory counter to the current usage.
             fs::write("/proc/self/clear_refs", "5").unwrap();
-            read(bytes);
-            let (taken, took) = (memory("VmHWM:").saturating_sub(before), begun.elapsed());
-            assert!(taken <= MOST_MEMORY, "parser {name} used {} MiB for input {what}", taken >> 20);
-            assert!(took <= LONGEST, "parser {name} took {took:?} for input {what}");
+            parse(bytes);
+            let (memory_used, elapsed) = (memory_stat("VmHWM:").saturating_sub(memory_before), start.elapsed());
+            assert!(memory_used <= MAX_MEMORY_BYTES, "parser {name} used {} MiB for input {input_name}", memory_used >> 20);
+            assert!(elapsed <= PARSE_TIMEOUT, "parser {name} took {elapsed:?} for input {input_name}");
         }
     }
 }
 
 /// Returns inputs as large as the file size limits allow, which a parser might expand a hundredfold.
-fn bombs() -> Vec<(String, Vec<u8>)> {
-    let (json, yaml) = (2 << 20, 1 << 20);
-    let mut texts = Vec::new();
-    for (begin, part, end, size) in [
-        ("{\"nodes\":{\"grove\":[", "{\"id\":\"\"},", "{\"id\":\"\"}]}}", json),
-        ("{\"nodes\":{},\"x\":[", "1,", "1]}", json),
-        ("{\"nodes\":{},\"x\":[", "{\"a\":1},", "1]}", json),
-        ("{\"nodes\":{},\"x\":[", "[[[1]]],", "1]}", json),
-        ("{\"nodes\":{},\"x\":\"", "\\u0000", "\"}", json),
-        ("{\"founder\":1,\"x\":", "[", "", json),
-        ("{\"x\":", "1", "}", json),
-        ("", "{\"a\":", "", json),
-        ("machine: [", "a,", "]", yaml),
-        ("machine:\n", "- a\n", "", yaml),
-        ("", "- ", "", yaml),
-        ("", "[", "", yaml),
-        ("", "a: {", "", yaml),
-        ("", "? ", "", yaml),
-        ("a: \"", "\\x41", "\"", yaml),
-        ("a: |\n", " a\n", "", yaml),
-        ("a: &a [a]\nb: [", "*a,", "]", yaml),
-        ("", "# a\n", "", yaml),
+fn expanding_inputs() -> Vec<(String, Vec<u8>)> {
+    let (json_limit, yaml_limit) = (2 << 20, 1 << 20);
+    let mut inputs = Vec::new();
+    for (prefix, part, suffix, size) in [
+        ("{\"nodes\":{\"grove\":[", "{\"id\":\"\"},", "{\"id\":\"\"}]}}", json_limit),
+        ("{\"nodes\":{},\"x\":[", "1,", "1]}", json_limit),
+        ("{\"nodes\":{},\"x\":[", "{\"a\":1},", "1]}", json_limit),
+        ("{\"nodes\":{},\"x\":[", "[[[1]]],", "1]}", json_limit),
+        ("{\"nodes\":{},\"x\":\"", "\\u0000", "\"}", json_limit),
+        ("{\"founder\":1,\"x\":", "[", "", json_limit),
+        ("{\"x\":", "1", "}", json_limit),
+        ("", "{\"a\":", "", json_limit),
+        ("machine: [", "a,", "]", yaml_limit),
+        ("machine:\n", "- a\n", "", yaml_limit),
+        ("", "- ", "", yaml_limit),
+        ("", "[", "", yaml_limit),
+        ("", "a: {", "", yaml_limit),
+        ("", "? ", "", yaml_limit),
+        ("a: \"", "\\x41", "\"", yaml_limit),
+        ("a: |\n", " a\n", "", yaml_limit),
+        ("a: &a [a]\nb: [", "*a,", "]", yaml_limit),
+        ("", "# a\n", "", yaml_limit),
         (
             "<multistatus xmlns=\"DAV:\">",
             "<response><href>/a%20b/x</href></response>",
             "</multistatus>",
-            json,
+            json_limit,
         ),
-        ("<multistatus xmlns=\"DAV:\"><response><href>", "/a", "</href></response></multistatus>", json),
-        ("<multistatus xmlns=\"DAV:\">", "<a>", "", json),
-        ("<multistatus xmlns=\"DAV:\">", "<a xmlns:b=\"c\">", "", json),
+        ("<multistatus xmlns=\"DAV:\"><response><href>", "/a", "</href></response></multistatus>", json_limit),
+        ("<multistatus xmlns=\"DAV:\">", "<a>", "", json_limit),
+        ("<multistatus xmlns=\"DAV:\">", "<a xmlns:b=\"c\">", "", json_limit),
     ] {
-        let count = (size - begin.len() - end.len()) / part.len();
-        let text = [begin, &part.repeat(count), end].concat();
-        texts.push((format!("{begin}{part}…{end}"), text.into_bytes()));
+        let count = (size - prefix.len() - suffix.len()) / part.len();
+        let text = [prefix, &part.repeat(count), suffix].concat();
+        inputs.push((format!("{prefix}{part}…{suffix}"), text.into_bytes()));
     }
-    texts
+    inputs
 }
 
 /// Returns a memory statistic of this process, in bytes.
-fn memory(key: &str) -> u64 {
+fn memory_stat(key: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix(key)).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10

@@ -6,19 +6,19 @@ use forest_core::secret::Secret;
 use crate::plan::UserData;
 
 /// A `write-out` format that prints the URL to stderr on failure, because curl's own message omits it.
-const COMPLAINT: &str = r"%{onerror}%{stderr}failed to download forest-agent from %{url_effective}: %{errormsg} (401: wrong user or password, 404: no such file)\n";
+const FAILURE_MESSAGE_FORMAT: &str = r"%{onerror}%{stderr}failed to download forest-agent from %{url_effective}: %{errormsg} (401: wrong user or password, 404: no such file)\n";
 
 /// Returns the content of the curl config file.
-pub(crate) fn config(plan: &UserData) -> Secret {
-    let (url, share) = (quoted(&[plan.agent.download.url.as_str()]), &plan.share);
-    let login = quoted(&[&share.username, ":", share.password.expose()]);
-    let user = if plan.agent.login { ["user = ", login.expose(), "\n"] } else { [""; 3] };
-    let rest = ["write-out = \"", COMPLAINT, "\"\n"];
+pub(crate) fn render_config(inputs: &UserData) -> Secret {
+    let (url, share) = (quote(&[inputs.agent.download.url.as_str()]), &inputs.share);
+    let login = quote(&[&share.username, ":", share.password.expose()]);
+    let user = if inputs.agent.uses_share_login { ["user = ", login.expose(), "\n"] } else { [""; 3] };
+    let rest = ["write-out = \"", FAILURE_MESSAGE_FORMAT, "\"\n"];
     [["url = ", url.expose(), "\n"], user, rest].concat().concat().into()
 }
 
 /// Concatenates and quotes `parts` for curl, escaping backslashes, quotes, tabs and line breaks.
-fn quoted(parts: &[&str]) -> Secret {
+fn quote(parts: &[&str]) -> Secret {
     // Reserve room to escape every character, because growing the string would leave copies of the secret in memory.
     let mut text = String::with_capacity(2 * parts.iter().map(|part| part.len()).sum::<usize>() + 2);
     text.push('"');

@@ -13,4 +13,4 @@ mod curl;
 mod document;
 mod plan;
 
-pub use plan::{Engine, Fetch, Gifts, RenderError, Share, UserData};
+pub use plan::{EngineSource, AgentDownload, LaunchOptionRefs, RenderError, ShareAccess, UserData};

@@ -1,9 +1,9 @@
 //! The inputs of a node's user data. They are validated, so that a new machine never receives a value that it cannot
 //! use.
 
-use forest_core::agent_yaml::File;
+use forest_core::agent_yaml::EngineFileEntry;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::program::{Download, EngineKind};
+use forest_core::program::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 use forest_core::yaml::WriteError;
 use url::Url;
@@ -11,9 +11,9 @@ use url::Url;
 use crate::document;
 
 /// Maximum length of a CIFS password, in bytes.
-const LONGEST_PASSWORD: usize = 512;
+const MAX_PASSWORD_BYTES: usize = 512;
 /// Maximum length of user data that providers accept, in characters.
-const LONGEST_USER_DATA: usize = 32_768;
+const MAX_USER_DATA_CHARS: usize = 32_768;
 
 /// The inputs for the user data of a new machine.
 #[derive(Debug, Clone)]
@@ -23,22 +23,22 @@ pub struct UserData {
     /// The node id.
     pub node: NodeId,
     /// The share that contains the registry.
-    pub share: Share,
+    pub share: ShareAccess,
     /// Download source of the agent.
-    pub agent: Fetch,
+    pub agent: AgentDownload,
     /// The engine that the agent runs.
-    pub engine: Engine,
+    pub engine: EngineSource,
     /// Download source of the witness's nats-server, if the engine is not nats-server itself.
-    pub witness: Option<Download>,
+    pub witness: Option<DownloadSource>,
     /// The engine's launch options.
-    pub gifts: Gifts,
+    pub launch_options: LaunchOptionRefs,
     /// Whether only the forest's nodes may reach the engine's monitoring port.
-    pub monitoring_closed: bool,
+    pub monitoring_peers_only: bool,
 }
 
 /// The CIFS share, as the agent mounts it.
 #[derive(Debug, Clone)]
-pub struct Share {
+pub struct ShareAccess {
     /// `//host/share` or `//host/share/directory`.
     pub source: String,
     /// SMB user.
@@ -49,30 +49,30 @@ pub struct Share {
 
 /// Download source of the agent binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fetch {
+pub struct AgentDownload {
     /// The HTTPS URL and the digest.
-    pub download: Download,
+    pub download: DownloadSource,
     /// Whether the URL is the share's HTTPS endpoint, which requires the share's user and password. They are sent to no
     /// other URL.
-    pub login: bool,
+    pub uses_share_login: bool,
 }
 
 /// The engine, which provides the NATS server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Engine {
+pub struct EngineSource {
     /// The kind of engine.
     pub kind: EngineKind,
     /// Download source of the engine, or `None` if the machine image includes it.
-    pub download: Option<Download>,
+    pub download: Option<DownloadSource>,
 }
 
 /// The engine's launch options. These are only references, and the values are on the share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gifts {
+pub struct LaunchOptionRefs {
     /// Names of environment variables whose values come from the forest's secrets.
     pub secrets: Vec<String>,
     /// NimsForest's configuration files.
-    pub files: Vec<File>,
+    pub files: Vec<EngineFileEntry>,
 }
 
 /// Error returned when the user data cannot be rendered. Messages never show the value, because it may contain a
@@ -89,15 +89,15 @@ pub enum RenderError {
     #[error("the share's source {0}")]
     Source(&'static str),
     /// A download URL is invalid.
-    #[error("the download URL of the {what} {problem}")]
+    #[error("the download URL of the {binary} {problem}")]
     Url {
         /// The binary that the URL is for.
-        what: &'static str,
+        binary: &'static str,
         /// The problem with the URL.
         problem: &'static str,
     },
     /// The user data has this many characters, which exceeds the providers' limit.
-    #[error("the cloud-init user data is {0} characters long, but the limit is {LONGEST_USER_DATA}")]
+    #[error("the cloud-init user data is {0} characters long, but the limit is {MAX_USER_DATA_CHARS}")]
     TooLong(usize),
     /// The YAML could not be written.
     #[error("failed to serialize the cloud-init user data as YAML")]
@@ -110,26 +110,26 @@ impl UserData {
     /// # Errors
     /// Returns [`RenderError`] if the machine could not use one of the values, or if the result is too long.
     pub fn render(&self) -> Result<Secret, RenderError> {
-        password(self.share.password.expose())?;
-        username(&self.share.username)?;
-        source(&self.share.source)?;
-        https(&self.agent.download.url)?;
-        for (what, download) in [("engine", &self.engine.download), ("witness", &self.witness)] {
+        validate_password(self.share.password.expose())?;
+        validate_username(&self.share.username)?;
+        validate_source(&self.share.source)?;
+        validate_agent_url(&self.agent.download.url)?;
+        for (binary, download) in [("engine", &self.engine.download), ("witness", &self.witness)] {
             let Some(download) = download else { continue };
-            bare(what, &download.url)?;
+            reject_url_credentials(binary, &download.url)?;
         }
         let text = document::render(self)?;
         match text.expose().chars().count() {
-            length if length > LONGEST_USER_DATA => Err(RenderError::TooLong(length)),
+            length if length > MAX_USER_DATA_CHARS => Err(RenderError::TooLong(length)),
             _ => Ok(text),
         }
     }
 }
 
-fn password(text: &str) -> Result<(), RenderError> {
+fn validate_password(text: &str) -> Result<(), RenderError> {
     let problem = if text.is_empty() {
         "is empty"
-    } else if text.len() > LONGEST_PASSWORD {
+    } else if text.len() > MAX_PASSWORD_BYTES {
         "exceeds the CIFS limit of 512 bytes"
     } else if text.contains(['\0', '\n']) || text.ends_with('\r') {
         "must be a single line of text"
@@ -139,7 +139,7 @@ fn password(text: &str) -> Result<(), RenderError> {
     Err(RenderError::Password(problem))
 }
 
-fn username(text: &str) -> Result<(), RenderError> {
+fn validate_username(text: &str) -> Result<(), RenderError> {
     let problem = if text.is_empty() {
         "is empty"
     } else if text.contains([',', '%', ':']) {
@@ -152,7 +152,7 @@ fn username(text: &str) -> Result<(), RenderError> {
     Err(RenderError::Username(problem))
 }
 
-fn source(text: &str) -> Result<(), RenderError> {
+fn validate_source(text: &str) -> Result<(), RenderError> {
     let problem = if !text.starts_with("//") {
         "must start with two slashes"
     } else if text.chars().any(char::is_control) {
@@ -164,17 +164,17 @@ fn source(text: &str) -> Result<(), RenderError> {
 }
 
 /// Requires HTTPS for the agent's URL, because the agent verifies everything else.
-fn https(url: &Url) -> Result<(), RenderError> {
+fn validate_agent_url(url: &Url) -> Result<(), RenderError> {
     if url.scheme() != "https" {
-        return Err(RenderError::Url { what: "agent", problem: "must use https" });
+        return Err(RenderError::Url { binary: "agent", problem: "must use https" });
     }
-    bare("agent", url)
+    reject_url_credentials("agent", url)
 }
 
-fn bare(what: &'static str, url: &Url) -> Result<(), RenderError> {
+fn reject_url_credentials(binary: &'static str, url: &Url) -> Result<(), RenderError> {
     if !url.username().is_empty() || url.password().is_some() {
         return Err(RenderError::Url {
-            what,
+            binary,
             problem: "must not contain a user name or password",
         });
     }

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 /// An IP address in canonical form: RFC 5952 for IPv6, and plain IPv4 for an IPv4-mapped address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
-pub struct Address(IpAddr);
+pub struct NodeAddress(IpAddr);
 
 /// Error returned for a string that is not a valid node address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -27,13 +27,13 @@ pub enum AddressError {
     },
     /// The address does not identify a host, because it is unspecified, multicast or broadcast.
     #[error("`{0}` is {1}, and cannot be a node's address")]
-    NoHost(IpAddr, &'static str),
+    NotUnicast(IpAddr, &'static str),
 }
 
 /// The scope from which an address is reachable. Among the addresses of one interface, `address: auto` prefers earlier
 /// variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Class {
+pub enum AddressClass {
     /// Global unicast IPv6.
     GlobalV6,
     /// Unique-local IPv6, `fc00::/7`.
@@ -49,7 +49,7 @@ pub enum Class {
     Loopback,
 }
 
-impl Class {
+impl AddressClass {
     /// Returns the description that `check` prints.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -64,7 +64,7 @@ impl Class {
     }
 }
 
-impl Address {
+impl NodeAddress {
     /// Returns the address as an `IpAddr`.
     #[must_use]
     pub fn ip(self) -> IpAddr {
@@ -73,10 +73,10 @@ impl Address {
 
     /// Returns the scope from which the address is reachable.
     #[must_use]
-    pub fn class(self) -> Class {
+    pub fn class(self) -> AddressClass {
         match self.0 {
-            IpAddr::V6(ip) => class_v6(ip),
-            IpAddr::V4(ip) => class_v4(ip),
+            IpAddr::V6(ip) => classify_v6(ip),
+            IpAddr::V4(ip) => classify_v4(ip),
         }
     }
 
@@ -87,57 +87,57 @@ impl Address {
     }
 }
 
-fn class_v6(ip: Ipv6Addr) -> Class {
+fn classify_v6(ip: Ipv6Addr) -> AddressClass {
     if ip.is_loopback() {
-        Class::Loopback
+        AddressClass::Loopback
     } else if ip.is_unicast_link_local() || ip.segments()[0] & 0xffc0 == 0xfec0 {
-        Class::LinkLocal
+        AddressClass::LinkLocal
     } else if ip.is_unique_local() {
-        Class::UniqueLocalV6
+        AddressClass::UniqueLocalV6
     } else {
-        Class::GlobalV6
+        AddressClass::GlobalV6
     }
 }
 
-fn class_v4(ip: Ipv4Addr) -> Class {
+fn classify_v4(ip: Ipv4Addr) -> AddressClass {
     let [a, b, c, _] = ip.octets();
     let is_shared = a == 100 && (64..128).contains(&b);
     let is_special = (a, b, c) == (192, 0, 0) || (a == 198 && (b == 18 || b == 19));
     if ip.is_loopback() {
-        Class::Loopback
+        AddressClass::Loopback
     } else if ip.is_link_local() {
-        Class::LinkLocal
+        AddressClass::LinkLocal
     } else if ip.is_private() || is_shared || is_special {
-        Class::PrivateV4
+        AddressClass::PrivateV4
     } else {
-        Class::PublicV4
+        AddressClass::PublicV4
     }
 }
 
-impl TryFrom<IpAddr> for Address {
+impl TryFrom<IpAddr> for NodeAddress {
     type Error = AddressError;
     fn try_from(ip: IpAddr) -> Result<Self, AddressError> {
         let ip = ip.to_canonical();
-        let what = match ip {
+        let description = match ip {
             _ if ip.is_unspecified() => "the unspecified address",
             _ if ip.is_multicast() => "a multicast address",
             IpAddr::V4(ip) if ip.is_broadcast() => "the broadcast address",
             _ => return Ok(Self(ip)),
         };
-        Err(AddressError::NoHost(ip, what))
+        Err(AddressError::NotUnicast(ip, description))
     }
 }
 
-impl FromStr for Address {
+impl FromStr for NodeAddress {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {
         let ip: IpAddr =
-            text.parse().map_err(|_| AddressError::Syntax { text: text.to_owned(), hint: hint(text) })?;
+            text.parse().map_err(|_| AddressError::Syntax { text: text.to_owned(), hint: syntax_hint(text) })?;
         Self::try_from(ip)
     }
 }
 
-fn hint(text: &str) -> &'static str {
+fn syntax_hint(text: &str) -> &'static str {
     if text.is_empty() {
         ": the value is empty"
     } else if text.contains('/') {
@@ -151,20 +151,20 @@ fn hint(text: &str) -> &'static str {
     }
 }
 
-impl TryFrom<String> for Address {
+impl TryFrom<String> for NodeAddress {
     type Error = AddressError;
     fn try_from(text: String) -> Result<Self, AddressError> {
         text.parse()
     }
 }
 
-impl From<Address> for String {
-    fn from(address: Address) -> Self {
+impl From<NodeAddress> for String {
+    fn from(address: NodeAddress) -> Self {
         address.to_string()
     }
 }
 
-impl fmt::Display for Address {
+impl fmt::Display for NodeAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    fn address(text: &str) -> Address {
+    fn address(text: &str) -> NodeAddress {
         text.parse().unwrap()
     }
 
@@ -190,20 +190,20 @@ mod tests {
     #[test]
     fn address_class_follows_the_ip_range() {
         for (text, class) in [
-            ("2a01:4f8::1", Class::GlobalV6),
-            ("fd00::2", Class::UniqueLocalV6),
-            ("203.0.113.7", Class::PublicV4),
-            ("10.0.0.7", Class::PrivateV4),
-            ("100.64.1.1", Class::PrivateV4),
-            ("192.0.0.4", Class::PrivateV4),
-            ("198.19.0.1", Class::PrivateV4),
-            ("192.0.1.4", Class::PublicV4),
-            ("fec0::15", Class::LinkLocal),
-            ("feff::15", Class::LinkLocal),
-            ("169.254.1.1", Class::LinkLocal),
-            ("fe80::1", Class::LinkLocal),
-            ("127.3.2.1", Class::Loopback),
-            ("::1", Class::Loopback),
+            ("2a01:4f8::1", AddressClass::GlobalV6),
+            ("fd00::2", AddressClass::UniqueLocalV6),
+            ("203.0.113.7", AddressClass::PublicV4),
+            ("10.0.0.7", AddressClass::PrivateV4),
+            ("100.64.1.1", AddressClass::PrivateV4),
+            ("192.0.0.4", AddressClass::PrivateV4),
+            ("198.19.0.1", AddressClass::PrivateV4),
+            ("192.0.1.4", AddressClass::PublicV4),
+            ("fec0::15", AddressClass::LinkLocal),
+            ("feff::15", AddressClass::LinkLocal),
+            ("169.254.1.1", AddressClass::LinkLocal),
+            ("fe80::1", AddressClass::LinkLocal),
+            ("127.3.2.1", AddressClass::Loopback),
+            ("::1", AddressClass::Loopback),
         ] {
             assert_eq!(address(text).class(), class, "{text}");
         }
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn invalid_address_is_rejected_with_an_explanation() {
-        for (text, part) in [
+        for (text, expected) in [
             ("0.0.0.0", "unspecified"),
             ("::", "unspecified"),
             ("ff02::1", "multicast"),
@@ -222,16 +222,16 @@ mod tests {
             ("", "empty"),
             ("grove", "is not an IP address"),
         ] {
-            let err = text.parse::<Address>().unwrap_err().to_string();
-            assert!(err.contains(part), "{text}: {err}");
+            let err = text.parse::<NodeAddress>().unwrap_err().to_string();
+            assert!(err.contains(expected), "{text}: {err}");
         }
     }
 
     proptest! {
         #[test]
         fn address_round_trips_through_its_string_form(bits in any::<u128>()) {
-            if let Ok(address) = Address::try_from(IpAddr::from(Ipv6Addr::from(bits))) {
-                prop_assert_eq!(address.to_string().parse::<Address>(), Ok(address));
+            if let Ok(address) = NodeAddress::try_from(IpAddr::from(Ipv6Addr::from(bits))) {
+                prop_assert_eq!(address.to_string().parse::<NodeAddress>(), Ok(address));
             }
         }
     }

@@ -1,6 +1,6 @@
 //! The schema of agent.yaml, the agent's only configuration file.
 //!
-//! Programs that write the file use the structs. The agent uses the key lists to read it with [`crate::yaml::Table`].
+//! Programs that write the file use the structs. The agent uses the key lists to read it with [`crate::yaml::ConfigTable`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -10,34 +10,34 @@ use serde::{Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
 use crate::id::{ForestId, NodeId};
-use crate::program::{Download, EngineKind, Sha256};
-use crate::yaml::{Vocabulary, WriteError, write};
+use crate::program::{DownloadSource, EngineKind, Sha256};
+use crate::yaml::{KeySchema, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
-pub const SHARE_PASSWORD: &str = "/etc/morpheus/storagebox.password";
+pub const DEFAULT_SHARE_PASSWORD_FILE: &str = "/etc/morpheus/storagebox.password";
 
 /// All valid keys of agent.yaml.
-pub const VOCABULARY: Vocabulary = Vocabulary {
+pub const KEY_SCHEMA: KeySchema = KeySchema {
     tables: &[
         ("", AgentYaml::KEYS),
-        ("share", Share::KEYS),
-        ("engine", Engine::KEYS),
-        ("engine.files", File::KEYS),
-        ("engine.download", Download::KEYS),
-        ("engine.server", Server::KEYS),
-        ("engine.server.download", Download::KEYS),
-        ("witness", Witness::KEYS),
-        ("witness.download", Download::KEYS),
-        ("witness.listen", ServerListen::KEYS),
-        ("listen", Listen::KEYS),
-        ("ingress", ServerListen::KEYS),
-        ("firewall", Firewall::KEYS),
+        ("share", ShareSection::KEYS),
+        ("engine", EngineSection::KEYS),
+        ("engine.files", EngineFileEntry::KEYS),
+        ("engine.download", DownloadSource::KEYS),
+        ("engine.server", StandbyServerSection::KEYS),
+        ("engine.server.download", DownloadSource::KEYS),
+        ("witness", WitnessSection::KEYS),
+        ("witness.download", DownloadSource::KEYS),
+        ("witness.listen", ServerListenSection::KEYS),
+        ("listen", ListenSection::KEYS),
+        ("ingress", ServerListenSection::KEYS),
+        ("firewall", FirewallSection::KEYS),
     ],
-    nothing: "set at least forest_id and node_id",
-    instead,
+    empty_file_remedy: "set at least forest_id and node_id",
+    unknown_key_hint,
 };
 
-fn instead(key: &str) -> Option<&'static str> {
+fn unknown_key_hint(key: &str) -> Option<&'static str> {
     matches!(key, "password" | "password2" | "pass")
         .then_some("write the password to a separate file with mode 0600, and set share.password_file to it")
 }
@@ -64,13 +64,13 @@ fn is_none(value: &impl Serialize) -> bool {
 }
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
-fn on_one_line<S: Serializer>(download: &Option<Download>, to: S) -> Result<S::Ok, S::Error> {
-    download.clone().map(FlowMap).serialize(to)
+fn serialize_flow_map<S: Serializer>(download: &Option<DownloadSource>, serializer: S) -> Result<S::Ok, S::Error> {
+    download.clone().map(FlowMap).serialize(serializer)
 }
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
-fn a_line_each<S: Serializer>(files: &Option<Vec<File>>, to: S) -> Result<S::Ok, S::Error> {
-    to.collect_seq(files.iter().flatten().cloned().map(FlowMap))
+fn serialize_flow_maps<S: Serializer>(files: &Option<Vec<EngineFileEntry>>, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_seq(files.iter().flatten().cloned().map(FlowMap))
 }
 
 mapping! {
@@ -91,17 +91,17 @@ mapping! {
         /// Validity period of the certificate of this node's servers, such as `2160h`.
         certificate_lifetime: Option<&'static str>,
         /// The share to mount. If absent, the registry is in a plain directory.
-        share: Option<Share>,
+        share: Option<ShareSection>,
         /// The engine: the process that provides the NATS server.
-        engine: Option<Engine>,
+        engine: Option<EngineSection>,
         /// The witness: a small second server for forests with fewer than three nodes.
-        witness: Option<Witness>,
+        witness: Option<WitnessSection>,
         /// The node's listen addresses.
-        listen: Option<Listen>,
+        listen: Option<ListenSection>,
         /// Listen addresses of the ingress server for external clients.
-        outside: Option<ServerListen>,
+        outside: Option<ServerListenSection>,
         /// Host firewall settings.
-        firewall: Option<Firewall>,
+        firewall: Option<FirewallSection>,
         /// Directory for state that survives a reboot.
         state_dir: Option<PathBuf>,
         /// Directory for state that lasts until the next boot.
@@ -113,7 +113,7 @@ mapping! {
 
 mapping! {
     /// The `share` section.
-    Share {
+    ShareSection {
         /// The share's location, as `//host/share/directory`.
         source: String,
         /// The directory on which the share is mounted.
@@ -129,16 +129,16 @@ mapping! {
 
 mapping! {
     /// The `engine` section.
-    Engine {
+    EngineSection {
         /// The kind of engine.
         kind: EngineKind,
         /// Path of the engine binary.
         binary: Option<PathBuf>,
         /// Download source of the engine binary.
         #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<Download>,
+        download: Option<DownloadSource>,
         /// The standby nats-server, which runs while NimsForest is not active on this node.
-        server: Option<Server>,
+        server: Option<StandbyServerSection>,
         /// The JetStream store directory.
         data_dir: Option<PathBuf>,
         /// The user that the engine runs as.
@@ -153,13 +153,13 @@ mapping! {
         args: Option<Vec<String>>,
         /// NimsForest's forest.yaml and the files that it references.
         #[serde(serialize_with = "serialize_flow_maps")]
-        files: Option<Vec<File>>,
+        files: Option<Vec<EngineFileEntry>>,
     }
 }
 
 mapping! {
     /// An item of `engine.files`. The digest is mandatory.
-    File {
+    EngineFileEntry {
         /// Destination path, relative to the directory of forest.yaml.
         path: PathBuf,
         /// Path from which the file is copied.
@@ -171,31 +171,31 @@ mapping! {
 
 mapping! {
     /// The `engine.server` section, which configures the standby nats-server.
-    Server {
+    StandbyServerSection {
         /// Path of the standby server's binary.
         binary: Option<PathBuf>,
         /// Download source of the standby server's binary.
         #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<Download>,
+        download: Option<DownloadSource>,
     }
 }
 
 mapping! {
     /// The `witness` section.
-    Witness {
+    WitnessSection {
         /// Path of the witness binary.
         binary: Option<PathBuf>,
         /// Download source of the witness binary.
         #[serde(serialize_with = "serialize_flow_map")]
-        download: Option<Download>,
+        download: Option<DownloadSource>,
         /// Listen addresses of the witness.
-        listen: Option<ServerListen>,
+        listen: Option<ServerListenSection>,
     }
 }
 
 mapping! {
     /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
-    ServerListen {
+    ServerListenSection {
         /// Address for client connections.
         client: SocketAddr,
         /// Address for routes.
@@ -205,7 +205,7 @@ mapping! {
 
 mapping! {
     /// The `listen` section.
-    Listen {
+    ListenSection {
         /// Address for NATS client connections.
         client: Option<SocketAddr>,
         /// Address for NATS routes.
@@ -219,7 +219,7 @@ mapping! {
 
 mapping! {
     /// The `firewall` section.
-    Firewall {
+    FirewallSection {
         /// Whether the agent may write firewall rules.
         manage: Option<bool>,
         /// Sources that may reach monitoring. Each item is `any`, `peers`, an address or a network.
@@ -254,30 +254,30 @@ impl AgentYaml {
     /// Sets the engine and the witness download. If `peers_only` is true, only peers may reach the engine's monitoring
     /// port.
     #[must_use]
-    pub fn with_programs(self, engine: Engine, witness: Option<Download>, closed: bool) -> Self {
-        let witness = witness.map(|from| Witness { binary: None, download: Some(from), listen: None });
-        let peers = || Firewall { manage: None, monitoring_from: Some(vec!["peers".to_owned()]) };
-        Self { engine: Some(engine), witness, firewall: closed.then(peers), ..self }
+    pub fn with_binaries(self, engine: EngineSection, witness: Option<DownloadSource>, peers_only: bool) -> Self {
+        let witness = witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
+        let peers = || FirewallSection { manage: None, monitoring_from: Some(vec!["peers".to_owned()]) };
+        Self { engine: Some(engine), witness, firewall: peers_only.then(peers), ..self }
     }
 
     /// Serializes the configuration as YAML.
     ///
     /// # Errors
-    /// Returns [`WriteError`] if a path is not valid UTF-8.
-    pub fn text(&self) -> Result<String, WriteError> {
-        write(self)
+    /// Returns [`YamlWriteError`] if a path is not valid UTF-8.
+    pub fn to_yaml(&self) -> Result<String, YamlWriteError> {
+        to_yaml(self)
     }
 }
 
-impl Share {
+impl ShareSection {
     /// Creates a share section that uses the default password file.
     #[must_use]
     pub fn new(source: String, username: String) -> Self {
-        Self { source, mountpoint: None, username, password_file: Some(SHARE_PASSWORD.into()), options: None }
+        Self { source, mountpoint: None, username, password_file: Some(DEFAULT_SHARE_PASSWORD_FILE.into()), options: None }
     }
 }
 
-impl Engine {
+impl EngineSection {
     /// Creates an engine section that uses the default for every optional key.
     #[must_use]
     pub fn new(kind: EngineKind) -> Self {
@@ -298,7 +298,7 @@ impl Engine {
 
     /// Sets the names of secret environment variables and the files. An empty list is omitted.
     #[must_use]
-    pub fn given(self, secrets: &[String], files: &[File]) -> Self {
+    pub fn with_launch_options(self, secrets: &[String], files: &[EngineFileEntry]) -> Self {
         Self {
             secrets: (!secrets.is_empty()).then(|| secrets.to_owned()),
             files: (!files.is_empty()).then(|| files.to_owned()),
@@ -313,20 +313,20 @@ mod tests {
 
     #[test]
     fn every_section_is_a_key_of_its_parent() {
-        for (table, keys) in VOCABULARY.tables {
+        for (table, keys) in KEY_SCHEMA.tables {
             assert!(!keys.is_empty());
             let (parent, key) = table.rsplit_once('.').unwrap_or(("", table));
-            let known = VOCABULARY.keys(parent).is_some_and(|keys| keys.contains(&key));
-            assert!(table.is_empty() || known, "{table}");
+            let is_known = KEY_SCHEMA.keys(parent).is_some_and(|keys| keys.contains(&key));
+            assert!(table.is_empty() || is_known, "{table}");
         }
     }
 
     #[test]
     fn unset_keys_are_not_serialized() {
         let node = AgentYaml::new("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
-        assert_eq!(node.text().unwrap(), "forest_id: grove\nnode_id: grove-node-1\n");
-        let engine = Engine::new(EngineKind::NatsServer).given(&["KEY".to_owned()], &[]);
-        let text = AgentYaml { engine: Some(engine), ..node }.text().unwrap();
+        assert_eq!(node.to_yaml().unwrap(), "forest_id: grove\nnode_id: grove-node-1\n");
+        let engine = EngineSection::new(EngineKind::NatsServer).with_launch_options(&["KEY".to_owned()], &[]);
+        let text = AgentYaml { engine: Some(engine), ..node }.to_yaml().unwrap();
         assert!(text.ends_with("engine:\n  kind: nats-server\n  secrets:\n  - KEY\n"), "{text}");
     }
 }

@@ -18,7 +18,7 @@ pub fn target() -> String {
 }
 
 /// The full version string, such as `0.1.0 (1f3c9ab, 2026-12-20, x86_64-linux)`.
-pub static FULL: LazyLock<String> = LazyLock::new(|| {
-    let known = COMMIT.into_iter().chain(DATE).map(str::to_owned);
-    format!("{VERSION} ({})", known.chain([target()]).collect::<Vec<_>>().join(", "))
+pub static FULL_VERSION: LazyLock<String> = LazyLock::new(|| {
+    let details = COMMIT.into_iter().chain(DATE).map(str::to_owned);
+    format!("{VERSION} ({})", details.chain([target()]).collect::<Vec<_>>().join(", "))
 });

@@ -5,7 +5,7 @@ use std::error::Error;
 
 /// Returns the error and all its sources on one line, separated by colons.
 #[must_use]
-pub fn chain(err: &dyn Error) -> String {
+pub fn format_chain(err: &dyn Error) -> String {
     let mut text = err.to_string();
     let mut source = err.source();
     while let Some(err) = source {
@@ -18,7 +18,7 @@ pub fn chain(err: &dyn Error) -> String {
 
 /// Returns the message of the root cause. Use it when the outer errors add nothing to the caller's own message.
 #[must_use]
-pub fn innermost(err: &dyn Error) -> String {
+pub fn root_cause_message(err: &dyn Error) -> String {
     let mut cause = err;
     while let Some(source) = cause.source() {
         cause = source;
@@ -32,17 +32,17 @@ mod tests {
 
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
-    struct Layer(&'static str, #[source] Option<Box<Layer>>);
+    struct NestedError(&'static str, #[source] Option<Box<NestedError>>);
 
     #[test]
     fn chain_joins_all_sources_and_innermost_returns_the_root_cause() {
-        let cause = Layer("no space left", None);
+        let cause = NestedError("no space left", None);
         assert_eq!(
-            (chain(&cause), innermost(&cause)),
+            (format_chain(&cause), root_cause_message(&cause)),
             ("no space left".to_owned(), "no space left".to_owned())
         );
-        let whole = Layer("cannot plant", Some(Layer("cannot write x", Some(cause.into())).into()));
-        assert_eq!(chain(&whole), "cannot plant: cannot write x: no space left");
-        assert_eq!(innermost(&whole), "no space left");
+        let outer = NestedError("cannot plant", Some(NestedError("cannot write x", Some(cause.into())).into()));
+        assert_eq!(format_chain(&outer), "cannot plant: cannot write x: no space left");
+        assert_eq!(root_cause_message(&outer), "no space left");
     }
 }

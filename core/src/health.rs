@@ -15,10 +15,10 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
 use crate::reason::{Reason, ReasonCode};
-use crate::secrets::Progress;
+use crate::secrets::RotationProgress;
 
-pub use jetstream::{CopyReport, JetStreamReport, StreamReport, streams};
-pub use whole::{duties, verdict};
+pub use jetstream::{ReplicaReport, JetStreamReport, StreamReport, merge_streams};
+pub use whole::{role_labels, forest_status};
 
 /// The media type of the body.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -26,7 +26,7 @@ pub const CONTENT_TYPE: &str = "application/health+json";
 /// A health status, ordered from best to worst.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Status {
+pub enum HealthStatus {
     /// Healthy.
     Pass,
     /// Working, but needs the operator's attention.
@@ -38,7 +38,7 @@ pub enum Status {
 /// A node's NimsForest role. NimsForest runs on one node of a forest at a time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Role {
+pub enum NimsforestRole {
     /// NimsForest is running or starting on this node.
     Active,
     /// The node runs a standby nats-server, and NimsForest can fail over to it.
@@ -49,7 +49,7 @@ pub enum Role {
     None,
 }
 
-impl Role {
+impl NimsforestRole {
     /// Returns the name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
@@ -65,7 +65,7 @@ impl Role {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HealthReport {
     /// `fail` if `engine:process` or `nats:server` fails. Otherwise the worst status of the checks, capped at `warn`.
-    pub status: Status,
+    pub status: HealthStatus,
     /// Version of this format: `1`.
     pub version: String,
     /// Version of forest-agent.
@@ -87,17 +87,17 @@ pub struct HealthReport {
     /// State of the child process that provides the NATS server.
     pub engine: EngineReport,
     /// The node's NimsForest role.
-    pub role: Role,
+    pub role: NimsforestRole,
     /// The load that the engine reports.
-    pub load: Load,
+    pub load: EngineLoad,
     /// The engine's peak CPU load in each minute of the last hour, in percent of one core. At most 60 values, oldest
     /// first.
-    pub cpu_hour: Vec<u16>,
+    pub cpu_history: Vec<u16>,
     /// The credential rotation stage that this node has completed. `null` while the node is behind the recorded stage,
     /// and in NimsForest forests.
-    pub rotation: Option<Progress>,
+    pub rotation: Option<RotationProgress>,
     /// Whether the server's routes use TLS.
-    pub encrypts: bool,
+    pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.
     pub leader: Option<String>,
     /// Whether this node is the founder.
@@ -109,12 +109,12 @@ pub struct HealthReport {
     /// The certificate of this node's servers, or `null` if they do not use TLS.
     pub certificate: Option<CertificateReport>,
     /// The ingress server for external clients, or `null` if there is none.
-    pub outside: Option<Outside>,
+    pub ingress: Option<IngressReport>,
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
-    pub notes: Vec<Note>,
+    pub notes: Vec<HealthNote>,
     /// The checks, by key.
-    pub checks: Checks,
+    pub checks: HealthChecks,
 }
 
 /// Summary of a server certificate.
@@ -123,23 +123,23 @@ pub struct CertificateReport {
     /// The first bytes of the SHA-256 of the certificate's PEM, in hexadecimal.
     pub fingerprint: String,
     /// Fingerprint of the issuing CA, in the same format.
-    pub authority: String,
+    pub ca_fingerprint: String,
     /// Expiry time, RFC 3339. The agent renews the certificate well before it.
-    pub until: String,
+    pub not_after: String,
 }
 
 /// State of the ingress server, which accepts external clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Outside {
+pub struct IngressReport {
     /// The port on which the ingress server accepts clients.
     pub port: u16,
     /// Digest of the set of users that the ingress server accepts.
-    pub users: String,
+    pub users_digest: String,
 }
 
 /// An informational note about a permanent property of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct HealthNote {
     /// The stable reason code.
     pub reason: ReasonCode,
     /// A human-readable sentence. It never contains a secret, a host or a path.
@@ -165,7 +165,7 @@ pub struct EngineReport {
 
 /// The engine's load. The fields are `null` while the engine does not respond.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Load {
+pub struct EngineLoad {
     /// CPU usage in percent of one core.
     pub cpu_percent: Option<f64>,
     /// Resident memory in megabytes.
@@ -217,7 +217,7 @@ impl CheckName {
     ];
 
     /// Returns the report key and the unit of the observed value.
-    fn words(self) -> (&'static str, &'static str) {
+    fn key_and_unit(self) -> (&'static str, &'static str) {
         match self {
             Self::EngineProcess => ("engine:process", "pid"),
             Self::NatsServer => ("nats:server", "ms"),
@@ -232,13 +232,13 @@ impl CheckName {
     /// Returns the check's key in the report.
     #[must_use]
     pub fn as_str(self) -> &'static str {
-        self.words().0
+        self.key_and_unit().0
     }
 
     /// Returns the unit of the observed value.
     #[must_use]
     pub fn unit(self) -> &'static str {
-        self.words().1
+        self.key_and_unit().1
     }
 
     /// Returns whether a failure of this check fails the whole node.
@@ -260,12 +260,12 @@ impl fmt::Display for CheckName {
 pub struct PerCheck<T>([T; CheckName::ALL.len()]);
 
 /// The results of all checks.
-pub type Checks = PerCheck<Check>;
+pub type HealthChecks = PerCheck<HealthCheck>;
 
 impl<T> PerCheck<T> {
     /// Creates the values by calling `value_for` for each check.
-    pub fn new(of: impl FnMut(CheckName) -> T) -> Self {
-        Self(CheckName::ALL.map(of))
+    pub fn new(value_for: impl FnMut(CheckName) -> T) -> Self {
+        Self(CheckName::ALL.map(value_for))
     }
 
     /// Returns each check's name and value, in the order of the report.
@@ -295,43 +295,43 @@ impl<T> IndexMut<CheckName> for PerCheck<T> {
 }
 
 impl<T: Serialize> Serialize for PerCheck<T> {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.collect_map(self.iter().map(|(name, one)| (name.as_str(), [one])))
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_map(self.iter().map(|(name, result)| (name.as_str(), [result])))
     }
 }
 
 impl<'de, T: DeserializeOwned> Deserialize<'de> for PerCheck<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         // Ignore unknown checks, which a newer agent may report.
-        let mut found = BTreeMap::<String, Value>::deserialize(from)?;
-        let mut each = Vec::new();
+        let mut by_name = BTreeMap::<String, Value>::deserialize(deserializer)?;
+        let mut results = Vec::new();
         for name in CheckName::ALL {
-            let one = found.remove(name.as_str()).ok_or_else(|| D::Error::custom(format!("missing check {name}")))?;
-            let [one] = serde_json::from_value::<[T; 1]>(one)
+            let result = by_name.remove(name.as_str()).ok_or_else(|| D::Error::custom(format!("missing check {name}")))?;
+            let [result] = serde_json::from_value::<[T; 1]>(result)
                 .map_err(|err| D::Error::custom(format!("{name}: {err}")))?;
-            each.push(one);
+            results.push(result);
         }
-        each.try_into().map(Self).map_err(|_| D::Error::custom("expected one result per check"))
+        results.try_into().map(Self).map_err(|_| D::Error::custom("expected one result per check"))
     }
 }
 
-impl Checks {
+impl HealthChecks {
     /// Returns the node's overall status. Only a dead engine or an unresponsive NATS server fails the node.
     #[must_use]
-    pub fn verdict(&self) -> Status {
-        let ill = self.iter().into_iter().filter(|(_, check)| check.status != Status::Pass);
-        let of_node = |(name, check): (CheckName, &Check)| {
-            if name.is_fatal() && check.status == Status::Fail { Status::Fail } else { Status::Warn }
+    pub fn overall_status(&self) -> HealthStatus {
+        let not_passing = self.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
+        let node_status = |(name, check): (CheckName, &HealthCheck)| {
+            if name.is_fatal() && check.status == HealthStatus::Fail { HealthStatus::Fail } else { HealthStatus::Warn }
         };
-        ill.map(of_node).max().unwrap_or(Status::Pass)
+        not_passing.map(node_status).max().unwrap_or(HealthStatus::Pass)
     }
 }
 
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Check {
+pub struct HealthCheck {
     /// The check's status.
-    pub status: Status,
+    pub status: HealthStatus,
     /// Time of the check, RFC 3339.
     pub time: String,
     /// The measured value, or `null` if there is nothing to measure.
@@ -371,10 +371,10 @@ pub struct PeerReport {
     pub error: Option<String>,
 }
 
-impl Check {
+impl HealthCheck {
     /// Returns whether the check reports `reason`.
     #[must_use]
-    pub fn is(&self, reason: Reason) -> bool {
+    pub fn has_reason(&self, reason: Reason) -> bool {
         self.reason == Some(reason.into())
     }
 
@@ -382,7 +382,7 @@ impl Check {
     /// that key, and the engine runs without it.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.status == Status::Pass || (self.status == Status::Warn && self.is(Reason::NimsforestNoKey))
+        self.status == HealthStatus::Pass || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
     }
 }
 
@@ -391,9 +391,9 @@ impl HealthReport {
     /// report.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let may_be = |(_, check): (CheckName, &Check)| check.is_settled();
-        self.status == Status::Pass
-            || (self.status == Status::Warn && self.checks.iter().into_iter().all(may_be))
+        let is_check_settled = |(_, check): (CheckName, &HealthCheck)| check.is_settled();
+        self.status == HealthStatus::Pass
+            || (self.status == HealthStatus::Warn && self.checks.iter().into_iter().all(is_check_settled))
     }
 }
 
@@ -401,8 +401,8 @@ impl HealthReport {
 mod tests {
     use super::*;
 
-    fn check(status: Status) -> Check {
-        Check {
+    fn check(status: HealthStatus) -> HealthCheck {
+        HealthCheck {
             status,
             time: "2026-11-22T20:16:55Z".to_owned(),
             observed_value: Value::Null,
@@ -416,39 +416,39 @@ mod tests {
 
     #[test]
     fn only_engine_and_server_are_fatal() {
-        assert_eq!(Checks::new(|_| check(Status::Pass)).verdict(), Status::Pass);
-        for ill in CheckName::ALL {
-            let of = |name| check(if name == ill { Status::Fail } else { Status::Pass });
-            let is_fatal = ["engine:process", "nats:server"].contains(&ill.as_str());
+        assert_eq!(HealthChecks::new(|_| check(HealthStatus::Pass)).overall_status(), HealthStatus::Pass);
+        for failing in CheckName::ALL {
+            let check_for = |name| check(if name == failing { HealthStatus::Fail } else { HealthStatus::Pass });
+            let is_fatal = ["engine:process", "nats:server"].contains(&failing.as_str());
             assert_eq!(
-                Checks::new(of).verdict(),
-                if is_fatal { Status::Fail } else { Status::Warn },
-                "{ill}"
+                HealthChecks::new(check_for).overall_status(),
+                if is_fatal { HealthStatus::Fail } else { HealthStatus::Warn },
+                "{failing}"
             );
         }
     }
 
     #[test]
     fn missing_ai_key_warning_counts_as_settled() {
-        let mut lacks = check(Status::Warn);
-        assert!(!lacks.is_settled());
-        lacks.reason = Some(Reason::NimsforestNoKey.into());
-        assert!(lacks.is_settled());
-        lacks.status = Status::Fail;
-        assert!(!lacks.is_settled());
+        let mut missing_key = check(HealthStatus::Warn);
+        assert!(!missing_key.is_settled());
+        missing_key.reason = Some(Reason::NimsforestNoKey.into());
+        assert!(missing_key.is_settled());
+        missing_key.status = HealthStatus::Fail;
+        assert!(!missing_key.is_settled());
     }
 
     #[test]
     fn checks_round_trip_ignore_unknown_keys_and_require_known_ones() {
-        let checks = Checks::new(|name| Check { output: name.to_string(), ..check(Status::Warn) });
-        let mut written = serde_json::to_value(&checks).unwrap();
-        let keys: Vec<_> = written.as_object().unwrap().keys().map(String::as_str).collect();
+        let checks = HealthChecks::new(|name| HealthCheck { output: name.to_string(), ..check(HealthStatus::Warn) });
+        let mut json = serde_json::to_value(&checks).unwrap();
+        let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(keys, CheckName::ALL.map(CheckName::as_str));
-        assert_eq!(written["nats:server"][0]["output"], "nats:server");
-        written["moon:phase"] = "full".into();
-        assert_eq!(serde_json::from_value::<Checks>(written.clone()).unwrap(), checks);
-        written.as_object_mut().unwrap().remove("nats:server");
-        let err = serde_json::from_value::<Checks>(written).unwrap_err();
+        assert_eq!(json["nats:server"][0]["output"], "nats:server");
+        json["moon:phase"] = "full".into();
+        assert_eq!(serde_json::from_value::<HealthChecks>(json.clone()).unwrap(), checks);
+        json.as_object_mut().unwrap().remove("nats:server");
+        let err = serde_json::from_value::<HealthChecks>(json).unwrap_err();
         assert!(err.to_string().contains("nats:server"), "{err}");
     }
 }

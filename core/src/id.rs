@@ -9,7 +9,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 /// Maximum id length in bytes. A node id is used as a DNS label, which has this limit.
-pub(crate) const MAX_LEN: usize = 63;
+pub(crate) const MAX_ID_LEN: usize = 63;
 
 /// Error returned for a string that is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -18,38 +18,38 @@ pub enum IdError {
     #[error("an id cannot be empty")]
     Empty,
     /// The string is longer than 63 bytes.
-    #[error("`{0}` is {len} characters long, but the limit for an id is {MAX_LEN}", len = .0.chars().count())]
+    #[error("`{0}` is {len} characters long, but the limit for an id is {MAX_ID_LEN}", len = .0.chars().count())]
     TooLong(String),
     /// A character outside `[a-z0-9-]`, or a hyphen at either end.
-    #[error("`{id}` is not a valid id: {found} at position {at}; use only a-z, 0-9 and inner hyphens")]
-    Character {
+    #[error("`{id}` is not a valid id: {found} at position {position}; use only a-z, 0-9 and inner hyphens")]
+    InvalidCharacter {
         /// The rejected input.
         id: String,
         /// A description of the offending character.
         found: String,
         /// The character's position, starting at 1.
-        at: usize,
+        position: usize,
     },
 }
 
-fn check(text: &str) -> Result<(), IdError> {
+fn validate_id(text: &str) -> Result<(), IdError> {
     if text.is_empty() {
         return Err(IdError::Empty);
     }
-    let last = text.chars().count();
+    let length = text.chars().count();
     for (index, c) in text.chars().enumerate() {
-        let at = index + 1;
+        let position = index + 1;
         let found = match c {
             'a'..='z' | '0'..='9' => continue,
-            '-' if at == 1 => "a leading hyphen".to_owned(),
-            '-' if at == last => "a trailing hyphen".to_owned(),
+            '-' if position == 1 => "a leading hyphen".to_owned(),
+            '-' if position == length => "a trailing hyphen".to_owned(),
             '-' => continue,
             'A'..='Z' => format!("the capital letter `{c}`"),
             c => format!("the character {c:?}"),
         };
-        return Err(IdError::Character { id: text.to_owned(), found, at });
+        return Err(IdError::InvalidCharacter { id: text.to_owned(), found, position });
     }
-    if text.len() > MAX_LEN {
+    if text.len() > MAX_ID_LEN {
         return Err(IdError::TooLong(text.to_owned()));
     }
     Ok(())
@@ -73,7 +73,7 @@ macro_rules! id {
         impl FromStr for $name {
             type Err = IdError;
             fn from_str(text: &str) -> Result<Self, IdError> {
-                check(text).map(|()| Self(text.to_owned()))
+                validate_id(text).map(|()| Self(text.to_owned()))
             }
         }
 
@@ -134,7 +134,7 @@ mod tests {
         fn accepted_id_is_a_valid_dns_label(text in "\\PC{0,70}") {
             if let Ok(id) = text.parse::<ForestId>() {
                 let id = id.as_str();
-                prop_assert!(!id.is_empty() && id.len() <= MAX_LEN);
+                prop_assert!(!id.is_empty() && id.len() <= MAX_ID_LEN);
                 prop_assert!(id.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-'));
                 prop_assert!(!id.starts_with('-') && !id.ends_with('-'));
             }

@@ -13,46 +13,46 @@ pub enum NodeInfoError {
     Syntax(String),
     /// The file is valid JSON but not an object.
     #[error("expected a JSON object, found {0}")]
-    Shape(&'static str),
+    NotAnObject(&'static str),
 }
 
 /// Returns the desired content of node-info.json, or `None` if `existing` already has the right ids. Other keys are
 /// preserved in their order.
 ///
 /// # Errors
-/// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write [`fresh`]
+/// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write [`render_new`]
 /// instead.
-pub fn updated(found: &str, forest: &ForestId, node: &NodeId) -> Result<Option<String>, NodeInfoError> {
-    let mut object = match serde_json::from_str(found) {
+pub fn render_updated(existing: &str, forest: &ForestId, node: &NodeId) -> Result<Option<String>, NodeInfoError> {
+    let mut object = match serde_json::from_str(existing) {
         Ok(Value::Object(object)) => object,
-        Ok(other) => return Err(NodeInfoError::Shape(kind(&other))),
+        Ok(other) => return Err(NodeInfoError::NotAnObject(json_type_name(&other))),
         Err(err) => return Err(NodeInfoError::Syntax(err.to_string())),
     };
-    let wanted = [("forest_id", forest.as_str()), ("node_id", node.as_str())];
-    if wanted.iter().all(|(key, value)| object.get(*key).and_then(Value::as_str) == Some(value)) {
+    let desired = [("forest_id", forest.as_str()), ("node_id", node.as_str())];
+    if desired.iter().all(|(key, value)| object.get(*key).and_then(Value::as_str) == Some(value)) {
         return Ok(None);
     }
-    for (key, value) in wanted {
+    for (key, value) in desired {
         object.insert(key.to_owned(), value.into());
     }
-    Ok(Some(text(object)))
+    Ok(Some(render(object)))
 }
 
 /// Returns a node-info.json that contains only the two ids.
 #[must_use]
-pub fn fresh(forest: &ForestId, node: &NodeId) -> String {
+pub fn render_new(forest: &ForestId, node: &NodeId) -> String {
     let mut object = Map::new();
     object.insert("forest_id".to_owned(), forest.as_str().into());
     object.insert("node_id".to_owned(), node.as_str().into());
-    text(object)
+    render(object)
 }
 
-fn text(object: Map<String, Value>) -> String {
+fn render(object: Map<String, Value>) -> String {
     format!("{:#}\n", Value::Object(object))
 }
 
 /// Returns the type of a JSON value, for use in error messages.
-pub(crate) fn kind(value: &Value) -> &'static str {
+pub(crate) fn json_type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "null",
         Value::Bool(_) => "a boolean",
@@ -74,14 +74,14 @@ mod tests {
     #[test]
     fn fresh_file_needs_no_update() {
         let (forest, node) = ids();
-        assert_eq!(updated(&fresh(&forest, &node), &forest, &node), Ok(None));
+        assert_eq!(render_updated(&render_new(&forest, &node), &forest, &node), Ok(None));
     }
 
     #[test]
     fn unknown_keys_are_preserved_in_order() {
         let (forest, node) = ids();
-        let found = r#"{"zone":"fsn1","node_id":"old","weight":1.10}"#;
-        let text = updated(found, &forest, &node).unwrap().unwrap();
+        let existing = r#"{"zone":"fsn1","node_id":"old","weight":1.10}"#;
+        let text = render_updated(existing, &forest, &node).unwrap().unwrap();
         assert_eq!(
             text,
             "{\n  \"zone\": \"fsn1\",\n  \"node_id\": \"grove-node-1\",\n  \"weight\": 1.10,\n  \"forest_id\": \"grove\"\n}\n"
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn file_that_is_not_a_json_object_is_rejected() {
         let (forest, node) = ids();
-        assert_eq!(updated("[]", &forest, &node), Err(NodeInfoError::Shape("a list")));
-        assert!(matches!(updated("{\"forest", &forest, &node), Err(NodeInfoError::Syntax(_))));
+        assert_eq!(render_updated("[]", &forest, &node), Err(NodeInfoError::NotAnObject("a list")));
+        assert!(matches!(render_updated("{\"forest", &forest, &node), Err(NodeInfoError::Syntax(_))));
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 
 /// Selected fields of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stat {
+pub struct ProcessStat {
     /// The one-letter process state. `Z` is a zombie.
     pub state: char,
     /// The parent's pid.
@@ -20,16 +20,16 @@ pub struct Stat {
 ///
 /// # Errors
 /// Fails if the file cannot be read or parsed, for example because the process does not exist.
-pub fn stat(pid: u32) -> io::Result<Stat> {
+pub fn stat(pid: u32) -> io::Result<ProcessStat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    parse(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/stat"))
+    parse_stat(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/stat"))
 }
 
-fn parse(text: &str) -> Option<Stat> {
+fn parse_stat(text: &str) -> Option<ProcessStat> {
     // The second field is the command name in parentheses. It may contain anything, including parentheses.
     let (_, rest) = text.rsplit_once(") ")?;
     let fields: Vec<&str> = rest.split_ascii_whitespace().collect();
-    Some(Stat {
+    Some(ProcessStat {
         state: fields.first()?.chars().next()?,
         parent: fields.get(1)?.parse().ok()?,
         group: fields.get(2)?.parse().ok()?,
@@ -54,9 +54,9 @@ mod tests {
     fn stat_parses_a_command_name_with_parentheses() {
         let fields: Vec<String> = (3..=22).map(|n| n.to_string()).collect();
         let text = format!("7 (a) R 1 (b)) S {}", fields[1..].join(" "));
-        let expected = Stat { state: 'S', parent: 4, group: 5, start_time: 22 };
-        assert_eq!(parse(&text), Some(expected));
-        assert_eq!(parse("7 (a"), None);
+        let expected = ProcessStat { state: 'S', parent: 4, group: 5, start_time: 22 };
+        assert_eq!(parse_stat(&text), Some(expected));
+        assert_eq!(parse_stat("7 (a"), None);
         assert!(stat(std::process::id()).unwrap().start_time > 0);
     }
 }

@@ -33,36 +33,36 @@ impl EngineKind {
 
     /// Returns the kind with this name, if there is one.
     #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::NatsServer, Self::Nimsforest].into_iter().find(|kind| kind.as_str() == name)
     }
 }
 
 /// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Download {
+pub struct DownloadSource {
     /// An `https`, `http` or `file` URL.
     pub url: Url,
     /// SHA-256 digest of the file.
     pub sha256: Sha256,
 }
 
-impl Download {
+impl DownloadSource {
     /// The keys of a download section in a configuration file.
     pub(crate) const KEYS: &'static [&'static str] = &["url", "sha256"];
 }
 
 /// Formats `url` for messages, without the user, password, query and fragment, which may all contain secrets.
 #[must_use]
-pub fn printable(url: &Url) -> String {
+pub fn redact_url(url: &Url) -> String {
     let mut url = url.clone();
     // Both calls fail only for URLs that cannot have credentials.
     let _ = url.set_username("");
     let _ = url.set_password(None);
-    let cut = url.query().is_some() || url.fragment().is_some();
+    let is_truncated = url.query().is_some() || url.fragment().is_some();
     url.set_query(None);
     url.set_fragment(None);
-    if cut { format!("{url}?…") } else { url.to_string() }
+    if is_truncated { format!("{url}?…") } else { url.to_string() }
 }
 
 /// A file's digest, read and written as `sha256sum` prints it: 64 hexadecimal digits.
@@ -72,19 +72,19 @@ pub struct Sha256(pub [u8; 32]);
 
 /// Error returned for a string that is not a SHA-256 digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotSha256 {
+pub enum ParseSha256Error {
     /// The string has this many characters instead of 64.
     #[error("has {0} characters, but a SHA-256 digest has 64")]
-    Length(usize),
+    WrongLength(usize),
     /// The string contains a character that is not a hexadecimal digit.
     #[error("contains a character other than 0-9 and a-f")]
-    Digit,
+    InvalidDigit,
 }
 
 impl Sha256 {
     /// Computes the digest of `bytes`.
     #[must_use]
-    pub fn of(bytes: impl AsRef<[u8]>) -> Self {
+    pub fn digest(bytes: impl AsRef<[u8]>) -> Self {
         Self(Hasher::digest(bytes).into())
     }
 
@@ -92,7 +92,7 @@ impl Sha256 {
     ///
     /// # Errors
     /// Returns the error of the reader.
-    pub fn of_all(mut source: impl Read) -> io::Result<Self> {
+    pub fn digest_reader(mut source: impl Read) -> io::Result<Self> {
         let mut hasher = Hasher::new();
         let mut buffer = [0; 16 << 10];
         loop {
@@ -107,26 +107,26 @@ impl Sha256 {
 
     /// Returns the first `bytes` bytes in hexadecimal, for use as a short name.
     #[must_use]
-    pub fn prefix(&self, bytes: usize) -> String {
+    pub fn hex_prefix(&self, bytes: usize) -> String {
         const_hex::encode(&self.0[..bytes])
     }
 }
 
 impl FromStr for Sha256 {
-    type Err = NotSha256;
+    type Err = ParseSha256Error;
 
-    fn from_str(text: &str) -> Result<Self, NotSha256> {
+    fn from_str(text: &str) -> Result<Self, ParseSha256Error> {
         match text.chars().count() {
-            64 => const_hex::decode_to_array(text).map(Self).map_err(|_| NotSha256::Digit),
-            length => Err(NotSha256::Length(length)),
+            64 => const_hex::decode_to_array(text).map(Self).map_err(|_| ParseSha256Error::InvalidDigit),
+            length => Err(ParseSha256Error::WrongLength(length)),
         }
     }
 }
 
 impl TryFrom<String> for Sha256 {
-    type Error = NotSha256;
+    type Error = ParseSha256Error;
 
-    fn try_from(text: String) -> Result<Self, NotSha256> {
+    fn try_from(text: String) -> Result<Self, ParseSha256Error> {
         text.parse()
     }
 }
@@ -157,24 +157,24 @@ mod tests {
     fn digest_uses_the_sha256sum_format() {
         let digest = "5891B5B522D5DF086D0FF0B110FBD9D21BB4FC7163AF34D08286A2E846F6BE03";
         let parsed: Sha256 = digest.parse().unwrap();
-        assert_eq!((parsed, parsed.to_string()), (Sha256::of("hello\n"), digest.to_lowercase()));
+        assert_eq!((parsed, parsed.to_string()), (Sha256::digest("hello\n"), digest.to_lowercase()));
         assert_eq!(
-            (Sha256::of_all(&b"hello\n"[..]).unwrap(), parsed.prefix(3)),
+            (Sha256::digest_reader(&b"hello\n"[..]).unwrap(), parsed.hex_prefix(3)),
             (parsed, "5891b5".to_owned())
         );
-        let wrong = |text: &str| text.parse::<Sha256>().unwrap_err();
-        assert_eq!(wrong(&digest[1..]), NotSha256::Length(63));
+        let parse_error = |text: &str| text.parse::<Sha256>().unwrap_err();
+        assert_eq!(parse_error(&digest[1..]), ParseSha256Error::WrongLength(63));
         // Non-ASCII digits and a `0x` prefix are rejected.
-        assert_eq!(wrong(&digest.replace('5', "٥")), NotSha256::Digit);
-        assert_eq!(wrong(&format!("0x{}", &digest[2..])), NotSha256::Digit);
+        assert_eq!(parse_error(&digest.replace('5', "٥")), ParseSha256Error::InvalidDigit);
+        assert_eq!(parse_error(&format!("0x{}", &digest[2..])), ParseSha256Error::InvalidDigit);
     }
 
     #[test]
     fn engine_kind_names_match_their_serialized_form() {
         for name in EngineKind::NAMES {
-            let kind = EngineKind::named(name).unwrap();
+            let kind = EngineKind::from_name(name).unwrap();
             assert_eq!(serde_json::to_value(kind).unwrap(), name);
         }
-        assert_eq!(EngineKind::named("nats"), None);
+        assert_eq!(EngineKind::from_name("nats"), None);
     }
 }

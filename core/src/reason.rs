@@ -25,7 +25,7 @@ macro_rules! reasons {
 
             /// Returns the reason with this code, if there is one.
             #[must_use]
-            pub fn of_code(code: &str) -> Option<Self> {
+            pub fn from_code(code: &str) -> Option<Self> {
                 Self::ALL.iter().copied().find(|reason| reason.code() == code)
             }
 
@@ -72,7 +72,7 @@ reasons! {
     /// The SMB server has no share or directory with that name.
     ShareNotFound = "share_not_found", "check the path in share.source";
     /// The SMB server's connection limit for this user has been reached.
-    ShareConnections = "share_connection_limit",
+    ShareConnectionLimit = "share_connection_limit",
         "close some of that user's connections, or give this node its own sub-account; the agent retries \
          automatically";
     /// The SMB server does not support encryption.
@@ -106,7 +106,7 @@ reasons! {
     RegistryQuarantined = "registry_quarantined", "inspect the quarantined copy, then delete it";
     /// The registry or the cluster record has lost data: another program dropped keys that it does not know,
     /// or an old copy was restored.
-    RegistryBehind = "registry_rolled_back", "wait for the agents to restore the missing data";
+    RegistryRolledBack = "registry_rolled_back", "wait for the agents to restore the missing data";
     /// The registry or the cluster record on the share has a format that this build cannot read. The file is
     /// left unchanged, and running servers continue.
     ShareFormat = "share_format", "upgrade forest-agent and morpheus to a version that reads this format";
@@ -120,7 +120,7 @@ reasons! {
     /// The registry's WebDAV server rejected the user name or password.
     RegistryWrongPassword = "registry_wrong_password", "check registry.username and registry.password";
     /// The registry's WebDAV server lacks the guarantees that prevent lost updates.
-    RegistryServerUnfit = "registry_server_unsupported",
+    RegistryServerUnsupported = "registry_server_unsupported",
         "serve the directory with another WebDAV server; docs/registry.md lists the tested ones";
     /// The registry's file system is full.
     RegistryFull = "registry_full", "free up space on the share";
@@ -135,7 +135,7 @@ reasons! {
     /// This node has no registry entry yet.
     EntryMissing = "entry_missing", "wait for the agent to register the node";
     /// This node's registry entry is out of date.
-    EntryDiffers = "entry_drifted", "wait for the agent to update the entry";
+    EntryDrifted = "entry_drifted", "wait for the agent to update the entry";
     /// Another running node is registered with this node id.
     IdConflict = "id_conflict", "give one of the two nodes a different node_id";
     /// Another running node is registered with this address.
@@ -155,7 +155,7 @@ reasons! {
          run forest-agent restart --accept-empty-store";
     /// The JetStream directory contains a different store than this node had. The engine is not started on
     /// it.
-    StoreOther = "store_mismatch",
+    StoreMismatch = "store_mismatch",
         "mount the correct volume, and the agent resumes automatically; to start with an empty store \
          instead, move the directory's contents aside and run forest-agent restart --accept-empty-store";
     /// state_dir or runtime_dir cannot be written.
@@ -218,16 +218,16 @@ reasons! {
     StandaloneStore = "standalone_store",
         "stop the standalone server if it is still running, then run forest-agent import-store";
     /// The streams of a standalone store are being imported into the forest.
-    TakingOver = "store_importing",
+    StoreImporting = "store_importing",
         "if forest-agent import-store is no longer running, run it again to resume the import";
     /// The store cannot be imported in its current state. Nothing was changed.
-    TakeOverRefused = "store_import_refused",
+    StoreImportRefused = "store_import_refused",
         "fix the reported problem, or skip a stream that cannot be imported with --leave-behind STREAM";
     /// A stream could not be restored, or differs from the original after the import.
-    TakeOverFailed = "store_import_failed",
+    StoreImportFailed = "store_import_failed",
         "fix the reported problem, then run forest-agent import-store again; the old store is kept";
     /// The forest already has different streams with the same names.
-    TakeOverConflict = "store_import_conflict",
+    StoreImportConflict = "store_import_conflict",
         "delete the forest's streams if they are not needed, or skip those of the old store with \
          --leave-behind STREAM; then run forest-agent import-store again";
     /// The engine's store is full or unreadable, or belongs to another server.
@@ -250,7 +250,7 @@ reasons! {
          registry.json, secrets.json, cluster.json, store.json and the witness's store witness/ from each \
          state_dir)";
     /// The store belongs to a previous forest with the same name.
-    OtherFounding = "bootstrap_mismatch",
+    BootstrapMismatch = "bootstrap_mismatch",
         "back up its data, move engine.data_dir aside, then run forest-agent restart --accept-empty-store";
     /// The meta group has lost its quorum.
     QuorumLost = "quorum_lost",
@@ -280,11 +280,11 @@ reasons! {
     RotationUnfinished = "rotation_unfinished",
         "start or remove the listed nodes, then run morpheus rotate-secrets again";
     /// The node is still running.
-    NodeLives = "node_alive", "run forest-agent leave on that node instead";
+    NodeAlive = "node_alive", "run forest-agent leave on that node instead";
     /// No agent is running on this machine.
     NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
     /// The ingress server on this node is not accepting external clients.
-    OutsideClosed = "ingress_unavailable", "check state_dir/log/ingress.log";
+    IngressUnavailable = "ingress_unavailable", "check state_dir/log/ingress.log";
     /// This node's server certificate expires soon and has not been renewed.
     CertificateExpiring = "certificate_expiring",
         "check this machine's clock and the agent's log, then run forest-agent restart";
@@ -294,10 +294,10 @@ reasons! {
     EngineReloadRefused = "engine_reload_refused",
         "fix the reported error; the engine keeps running with its previous configuration";
     /// The engine did not confirm the reload of its configuration.
-    EngineReloadSilent = "engine_reload_unconfirmed", "wait for the agent to retry the reload";
+    EngineReloadUnconfirmed = "engine_reload_unconfirmed", "wait for the agent to retry the reload";
 
     /// A standby nats-server is preparing the store for the next start of NimsForest.
-    NimsforestMending = "nimsforest_preparing_store",
+    NimsforestPreparingStore = "nimsforest_preparing_store",
         "wait for NimsForest to start, which it does as soon as its store is ready";
     /// NimsForest is running, but its application is not fully operational.
     NimsforestNotReady = "nimsforest_not_ready", "wait; if this persists, check the NimsForest log";
@@ -308,11 +308,11 @@ reasons! {
          resumes automatically";
     /// The node that runs NimsForest is unreachable, and a forest of two nodes cannot fail over
     /// automatically.
-    NimsforestNoHeir = "nimsforest_no_failover",
+    NimsforestNoFailover = "nimsforest_no_failover",
         "start that node again; automatic failover needs three or more nodes (morpheus grow)";
     /// NimsForest streams have only one replica although the forest has three or more nodes. A node is
     /// unreachable or has just joined.
-    NimsforestOneCopy = "nimsforest_under_replicated",
+    NimsforestUnderReplicated = "nimsforest_under_replicated",
         "start the unreachable node; the streams are then scaled up automatically";
     /// NimsForest failed to start, because consumers from its previous run still exist on its work queue
     /// stream.
@@ -350,29 +350,29 @@ reasons! {
     /// The meta group has no leader.
     JetstreamNoLeader = "jetstream_no_leader", "start enough nodes for a quorum";
     /// The JetStream API does not respond.
-    JetstreamNoAnswer = "jetstream_api_unreachable", "wait; if this persists, check the engine's log";
+    JetstreamApiUnreachable = "jetstream_api_unreachable", "wait; if this persists, check the engine's log";
 
     /// A peer's cluster port is unreachable.
     PeerUnreachable = "peer_unreachable",
         "check that the peer is running and that its firewall allows inbound TCP 6222";
     /// A peer blocks this node, because its connections arrive from an address that is not in its registry
     /// entry.
-    PeerSeesOtherAddress = "peer_source_mismatch",
+    PeerSourceMismatch = "peer_source_mismatch",
         "set `address` in agent.yaml to the address that the peers see; there is NAT between the two nodes";
     /// A peer is reachable, but no route to it is established.
     PeerNoRoute = "peer_no_route", "check that both servers use the same cluster name and credentials";
     /// The routes between the nodes' servers are not encrypted. This is a note in /health, and no check warns
     /// about it.
-    RoutesInClear = "routes_unencrypted",
+    RoutesUnencrypted = "routes_unencrypted",
         "a forest that runs NimsForest or was created with it cannot use TLS on routes: connect the nodes \
          over WireGuard, or plant a new forest with nats-server and restore a backup into it";
     /// Some of this forest's registry entries are ignored, because they are invalid or exceed the maximum
     /// number of peers.
-    PeersNotFollowed = "peers_ignored",
+    PeersIgnored = "peers_ignored",
         "remove the entries that are not nodes from registry.json, and check who can write to the share";
 
     /// The node's firewall rules differ from the desired rules.
-    FirewallDiffers = "firewall_drifted", "wait for the agent to update the rules";
+    FirewallDrifted = "firewall_drifted", "wait for the agent to update the rules";
     /// Other firewall rules on this machine drop traffic that the forest needs.
     FirewallBlockedByOther = "firewall_blocked_by_other", "allow the listed ports in those rules";
     /// The kernel does not support nftables or its inet family.
@@ -403,7 +403,7 @@ reasons! {
     /// Another morpheus command is working on the same forest.
     Busy = "busy", "wait for the other command to finish";
     /// A required binary was not found.
-    ProgramMissing = "binary_missing", "install it, or specify its path";
+    BinaryMissing = "binary_missing", "install it, or specify its path";
     /// A port that a node needs is in use.
     PortTaken = "port_taken", "stop the process that uses the port";
     /// An agent could not be started.
@@ -426,10 +426,10 @@ reasons! {
     /// A check of this machine's setup found a problem.
     CheckFailed = "check_failed", "fix the problems that the checks report";
     /// A binary is built for a different architecture than the target machines.
-    ProgramArchitecture = "binary_architecture",
+    BinaryArchitecture = "binary_architecture",
         "build it for the machines' architecture, or choose machines that match the binary";
     /// A binary needs a newer glibc than the machine image has.
-    ProgramGlibc = "binary_glibc",
+    BinaryGlibc = "binary_glibc",
         "build it on an older system or statically (-C target-feature=+crt-static), or choose a newer \
          machine.hetzner.image";
     /// A binary could not be uploaded to the share.
@@ -477,7 +477,7 @@ reasons! {
     HetznerProtected = "hetzner_protected",
         "disable the protection in the Hetzner console, then run the command again";
     /// The Storage Box has an access setting disabled that morpheus or the nodes need.
-    StorageboxShut = "storagebox_access_disabled", "run morpheus check storage --fix to enable it";
+    StorageboxAccessDisabled = "storagebox_access_disabled", "run morpheus check storage --fix to enable it";
     /// Hetzner Cloud rejected the request.
     HetznerRefused = "hetzner_refused", "correct the rejected value";
     /// A Hetzner Cloud action did not finish in time.
@@ -492,8 +492,8 @@ impl fmt::Display for Reason {
 }
 
 impl Serialize for Reason {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(self.code())
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(self.code())
     }
 }
 
@@ -535,7 +535,7 @@ impl From<Reason> for ReasonCode {
 
 impl From<String> for ReasonCode {
     fn from(code: String) -> Self {
-        Reason::of_code(&code).map_or(Self::Unknown(code), Self::Known)
+        Reason::from_code(&code).map_or(Self::Unknown(code), Self::Known)
     }
 }
 

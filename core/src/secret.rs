@@ -7,11 +7,11 @@ use std::io::{self, Read};
 use zeroize::Zeroizing;
 
 /// Length of a generated secret. Each character has 6 bits of entropy.
-pub(crate) const CHARACTERS: usize = 43;
+pub(crate) const GENERATED_SECRET_LEN: usize = 43;
 /// Characters that need no escaping in a URL, so that a password can be part of a route URL.
-pub(crate) const URL_SAFE: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
+pub(crate) const URL_SAFE_CHARS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 /// Extra buffer capacity, because a reader needs room beyond the data to detect the end of the input.
-const SPARE: usize = 64;
+const SPARE_CAPACITY: usize = 64;
 
 /// A secret string. `Debug` prints `***`.
 #[derive(Clone, PartialEq, Eq)]
@@ -21,17 +21,17 @@ impl Secret {
     /// Generates a secret of at least 256 bits, using only URL-safe characters.
     #[must_use]
     pub fn generate() -> Self {
-        let char = |_| char::from(URL_SAFE[usize::from(rand::random::<u8>() % 64)]);
-        (0..CHARACTERS).map(char).collect::<String>().into()
+        let random_char = |_| char::from(URL_SAFE_CHARS[usize::from(rand::random::<u8>() % 64)]);
+        (0..GENERATED_SECRET_LEN).map(random_char).collect::<String>().into()
     }
 
     /// Reads at most `max_bytes` bytes. The buffer is allocated once, because growing it would leave copies in memory.
     ///
     /// # Errors
     /// Returns the error of the reader, or `InvalidData` if the bytes are not UTF-8.
-    pub fn read(from: impl Read, most: usize) -> io::Result<Self> {
-        let mut bytes = Zeroizing::new(Vec::with_capacity(most + SPARE));
-        from.take(u64::try_from(most).unwrap_or(u64::MAX)).read_to_end(&mut bytes)?;
+    pub fn read(reader: impl Read, max_bytes: usize) -> io::Result<Self> {
+        let mut bytes = Zeroizing::new(Vec::with_capacity(max_bytes + SPARE_CAPACITY));
+        reader.take(u64::try_from(max_bytes).unwrap_or(u64::MAX)).read_to_end(&mut bytes)?;
         String::from_utf8(std::mem::take(&mut *bytes)).map(Self::from).map_err(|err| {
             drop(Zeroizing::new(err.into_bytes()));
             io::ErrorKind::InvalidData.into()

@@ -2,14 +2,14 @@
 
 /// Formats a size in decimal units, rounding up: `12 kB`, `3.4 MB`, `5.0 GB`.
 #[must_use]
-pub fn human(bytes: u64) -> String {
-    let (unit, each) = match bytes {
+pub fn format_bytes(bytes: u64) -> String {
+    let (unit, unit_bytes) = match bytes {
         0..1_000_000 => return format!("{} kB", bytes.div_ceil(1000)),
         1_000_000..1_000_000_000 => ("MB", 1_000_000),
         1_000_000_000..1_000_000_000_000 => ("GB", 1_000_000_000),
         _ => ("TB", 1_000_000_000_000),
     };
-    let tenths = bytes.div_ceil(each / 10);
+    let tenths = bytes.div_ceil(unit_bytes / 10);
     format!("{}.{} {unit}", tenths / 10, tenths % 10)
 }
 
@@ -19,7 +19,7 @@ mod tests {
 
     #[test]
     fn size_uses_the_largest_fitting_unit_and_rounds_up() {
-        for (bytes, words) in [
+        for (bytes, expected) in [
             (0, "0 kB"),
             (1, "1 kB"),
             (999_000, "999 kB"),
@@ -28,7 +28,7 @@ mod tests {
             (5_000_000_001, "5.1 GB"),
             (7_200_000_000_000, "7.2 TB"),
         ] {
-            assert_eq!(human(bytes), words);
+            assert_eq!(format_bytes(bytes), expected);
         }
     }
 }

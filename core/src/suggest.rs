@@ -5,9 +5,9 @@ use strsim::osa_distance;
 /// Returns the word in `known` that is closest to `word`. The edit distance may be a third of the word's length,
 /// clamped to between 1 and 3.
 #[must_use]
-pub fn nearest<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let near = known.into_iter().map(|known| (osa_distance(word, known), known)).min()?;
-    (near.0 <= (word.len() / 3).clamp(1, 3)).then_some(near.1)
+pub fn closest_match<'a>(word: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let closest = known.into_iter().map(|known| (osa_distance(word, known), known)).min()?;
+    (closest.0 <= (word.len() / 3).clamp(1, 3)).then_some(closest.1)
 }
 
 #[cfg(test)]
@@ -16,9 +16,9 @@ mod tests {
 
     #[test]
     fn only_a_close_match_is_suggested() {
-        assert_eq!(nearest("grvoe", ["elm", "grove"]), Some("grove"));
-        assert_eq!(nearest("node", ["nodes", "mode", "node"]), Some("node"));
-        assert_eq!(nearest("pine", ["elm", "grove"]), None);
-        assert_eq!(nearest("pine", []), None);
+        assert_eq!(closest_match("grvoe", ["elm", "grove"]), Some("grove"));
+        assert_eq!(closest_match("node", ["nodes", "mode", "node"]), Some("node"));
+        assert_eq!(closest_match("pine", ["elm", "grove"]), None);
+        assert_eq!(closest_match("pine", []), None);
     }
 }

@@ -7,31 +7,31 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 
-use crate::address::Address;
+use crate::address::NodeAddress;
 use crate::id::ForestId;
-use crate::registry::{Claim, Clock, FsDoor, Ports, Probes};
+use crate::registry::{Registration, Clock, FsBackend, NodePorts, ProbeResults};
 
 /// Returns a registration for the node `name`, with a unique address and instance derived from the name.
 ///
 /// # Panics
 /// Panics if `name` is not a valid node id.
 #[must_use]
-pub fn claimed(forest: &ForestId, name: &str, now: Timestamp) -> Claim {
+pub fn unique_registration(forest: &ForestId, name: &str, now: Timestamp) -> Registration {
     let mut hasher = DefaultHasher::new();
     name.hash(&mut hasher);
     let ip = Ipv6Addr::from((0xfd00 << 112) | u128::from(hasher.finish()));
-    let address: Address = ip.to_string().parse().expect("a unique-local address");
-    Claim {
+    let address: NodeAddress = ip.to_string().parse().expect("a unique-local address");
+    Registration {
         forest: forest.clone(),
         node: name.parse().expect("a valid node id"),
         address,
-        sends_from: Vec::new(),
+        source_addresses: Vec::new(),
         instance: name.to_owned(),
-        ports: Ports::default(),
+        ports: NodePorts::default(),
         engine_version: None,
-        engine_accepted: None,
+        accepted_downgrade: None,
         now,
-        probes: Probes::default(),
+        probes: ProbeResults::default(),
     }
 }
 
@@ -39,19 +39,19 @@ pub fn claimed(forest: &ForestId, name: &str, now: Timestamp) -> Claim {
 #[derive(Debug)]
 pub struct VirtualClock {
     elapsed: Mutex<Duration>,
-    begun: Timestamp,
+    start: Timestamp,
 }
 
 impl VirtualClock {
     /// Creates a clock whose wall-clock time starts at `start`.
     #[must_use]
-    pub fn new(begun: Timestamp) -> Self {
-        Self { elapsed: Mutex::new(Duration::ZERO), begun }
+    pub fn new(start: Timestamp) -> Self {
+        Self { elapsed: Mutex::new(Duration::ZERO), start }
     }
 
     /// Advances the clock by `duration`.
-    pub fn advance(&self, span: Duration) {
-        *self.elapsed() += span;
+    pub fn advance(&self, duration: Duration) {
+        *self.elapsed() += duration;
     }
 
     fn elapsed(&self) -> MutexGuard<'_, Duration> {
@@ -65,18 +65,18 @@ impl Clock for VirtualClock {
     }
 
     fn now(&self) -> Timestamp {
-        self.begun + *self.elapsed()
+        self.start + *self.elapsed()
     }
 
-    fn sleep(&self, span: Duration) {
-        self.advance(span);
+    fn sleep(&self, duration: Duration) {
+        self.advance(duration);
     }
 }
 
-impl FsDoor {
+impl FsBackend {
     /// Makes the backend replace files as it does on CIFS, whatever the actual file system is.
     #[must_use]
-    pub fn as_on_cifs(mut self) -> Self {
+    pub fn simulate_cifs(mut self) -> Self {
         self.cifs = OnceLock::from(true);
         self
     }

@@ -7,32 +7,32 @@ use jiff::{SignedDuration, Timestamp, Unit};
 
 /// Formats `time` as RFC 3339 in UTC with whole seconds, such as `2026-11-22T20:16:55Z`.
 #[must_use]
-pub fn rfc3339(at: Timestamp) -> String {
-    whole_seconds(at).to_string()
+pub fn rfc3339(time: Timestamp) -> String {
+    round_to_seconds(time).to_string()
 }
 
 /// Formats `time` for file names, such as `20261122T201655Z`.
 #[must_use]
-pub(crate) fn compact(at: Timestamp) -> String {
-    at.strftime("%Y%m%dT%H%M%SZ").to_string()
+pub(crate) fn format_compact(time: Timestamp) -> String {
+    time.strftime("%Y%m%dT%H%M%SZ").to_string()
 }
 
 /// Parses a command-line duration such as `60s`, `2m` or `500ms`. A bare number means seconds.
 ///
 /// # Errors
 /// Returns a message that explains the syntax.
-pub fn span(text: &str) -> Result<Duration, String> {
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     if let Ok(seconds) = text.parse() {
         return Ok(Duration::from_secs(seconds));
     }
-    let span = text.parse::<SignedDuration>().ok().and_then(|span| Duration::try_from(span).ok());
-    span.ok_or_else(|| {
+    let duration = text.parse::<SignedDuration>().ok().and_then(|duration| Duration::try_from(duration).ok());
+    duration.ok_or_else(|| {
         "expected a number of seconds, or a duration such as 500ms, 60s or 2m".to_owned()
     })
 }
 
-fn whole_seconds(at: Timestamp) -> Timestamp {
-    at.round(Unit::Second).unwrap_or(at)
+fn round_to_seconds(time: Timestamp) -> Timestamp {
+    time.round(Unit::Second).unwrap_or(time)
 }
 
 #[cfg(test)]
@@ -42,17 +42,17 @@ mod tests {
     #[test]
     fn duration_needs_a_unit_or_is_whole_seconds() {
         for (text, milliseconds) in [("60", 60_000), ("60s", 60_000), ("2m", 120_000), ("1m 500ms", 60_500)] {
-            assert_eq!(span(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(milliseconds)), "{text}");
         }
-        for wrong in ["", "-1", "-1s", "1.5", "soon", "60 x"] {
-            assert!(span(wrong).unwrap_err().contains("60s"), "{wrong}");
+        for invalid in ["", "-1", "-1s", "1.5", "soon", "60 x"] {
+            assert!(parse_duration(invalid).unwrap_err().contains("60s"), "{invalid}");
         }
     }
 
     #[test]
     fn timestamp_formats_as_rfc3339_and_in_compact_form() {
-        let at: Timestamp = "2026-11-22T20:16:55.123456Z".parse().unwrap();
-        assert_eq!(rfc3339(at), "2026-11-22T20:16:55Z");
-        assert_eq!(compact(at), "20261122T201655Z");
+        let time: Timestamp = "2026-11-22T20:16:55.123456Z".parse().unwrap();
+        assert_eq!(rfc3339(time), "2026-11-22T20:16:55Z");
+        assert_eq!(format_compact(time), "20261122T201655Z");
     }
 }

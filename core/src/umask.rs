@@ -6,7 +6,7 @@ use rustix::process::umask;
 /// Adds group and other write permission to the inherited umask, for this process and its children. Call it from `main`
 /// before any other thread starts.
 pub fn restrict() {
-    let others = Mode::WGRP | Mode::WOTH;
-    let before = umask(others);
-    umask(before | others);
+    let write_bits = Mode::WGRP | Mode::WOTH;
+    let previous = umask(write_bits);
+    umask(previous | write_bits);
 }

@@ -12,21 +12,21 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{Client, Http, Login, Place, WebDav};
+use morpheus::testing::webdav::{WebDavClient, HttpTransport, WebDavCredentials, WebDavLocation, WebDavBackend};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
 use crate::process;
-use crate::wait::until;
+use crate::wait::wait_until;
 
 /// Path of the Apache binary. `make test-system` installs it.
-const PROGRAM: &str = "/usr/sbin/apache2";
-const MODULES: &str = "/usr/lib/apache2/modules";
+const APACHE_BINARY: &str = "/usr/sbin/apache2";
+const MODULES_DIR: &str = "/usr/lib/apache2/modules";
 const PORT: u16 = 8480;
 /// The port for sub-accounts, which see only the forests' directory.
-const ACCOUNTS_PORT: u16 = 8490;
+const SUBACCOUNT_PORT: u16 = 8490;
 /// The forests' directory, which is the home directory of the sub-accounts.
-const HOME: &str = "morpheus";
+const SUBACCOUNT_HOME: &str = "morpheus";
 
 /// The user name of the main account.
 pub const USER: &str = "u12345";
@@ -37,35 +37,35 @@ const PASSWORD_SHA: &str = "{SHA}aSQqg2F/5OUQVap1ehIEG0+ymBc=";
 
 /// Configuration options for the server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Setup {
-    /// Whether to serve TLS with a self-signed certificate, which is stored at [`Apache::certificate`].
+pub struct ApacheOptions {
+    /// Whether to serve TLS with a self-signed certificate, which is stored at [`Apache::certificate_path`].
     pub tls: bool,
     /// Whether to ignore the `If-Match` and `If-None-Match` headers.
-    pub ignores_conditions: bool,
+    pub ignore_conditional_headers: bool,
     /// Whether to derive ETags from file contents. Such ETags are never weak, so conditional requests always work.
-    pub digests: bool,
+    pub content_etags: bool,
 }
 
 /// An Apache server, which is stopped on drop.
 #[derive(Debug)]
-pub struct Apache {
+pub struct ApacheServer {
     dir: TempDir,
     address: SocketAddr,
-    setup: Setup,
+    options: ApacheOptions,
     /// The network namespace that the server runs in, or `None` for the current one.
-    host: Option<String>,
+    namespace: Option<String>,
     child: Option<Child>,
 }
 
-impl Apache {
+impl ApacheServer {
     /// Starts a server. Its directory is in memory (`/dev/shm`) if possible.
     ///
     /// # Panics
     /// Panics if Apache is not installed or does not start.
     #[must_use]
-    pub fn start(setup: Setup) -> Self {
+    pub fn start(options: ApacheOptions) -> Self {
         let ip = Ipv4Addr::new(127, rand::random_range(100..120), rand::random(), rand::random_range(1..255));
-        Self::start_at((ip, PORT).into(), None, setup)
+        Self::start_at((ip, PORT).into(), None, options)
     }
 
     /// Starts a server in the named network namespace.
@@ -73,19 +73,19 @@ impl Apache {
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
     #[must_use]
-    pub fn start_on(host: &str, ip: Ipv6Addr, setup: Setup) -> Self {
-        Self::start_at((ip, PORT).into(), Some(host.to_owned()), setup)
+    pub fn start_in_namespace(namespace: &str, ip: Ipv6Addr, options: ApacheOptions) -> Self {
+        Self::start_at((ip, PORT).into(), Some(namespace.to_owned()), options)
     }
 
-    fn start_at(address: SocketAddr, host: Option<String>, setup: Setup) -> Self {
-        assert!(Path::new(PROGRAM).exists(), "Apache is not installed: run `make test-system`");
+    fn start_at(address: SocketAddr, namespace: Option<String>, options: ApacheOptions) -> Self {
+        assert!(Path::new(APACHE_BINARY).exists(), "Apache is not installed: run `make test-system`");
         let dir = tempfile::Builder::new()
             .prefix("apache.")
             .tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir());
-        let mut apache = Self { dir: dir.expect("failed to create a directory"), address, setup, host, child: None };
+        let mut apache = Self { dir: dir.expect("failed to create a directory"), address, options, namespace, child: None };
         apache.write_files().expect("failed to write Apache's configuration files");
-        apache.run();
+        apache.spawn();
         apache
     }
 
@@ -98,12 +98,12 @@ impl Apache {
     /// Returns the URL of `path`, which is relative to the served directory.
     #[must_use]
     pub fn url(&self, path: &str) -> String {
-        format!("{}://{}/{path}", if self.setup.tls { "https" } else { "http" }, self.address)
+        format!("{}://{}/{path}", if self.options.tls { "https" } else { "http" }, self.address)
     }
 
     /// Returns the path of the server's PEM certificate.
     #[must_use]
-    pub fn certificate(&self) -> PathBuf {
+    pub fn certificate_path(&self) -> PathBuf {
         self.dir.path().join("cert.pem")
     }
 
@@ -112,47 +112,47 @@ impl Apache {
     /// # Panics
     /// Panics if Python is not installed or the file cannot be written.
     pub fn change_password(users: &Path, password: &str) {
-        fs::write(users, format!("{USER}:{}\n", digest(password))).expect("failed to write the password file");
+        fs::write(users, format!("{USER}:{}\n", hash_password(password))).expect("failed to write the password file");
     }
 
     /// Sets a sub-account's password in the file `accounts`, or deletes the sub-account if `password` is `None`.
     ///
     /// # Panics
     /// Panics in the same cases as [`Self::change_password`].
-    pub fn change_account(accounts: &Path, username: &str, password: Option<&str>) {
-        let before = fs::read_to_string(accounts).unwrap_or_default();
+    pub fn set_subaccount(accounts: &Path, username: &str, password: Option<&str>) {
+        let previous = fs::read_to_string(accounts).unwrap_or_default();
         // The real provider creates a sub-account's home directory.
-        let home = accounts.with_file_name("root").join(HOME);
+        let home = accounts.with_file_name("root").join(SUBACCOUNT_HOME);
         fs::create_dir_all(home).expect("failed to create the sub-account's home directory");
-        let others = before.lines().filter(|line| line.split(':').next() != Some(username));
-        let own = password.map(|password| format!("{username}:{}", digest(password)));
-        let lines: Vec<String> = others.map(str::to_owned).chain(own).collect();
-        let new = accounts.with_extension("new");
-        fs::write(&new, lines.join("\n") + "\n").expect("failed to write the password file");
-        fs::rename(new, accounts).expect("failed to replace the sub-accounts' password file");
+        let others = previous.lines().filter(|line| line.split(':').next() != Some(username));
+        let entry = password.map(|password| format!("{username}:{}", hash_password(password)));
+        let lines: Vec<String> = others.map(str::to_owned).chain(entry).collect();
+        let temp_file = accounts.with_extension("new");
+        fs::write(&temp_file, lines.join("\n") + "\n").expect("failed to write the password file");
+        fs::rename(temp_file, accounts).expect("failed to replace the sub-accounts' password file");
     }
 
     /// Returns the path of the sub-accounts' password file.
     #[must_use]
-    pub fn accounts(&self) -> PathBuf {
+    pub fn subaccounts_file(&self) -> PathBuf {
         self.dir.path().join("accounts")
     }
 
     /// Returns the `host:port` that sub-accounts connect to.
     #[must_use]
-    pub fn accounts_host(&self) -> String {
-        SocketAddr::new(self.address.ip(), ACCOUNTS_PORT).to_string()
+    pub fn subaccount_host(&self) -> String {
+        SocketAddr::new(self.address.ip(), SUBACCOUNT_PORT).to_string()
     }
 
     /// Returns the path of the main account's password file.
     #[must_use]
-    pub fn users(&self) -> PathBuf {
+    pub fn users_file(&self) -> PathBuf {
         self.dir.path().join("users")
     }
 
     /// Returns the contents of the error log.
     #[must_use]
-    pub fn log(&self) -> String {
+    pub fn error_log(&self) -> String {
         fs::read_to_string(self.dir.path().join("error.log")).unwrap_or_default()
     }
 
@@ -161,8 +161,8 @@ impl Apache {
     /// # Panics
     /// Panics if `path` does not name a document.
     #[must_use]
-    pub fn place(&self, path: &str) -> Place {
-        Place::parse(&self.url(path)).expect("invalid WebDAV URL")
+    pub fn location(&self, path: &str) -> WebDavLocation {
+        WebDavLocation::parse(&self.url(path)).expect("invalid WebDAV URL")
     }
 
     /// Returns the production HTTP client, with the main account's credentials.
@@ -170,59 +170,59 @@ impl Apache {
     /// # Panics
     /// Panics if the client cannot be created.
     #[must_use]
-    pub fn client(&self) -> Client {
+    pub fn client(&self) -> WebDavClient {
         morpheus::install_tls();
-        let login = Login { username: USER.to_owned(), password: PASSWORD.into() };
-        Client::new(&self.place("registry.json"), login).expect("failed to create the WebDAV client")
+        let login = WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() };
+        WebDavClient::new(&self.location("registry.json"), login).expect("failed to create the WebDAV client")
     }
 
     /// Returns a registry backend for the directory of the document at `path`, using `http` as its transport.
     #[must_use]
-    pub fn door_over(&self, path: &str, http: impl Http + 'static) -> WebDav {
-        WebDav::new(self.place(path), Box::new(http))
+    pub fn backend_with_transport(&self, path: &str, http: impl HttpTransport + 'static) -> WebDavBackend {
+        WebDavBackend::new(self.location(path), Box::new(http))
     }
 
     /// Returns a registry backend for the directory of the document at `path`.
     #[must_use]
-    pub fn door(&self, path: &str) -> WebDav {
-        self.door_over(path, self.client())
+    pub fn backend(&self, path: &str) -> WebDavBackend {
+        self.backend_with_transport(path, self.client())
     }
 
     /// Kills the server to simulate a crash.
     pub fn kill(&mut self) {
-        self.end(Signal::KILL);
+        self.stop_with(Signal::KILL);
     }
 
     /// Starts the server process, for example after it was killed.
     ///
     /// # Panics
     /// Panics if the server does not start.
-    pub fn run(&mut self) {
+    pub fn spawn(&mut self) {
         // Apache exits with the thread that started it, even if the test is killed.
-        let with_its_parent = ["setpriv", "--pdeathsig", "TERM", PROGRAM];
+        let setpriv_args = ["setpriv", "--pdeathsig", "TERM", APACHE_BINARY];
         let mut command = if rustix::process::geteuid().is_root() {
-            let mut command = match &self.host {
+            let mut command = match &self.namespace {
                 None => Command::new("unshare"),
-                Some(host) => {
+                Some(namespace) => {
                     let mut command = Command::new("ip");
-                    command.args(["netns", "exec", host, "unshare"]);
+                    command.args(["netns", "exec", namespace, "unshare"]);
                     command
                 }
             };
-            command.args(["--user", "--map-user=1000", "--map-group=1000"]).args(with_its_parent);
+            command.args(["--user", "--map-user=1000", "--map-group=1000"]).args(setpriv_args);
             command
         } else {
-            let mut command = Command::new(with_its_parent[0]);
-            command.args(&with_its_parent[1..]);
+            let mut command = Command::new(setpriv_args[0]);
+            command.args(&setpriv_args[1..]);
             command
         };
         command.arg("-f").arg(self.dir.path().join("apache.conf")).arg("-DFOREGROUND");
         command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::inherit());
         let mut child = command.spawn().expect("failed to start Apache");
-        until("Apache listens", || {
-            let ended = child.try_wait().expect("failed to query the child's exit status");
-            assert!(ended.is_none(), "Apache exited with {ended:?}: {}", self.log());
-            match &self.host {
+        wait_until("Apache listens", || {
+            let exit_status = child.try_wait().expect("failed to query the child's exit status");
+            assert!(exit_status.is_none(), "Apache exited with {exit_status:?}: {}", self.error_log());
+            match &self.namespace {
                 None => TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok(),
                 // Apache writes its pid file once it is listening.
                 Some(_) => self.dir.path().join("pid").exists(),
@@ -232,7 +232,7 @@ impl Apache {
         self.child = Some(child);
     }
 
-    fn end(&mut self, signal: Signal) {
+    fn stop_with(&mut self, signal: Signal) {
         let Some(mut child) = self.child.take() else {
             return;
         };
@@ -240,10 +240,10 @@ impl Apache {
         // The process group may have exited already.
         let _ = kill_process_group(group, signal);
         let _ = child.wait();
-        let of_mine = || process::of_directory(self.dir.path()).is_empty().then_some(());
-        until("all Apache processes have exited", || {
+        let all_exited = || process::processes_using(self.dir.path()).is_empty().then_some(());
+        wait_until("all Apache processes have exited", || {
             let _ = kill_process_group(group, Signal::KILL);
-            of_mine()
+            all_exited()
         });
     }
 
@@ -251,12 +251,12 @@ impl Apache {
         let dir = self.dir.path();
         fs::create_dir(self.root())?;
         fs::write(dir.join("users"), format!("{USER}:{PASSWORD_SHA}\n"))?;
-        fs::write(self.accounts(), "")?;
-        if self.setup.tls {
+        fs::write(self.subaccounts_file(), "")?;
+        if self.options.tls {
             let names = vec![self.address.ip().to_string()];
-            let made = rcgen::generate_simple_self_signed(names).expect("failed to generate a self-signed certificate");
-            fs::write(self.certificate(), made.cert.pem())?;
-            fs::write(dir.join("key.pem"), made.signing_key.serialize_pem())?;
+            let certified_key = rcgen::generate_simple_self_signed(names).expect("failed to generate a self-signed certificate");
+            fs::write(self.certificate_path(), certified_key.cert.pem())?;
+            fs::write(dir.join("key.pem"), certified_key.signing_key.serialize_pem())?;
         }
         fs::write(dir.join("apache.conf"), self.config())
     }
@@ -265,47 +265,47 @@ impl Apache {
         let dir = self.dir.path().display();
         let mut modules =
             "mpm_event authn_core authn_file authz_core authz_user auth_basic dav dav_fs headers".to_owned();
-        let mut more = String::new();
-        if self.setup.tls {
+        let mut extra_directives = String::new();
+        if self.options.tls {
             modules.push_str(" ssl");
-            more.push_str("SSLEngine on\nSSLCertificateFile cert.pem\nSSLCertificateKeyFile key.pem\n");
+            extra_directives.push_str("SSLEngine on\nSSLCertificateFile cert.pem\nSSLCertificateKeyFile key.pem\n");
         }
-        if self.setup.ignores_conditions {
-            more.push_str("RequestHeader unset If-Match early\nRequestHeader unset If-None-Match early\n");
+        if self.options.ignore_conditional_headers {
+            extra_directives.push_str("RequestHeader unset If-Match early\nRequestHeader unset If-None-Match early\n");
         }
-        if self.setup.digests {
-            more.push_str("FileETag Digest\n");
+        if self.options.content_etags {
+            extra_directives.push_str("FileETag Digest\n");
         }
         let mut text = format!("ServerRoot {dir}\nDefaultRuntimeDir {dir}\n");
         for module in modules.split(' ') {
             // Writing to a String cannot fail.
-            let _ = writeln!(text, "LoadModule {module}_module {MODULES}/mod_{module}.so");
+            let _ = writeln!(text, "LoadModule {module}_module {MODULES_DIR}/mod_{module}.so");
         }
         text + &format!(
             "ServerName localhost\nListen {address}\nPidFile pid\nErrorLog error.log\nMutex file:{dir}\n\
              StartServers 1\nServerLimit 1\nThreadsPerChild 40\nMaxRequestWorkers 40\n\
              KeepAliveTimeout 60\nMaxKeepAliveRequests 0\n\
-             DocumentRoot {dir}/root\nDavLockDB {dir}/locks\n{more}\
+             DocumentRoot {dir}/root\nDavLockDB {dir}/locks\n{extra_directives}\
              <Directory {dir}/root>\nDav on\nAuthType Basic\nAuthName share\nAuthUserFile users\n\
              Require valid-user\n</Directory>\n\
-             Listen {accounts}\n<VirtualHost {accounts}>\nDocumentRoot {dir}/root/{HOME}\n\
-             <Directory {dir}/root/{HOME}>\nAuthUserFile accounts\n</Directory>\n</VirtualHost>\n",
+             Listen {accounts}\n<VirtualHost {accounts}>\nDocumentRoot {dir}/root/{SUBACCOUNT_HOME}\n\
+             <Directory {dir}/root/{SUBACCOUNT_HOME}>\nAuthUserFile accounts\n</Directory>\n</VirtualHost>\n",
             address = self.address,
-            accounts = self.accounts_host(),
+            accounts = self.subaccount_host(),
         )
     }
 }
 
 /// Hashes a password into the format of Apache's password file.
-fn digest(password: &str) -> String {
+fn hash_password(password: &str) -> String {
     let script = "import base64, hashlib, sys; print(base64.b64encode(hashlib.sha1(sys.argv[1].encode()).digest()).decode())";
     let output = Command::new("python3").args(["-c", script, password]).output().expect("failed to run python3");
     let digest = String::from_utf8(output.stdout).expect("the password hash is not UTF-8");
     format!("{{SHA}}{}", digest.trim())
 }
 
-impl Drop for Apache {
+impl Drop for ApacheServer {
     fn drop(&mut self) {
-        self.end(Signal::TERM);
+        self.stop_with(Signal::TERM);
     }
 }

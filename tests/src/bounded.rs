@@ -5,20 +5,20 @@ use std::io::{Read as _, Seek as _};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::wait::pause;
+use crate::wait::sleep_poll_interval;
 
 /// Timeout for a whole command. Only a hung command reaches it.
-const LIMIT: Duration = Duration::from_secs(600);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A running command whose output is captured. It is killed on drop.
 #[derive(Debug)]
-pub struct Started {
+pub struct RunningCommand {
     child: Child,
-    said: [File; 2],
-    what: String,
+    captured_output: [File; 2],
+    command_line: String,
 }
 
-impl Started {
+impl RunningCommand {
     /// Starts the command.
     ///
     /// # Panics
@@ -26,16 +26,16 @@ impl Started {
     #[must_use]
     #[track_caller]
     pub fn new(command: &mut Command) -> Self {
-        let what = format!("{command:?}");
-        let said = [(); 2].map(|()| tempfile::tempfile().expect("failed to create an output file"));
-        let [out, err] = said.each_ref().map(|file| Stdio::from(file.try_clone().expect("failed to clone a file descriptor")));
+        let command_line = format!("{command:?}");
+        let captured_output = [(); 2].map(|()| tempfile::tempfile().expect("failed to create an output file"));
+        let [out, err] = captured_output.each_ref().map(|file| Stdio::from(file.try_clone().expect("failed to clone a file descriptor")));
         let child = command
             .stdin(Stdio::null())
             .stdout(out)
             .stderr(err)
             .spawn()
-            .unwrap_or_else(|err| panic!("failed to start {what}: {err}"));
-        Self { child, said, what }
+            .unwrap_or_else(|err| panic!("failed to start {command_line}: {err}"));
+        Self { child, captured_output, command_line }
     }
 
     /// Returns the process id.
@@ -57,7 +57,7 @@ impl Started {
     ///
     /// # Panics
     /// Panics if the status cannot be queried.
-    pub fn has_ended(&mut self) -> Option<ExitStatus> {
+    pub fn try_wait(&mut self) -> Option<ExitStatus> {
         self.child.try_wait().expect("failed to query the child's exit status")
     }
 
@@ -67,23 +67,23 @@ impl Started {
     /// Panics if the process does not exit within ten minutes.
     #[must_use]
     #[track_caller]
-    pub fn ended(mut self) -> Output {
-        let begun = Instant::now();
+    pub fn wait_with_output(mut self) -> Output {
+        let start = Instant::now();
         loop {
-            if let Some(status) = self.has_ended() {
-                let [stdout, stderr] = self.said();
+            if let Some(status) = self.try_wait() {
+                let [stdout, stderr] = self.captured_output();
                 return Output { status, stdout, stderr };
             }
-            if begun.elapsed() >= LIMIT {
-                let [out, err] = self.said().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-                panic!("timed out waiting for {} to exit; its output so far:\n{out}\n{err}", self.what);
+            if start.elapsed() >= COMMAND_TIMEOUT {
+                let [out, err] = self.captured_output().map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+                panic!("timed out waiting for {} to exit; its output so far:\n{out}\n{err}", self.command_line);
             }
-            pause();
+            sleep_poll_interval();
         }
     }
 
-    fn said(&mut self) -> [Vec<u8>; 2] {
-        self.said.each_mut().map(|file| {
+    fn captured_output(&mut self) -> [Vec<u8>; 2] {
+        self.captured_output.each_mut().map(|file| {
             let mut bytes = Vec::new();
             file.rewind().and_then(|()| file.read_to_end(&mut bytes)).expect("failed to read the command's output");
             bytes
@@ -91,7 +91,7 @@ impl Started {
     }
 }
 
-impl Drop for Started {
+impl Drop for RunningCommand {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -104,6 +104,6 @@ impl Drop for Started {
 /// Panics if the command cannot be started or does not exit within ten minutes.
 #[must_use]
 #[track_caller]
-pub fn output(command: &mut Command) -> Output {
-    Started::new(command).ended()
+pub fn run_with_timeout(command: &mut Command) -> Output {
+    RunningCommand::new(command).wait_with_output()
 }

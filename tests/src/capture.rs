@@ -11,12 +11,12 @@ use crate::process::signal;
 
 /// A running packet capture.
 #[derive(Debug)]
-pub struct Capture {
+pub struct PacketCapture {
     tcpdump: Child,
     file: PathBuf,
 }
 
-impl Capture {
+impl PacketCapture {
     /// Starts capturing all TCP traffic to and from `ports` into `file`.
     ///
     /// # Panics
@@ -31,11 +31,11 @@ impl Capture {
             .stderr(Stdio::piped())
             .spawn()
             .expect("failed to start tcpdump: run `make test-system` to install it");
-        let said = BufReader::new(tcpdump.stderr.take().expect("tcpdump's stderr is not piped"));
-        let mut said = said.lines().map_while(Result::ok);
-        assert!(said.any(|line| line.contains("listening on")), "tcpdump exited before it started capturing");
+        let stderr = BufReader::new(tcpdump.stderr.take().expect("tcpdump's stderr is not piped"));
+        let mut stderr = stderr.lines().map_while(Result::ok);
+        assert!(stderr.any(|line| line.contains("listening on")), "tcpdump exited before it started capturing");
         // Drain stderr, because tcpdump writes to it again when it exits.
-        std::thread::spawn(move || said.for_each(drop));
+        std::thread::spawn(move || stderr.for_each(drop));
         Self { tcpdump, file: file.to_owned() }
     }
 
@@ -44,11 +44,11 @@ impl Capture {
     /// # Panics
     /// Panics if none of them appears before the timeout.
     #[track_caller]
-    pub fn shows(&self, texts: &[String]) {
-        crate::wait::until("the capture contains one of the expected texts", || {
+    pub fn wait_for_any(&self, texts: &[String]) {
+        crate::wait::wait_until("the capture contains one of the expected texts", || {
             let bytes = fs::read(&self.file).ok()?;
-            let sent = String::from_utf8_lossy(&bytes);
-            texts.iter().any(|text| sent.contains(text.as_str())).then_some(())
+            let captured = String::from_utf8_lossy(&bytes);
+            texts.iter().any(|text| captured.contains(text.as_str())).then_some(())
         });
     }
 
@@ -57,20 +57,20 @@ impl Capture {
     /// # Panics
     /// Panics if the capture is empty or nearly so (at most 1,000 bytes).
     #[must_use]
-    pub fn finds(mut self, texts: &[String]) -> Vec<String> {
-        crate::wait::until("the capture file exceeds 1,000 bytes", || {
+    pub fn stop_and_search(mut self, texts: &[String]) -> Vec<String> {
+        crate::wait::wait_until("the capture file exceeds 1,000 bytes", || {
             (fs::metadata(&self.file).ok()?.len() > 1_000).then_some(())
         });
         signal(self.tcpdump.id(), Signal::INT);
         self.tcpdump.wait().expect("failed to wait for tcpdump");
         let bytes = fs::read(&self.file).expect("failed to read the capture file");
         assert!(bytes.len() > 1_000, "the capture file is nearly empty");
-        let sent = String::from_utf8_lossy(&bytes);
-        texts.iter().filter(|text| sent.contains(text.as_str())).cloned().collect()
+        let captured = String::from_utf8_lossy(&bytes);
+        texts.iter().filter(|text| captured.contains(text.as_str())).cloned().collect()
     }
 }
 
-impl Drop for Capture {
+impl Drop for PacketCapture {
     fn drop(&mut self) {
         // tcpdump is still running only if the results were never collected.
         let _ = self.tcpdump.kill();

@@ -18,20 +18,20 @@ use tokio::runtime::Runtime;
 
 /// A blocking JetStream client with its own runtime.
 #[derive(Debug)]
-pub struct Client {
+pub struct JetStreamClient {
     runtime: Runtime,
     jetstream: Context,
 }
 
-impl Client {
+impl JetStreamClient {
     /// Connects to the servers at `addresses`. The client reconnects indefinitely.
     ///
     /// # Panics
     /// Panics if the initial connection does not succeed before the timeout.
     #[must_use]
-    pub fn connect(at: &[SocketAddr]) -> Self {
+    pub fn connect(addresses: &[SocketAddr]) -> Self {
         let runtime = Runtime::new().expect("failed to create a tokio runtime");
-        let jetstream = runtime.block_on(connect(at));
+        let jetstream = runtime.block_on(connect(addresses));
         Self { runtime, jetstream }
     }
 
@@ -42,8 +42,8 @@ impl Client {
     #[track_caller]
     pub fn run<T, F: Future<Output = T>>(&self, job: impl FnOnce(Context) -> F) -> T {
         let job = job(self.jetstream.clone());
-        let ended = self.runtime.block_on(async { tokio::time::timeout(HANG, job).await });
-        ended.unwrap_or_else(|_| panic!("the JetStream client job timed out after {} s", HANG.as_secs()))
+        let result = self.runtime.block_on(async { tokio::time::timeout(JOB_TIMEOUT, job).await });
+        result.unwrap_or_else(|_| panic!("the JetStream client job timed out after {} s", JOB_TIMEOUT.as_secs()))
     }
 }
 
@@ -51,13 +51,13 @@ impl Client {
 ///
 /// # Panics
 /// Panics if the request still fails at the timeout.
-pub async fn make(jetstream: &Context, config: stream::Config) -> Stream {
-    let begun = Instant::now();
+pub async fn create_stream_with_retry(jetstream: &Context, config: stream::Config) -> Stream {
+    let start = Instant::now();
     loop {
         // Retrying is safe, because creating a stream with the same configuration is idempotent.
         match jetstream.create_stream(config.clone()).await {
-            Ok(made) => return made,
-            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to create stream {}: {err}", config.name),
+            Ok(stream) => return stream,
+            Err(err) => assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to create stream {}: {err}", config.name),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -68,12 +68,12 @@ pub async fn make(jetstream: &Context, config: stream::Config) -> Stream {
 ///
 /// # Panics
 /// Panics if the stream is not found before the timeout.
-pub async fn existing(jetstream: &Context, name: &str) -> Stream {
-    let begun = Instant::now();
+pub async fn get_stream_with_retry(jetstream: &Context, name: &str) -> Stream {
+    let start = Instant::now();
     loop {
         match jetstream.get_stream(name).await {
-            Ok(found) => return found,
-            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to get stream {name}: {err}"),
+            Ok(stream) => return stream,
+            Err(err) => assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to get stream {name}: {err}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -86,26 +86,26 @@ pub async fn existing(jetstream: &Context, name: &str) -> Stream {
 ///
 /// # Panics
 /// Panics if the message is not acknowledged before the timeout.
-pub async fn put(jetstream: &Context, subject: &str, payload: &str) {
-    let (begun, id) = (Instant::now(), format!("{:016x}", rand::random::<u64>()));
+pub async fn publish_with_retry(jetstream: &Context, subject: &str, payload: &str) {
+    let (start, id) = (Instant::now(), format!("{:016x}", rand::random::<u64>()));
     loop {
         let message = Publish::build().payload(payload.to_owned().into()).message_id(&id);
-        let answer = match jetstream.send_publish(subject.to_owned(), message).await {
-            Ok(answer) => answer.await.map(drop),
+        let response = match jetstream.send_publish(subject.to_owned(), message).await {
+            Ok(response) => response.await.map(drop),
             Err(err) => Err(err),
         };
-        let Err(err) = answer else { return };
-        assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to publish to {subject}: {err}");
+        let Err(err) = response else { return };
+        assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to publish to {subject}: {err}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-async fn connect(at: &[SocketAddr]) -> Context {
-    let servers: Vec<_> = at
+async fn connect(addresses: &[SocketAddr]) -> Context {
+    let servers: Vec<_> = addresses
         .iter()
         .map(|address| format!("nats://{address}").parse::<async_nats::ServerAddr>().expect("invalid NATS server address"))
         .collect();
-    let begun = Instant::now();
+    let start = Instant::now();
     let client = loop {
         let options = async_nats::ConnectOptions::new()
             .max_reconnects(None)
@@ -114,7 +114,7 @@ async fn connect(at: &[SocketAddr]) -> Context {
         match options.connect(servers.clone()).await {
             Ok(client) => break client,
             // A test may kill a server during the initial connection too.
-            Err(err) => assert!(begun.elapsed() < crate::wait::PATIENCE, "failed to connect to any of {at:?}: {err}"),
+            Err(err) => assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to connect to any of {addresses:?}: {err}"),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
@@ -124,20 +124,20 @@ async fn connect(at: &[SocketAddr]) -> Context {
 }
 
 /// Timeout for a job, far longer than any job takes.
-const HANG: Duration = Duration::from_secs(300);
+const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Timeout for consuming one batch. Unacknowledged messages are redelivered.
-const TAKING: Duration = Duration::from_secs(30);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Default time that a publisher waits for an acknowledgement before it moves on to the next message.
-const PATIENCE: Duration = Duration::from_millis(250);
+const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Time after which a publisher with a longer timeout resends a message.
-const ONE_TRY: Duration = Duration::from_secs(1);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The statistics of a publisher's run.
 #[derive(Debug, Clone, Default)]
-pub struct Published {
+pub struct PublishStats {
     /// The number of messages that the publisher tried to publish.
     pub sent: usize,
     /// The number of messages whose first attempt was rejected or never acknowledged. A late acknowledgement does not
@@ -151,36 +151,36 @@ pub struct Published {
 
 /// A background publisher of numbered messages. It sends each message until it is acknowledged or times out.
 #[derive(Debug)]
-pub struct Publisher {
+pub struct BackgroundPublisher {
     stop: Arc<AtomicBool>,
-    count: Arc<AtomicUsize>,
-    thread: JoinHandle<Published>,
+    acknowledged_count: Arc<AtomicUsize>,
+    thread: JoinHandle<PublishStats>,
 }
 
-impl Publisher {
+impl BackgroundPublisher {
     /// Starts publishing. `subject` must belong to a stream.
     #[must_use]
-    pub fn start(at: Vec<SocketAddr>, subject: &'static str) -> Self {
-        Self::patient(at, subject, PATIENCE)
+    pub fn start(addresses: Vec<SocketAddr>, subject: &'static str) -> Self {
+        Self::start_with_timeout(addresses, subject, DEFAULT_ACK_TIMEOUT)
     }
 
     /// Starts a publisher that resends each message until `timeout` expires.
     #[must_use]
-    pub fn patient(at: Vec<SocketAddr>, subject: &'static str, patience: Duration) -> Self {
+    pub fn start_with_timeout(addresses: Vec<SocketAddr>, subject: &'static str, timeout: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
-        let count = Arc::new(AtomicUsize::new(0));
-        let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
+        let acknowledged_count = Arc::new(AtomicUsize::new(0));
+        let (stop_flag, counter) = (Arc::clone(&stop), Arc::clone(&acknowledged_count));
         let thread = std::thread::spawn(move || {
             let runtime = Runtime::new().expect("failed to create a tokio runtime");
-            runtime.block_on(publish(&at, subject, patience, (&stopped, &counted)))
+            runtime.block_on(publish_loop(&addresses, subject, timeout, (&stop_flag, &counter)))
         });
-        Self { stop, count, thread }
+        Self { stop, acknowledged_count, thread }
     }
 
     /// Returns the number of messages acknowledged so far.
     #[must_use]
-    pub fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+    pub fn acknowledged_count(&self) -> usize {
+        self.acknowledged_count.load(Ordering::Relaxed)
     }
 
     /// Stops the publisher and returns its statistics.
@@ -188,7 +188,7 @@ impl Publisher {
     /// # Panics
     /// Panics if the publisher thread panicked.
     #[must_use]
-    pub fn stop(self) -> Published {
+    pub fn stop(self) -> PublishStats {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the publisher thread panicked")
     }
@@ -196,30 +196,30 @@ impl Publisher {
 
 /// A background task that receives numbered messages through a durable consumer and acknowledges each one.
 #[derive(Debug)]
-pub struct Reader {
+pub struct BackgroundConsumer {
     stop: Arc<AtomicBool>,
-    taken: Arc<Mutex<HashSet<u64>>>,
+    delivered: Arc<Mutex<HashSet<u64>>>,
     thread: JoinHandle<()>,
 }
 
-impl Reader {
+impl BackgroundConsumer {
     /// Starts consuming from the stream's first message.
     #[must_use]
-    pub fn start(at: Vec<SocketAddr>, stream: &'static str) -> Self {
-        let (stop, taken) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
-        let (stopped, into) = (Arc::clone(&stop), Arc::clone(&taken));
+    pub fn start(addresses: Vec<SocketAddr>, stream: &'static str) -> Self {
+        let (stop, delivered) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
+        let (stop_flag, delivered_by_thread) = (Arc::clone(&stop), Arc::clone(&delivered));
         let thread = std::thread::spawn(move || {
             let runtime = Runtime::new().expect("failed to create a tokio runtime");
-            runtime.block_on(read(&at, stream, &stopped, &into));
+            runtime.block_on(consume_loop(&addresses, stream, &stop_flag, &delivered_by_thread));
         });
-        Self { stop, taken, thread }
+        Self { stop, delivered, thread }
     }
 
     /// Returns how many of `numbers` have not been delivered to the consumer.
     #[must_use]
-    pub fn missing(&self, numbers: &[u64]) -> usize {
-        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        numbers.iter().filter(|number| !taken.contains(number)).count()
+    pub fn count_missing(&self, numbers: &[u64]) -> usize {
+        let delivered = self.delivered.lock().unwrap_or_else(PoisonError::into_inner);
+        numbers.iter().filter(|number| !delivered.contains(number)).count()
     }
 
     /// Stops the consumer.
@@ -232,19 +232,19 @@ impl Reader {
     }
 }
 
-async fn read(at: &[SocketAddr], stream: &str, stop: &AtomicBool, taken: &Mutex<HashSet<u64>>) {
-    let jetstream = connect(at).await;
+async fn consume_loop(addresses: &[SocketAddr], stream: &str, stop: &AtomicBool, delivered: &Mutex<HashSet<u64>>) {
+    let jetstream = connect(addresses).await;
     while !stop.load(Ordering::Relaxed) {
         // Errors during a leader election are retried, and unacknowledged messages are redelivered.
-        let _ = tokio::time::timeout(TAKING, take_some(&jetstream, stream, taken)).await;
+        let _ = tokio::time::timeout(BATCH_TIMEOUT, consume_batch(&jetstream, stream, delivered)).await;
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn take_some(
+async fn consume_batch(
     jetstream: &Context,
     stream: &str,
-    taken: &Mutex<HashSet<u64>>,
+    delivered: &Mutex<HashSet<u64>>,
 ) -> Result<(), async_nats::Error> {
     let durable = consumer::pull::Config { durable_name: Some("reader".to_owned()), ..Default::default() };
     let consumer = jetstream.get_stream(stream).await?.get_or_create_consumer("reader", durable).await?;
@@ -254,7 +254,7 @@ async fn take_some(
         let message = message?;
         let number = std::str::from_utf8(&message.payload)?.parse()?;
         // Record the message first, because the server never redelivers it once it is acknowledged.
-        taken.lock().unwrap_or_else(PoisonError::into_inner).insert(number);
+        delivered.lock().unwrap_or_else(PoisonError::into_inner).insert(number);
         // Do not wait for the server's confirmation. With a round trip per message, a lagging reader would hardly catch
         // up with a publisher.
         message.ack().await?;
@@ -262,59 +262,59 @@ async fn take_some(
     Ok(())
 }
 
-async fn publish(
-    at: &[SocketAddr],
+async fn publish_loop(
+    addresses: &[SocketAddr],
     subject: &'static str,
-    patience: Duration,
-    (stop, count): (&AtomicBool, &AtomicUsize),
-) -> Published {
-    let jetstream = connect(at).await;
-    let mut published = Published::default();
-    let mut last = Instant::now();
+    timeout: Duration,
+    (stop, acknowledged_count): (&AtomicBool, &AtomicUsize),
+) -> PublishStats {
+    let jetstream = connect(addresses).await;
+    let mut stats = PublishStats::default();
+    let mut last_ack = Instant::now();
     let mut number = 0;
-    let name = format!("{:016x}", rand::random::<u64>());
+    let id_prefix = format!("{:016x}", rand::random::<u64>());
     while !stop.load(Ordering::Relaxed) {
         number += 1;
-        published.sent += 1;
+        stats.sent += 1;
         let message = || {
             let message = Publish::build().payload(number.to_string().into());
-            jetstream.send_publish(subject, message.message_id(format!("{name}-{number}")))
+            jetstream.send_publish(subject, message.message_id(format!("{id_prefix}-{number}")))
         };
-        let (acknowledged, was_lost) = send(message, patience).await;
-        published.lost += usize::from(was_lost);
+        let (acknowledged, was_lost) = send_until_acknowledged(message, timeout).await;
+        stats.lost += usize::from(was_lost);
         if acknowledged {
-            published.acknowledged.push(number);
-            count.store(published.acknowledged.len(), Ordering::Relaxed);
-            published.longest_gap = published.longest_gap.max(last.elapsed());
-            last = Instant::now();
+            stats.acknowledged.push(number);
+            acknowledged_count.store(stats.acknowledged.len(), Ordering::Relaxed);
+            stats.longest_gap = stats.longest_gap.max(last_ack.elapsed());
+            last_ack = Instant::now();
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    published
+    stats
 }
 
 /// Resends a message with the same id until it is acknowledged or times out. Returns whether it was acknowledged, and
 /// whether the first attempt was lost.
-async fn send<F>(message: impl Fn() -> F, patience: Duration) -> (bool, bool)
+async fn send_until_acknowledged<F>(message: impl Fn() -> F, timeout: Duration) -> (bool, bool)
 where
     F: Future<Output = Result<PublishAckFuture, PublishError>>,
 {
-    let given_up = Instant::now() + patience;
-    let mut tries = FuturesUnordered::new();
+    let deadline = Instant::now() + timeout;
+    let mut attempts = FuturesUnordered::new();
     for number in 1.. {
-        let sent = tokio::time::timeout(patience.min(ONE_TRY), async {
+        let attempt = tokio::time::timeout(timeout.min(ATTEMPT_TIMEOUT), async {
             let acknowledgement = message().await.ok()?;
-            tries.push(async move { (number, acknowledgement.await.is_ok()) });
+            attempts.push(async move { (number, acknowledgement.await.is_ok()) });
             // A rejected attempt is retried immediately. Earlier attempts may still be in flight.
-            tries.next().await.filter(|(_, is_acknowledged)| *is_acknowledged)
+            attempts.next().await.filter(|(_, is_acknowledged)| *is_acknowledged)
         });
-        match sent.await.ok().flatten() {
+        match attempt.await.ok().flatten() {
             Some((1, _)) => return (true, false),
             Some(_) => {
-                let first = tries.any(async |(number, is_acknowledged)| number == 1 && is_acknowledged);
-                return (true, !tokio::time::timeout(ONE_TRY, first).await.unwrap_or(false));
+                let first = attempts.any(async |(number, is_acknowledged)| number == 1 && is_acknowledged);
+                return (true, !tokio::time::timeout(ATTEMPT_TIMEOUT, first).await.unwrap_or(false));
             }
-            None if Instant::now() >= given_up => break,
+            None if Instant::now() >= deadline => break,
             // An attempt can fail instantly when there are no responders, so avoid a busy loop.
             None => tokio::time::sleep(Duration::from_millis(2)).await,
         }

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use forest_core::id::ForestId;
 use forest_core::registry::{
-    Clock as _, Door, Limits, Owner, Registry, SystemClock, UpdateOptions, claim, update,
+    Clock as _, Backend, RegistryTimeouts, ProcessIdentity, Registry, SystemClock, UpdateOptions, claim, update,
 };
-use forest_core::testing::claimed;
+use forest_core::testing::unique_registration;
 
 /// The forest id of these nodes. It is separate so that other forests do not see them.
-pub const CROWD: &str = "concurrent";
+pub const CONCURRENT_FOREST_ID: &str = "concurrent";
 
 /// Registers `count` nodes, named with `label` and a number, and returns the time until the last one was registered.
 ///
@@ -18,24 +18,24 @@ pub const CROWD: &str = "concurrent";
 ///
 /// # Panics
 /// Panics if a node cannot register within ten minutes.
-pub fn enter<D: Door>(open: impl Fn() -> D + Sync, label: &str, count: usize, together: bool) -> Duration {
-    let forest: ForestId = CROWD.parse().expect("invalid forest id");
-    let limits = Limits { give_up: Duration::from_secs(600), ..Limits::default() };
-    let enter = |number: usize| {
+pub fn register_concurrently<D: Backend>(open: impl Fn() -> D + Sync, label: &str, count: usize, group_commit: bool) -> Duration {
+    let forest: ForestId = CONCURRENT_FOREST_ID.parse().expect("invalid forest id");
+    let limits = RegistryTimeouts { overall: Duration::from_secs(600), ..RegistryTimeouts::default() };
+    let register_one = |number: usize| {
         let name = format!("{label}-{number}");
-        let wanted = claimed(&forest, &name, SystemClock.now());
-        let intent = together.then(|| wanted.intent());
+        let registration = unique_registration(&forest, &name, SystemClock.now());
+        let intent = group_commit.then(|| registration.to_intent());
         let options = UpdateOptions { create_missing: true, intent, ..UpdateOptions::default() };
-        let change = |registry: &Registry| claim(registry, &wanted).map(|change| change.registry);
-        let done = update(&open(), &SystemClock, &Owner::current(&name), &limits, &options, change);
-        done.unwrap_or_else(|err| panic!("failed to register {name}: {err}"));
+        let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
+        let result = update(&open(), &SystemClock, &ProcessIdentity::current(&name), &limits, &options, change);
+        result.unwrap_or_else(|err| panic!("failed to register {name}: {err}"));
     };
-    let begun = Instant::now();
+    let start = Instant::now();
     std::thread::scope(|scope| {
         for number in 0..count {
-            let enter = &enter;
-            scope.spawn(move || enter(number));
+            let register_one = &register_one;
+            scope.spawn(move || register_one(number));
         }
     });
-    begun.elapsed()
+    start.elapsed()
 }

@@ -9,19 +9,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{Client, Login, Place, WebDav};
+use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
-use crate::apache::{Apache, PASSWORD, Setup, USER};
+use crate::apache::{ApacheServer, PASSWORD, ApacheOptions, USER};
 use crate::process;
-use crate::wait::until;
+use crate::wait::wait_until;
 
 const PORT: u16 = 8481;
 
 /// A WebDAV server implementation and its configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Maker {
+pub enum WebDavImplementation {
     /// Apache with `mod_dav_fs`.
     Apache,
     /// lighttpd with `mod_webdav`.
@@ -40,7 +40,7 @@ pub enum Maker {
     Copyparty,
 }
 
-impl Maker {
+impl WebDavImplementation {
     /// All implementations.
     pub const ALL: [Self; 8] = [
         Self::Apache,
@@ -70,24 +70,24 @@ impl Maker {
 }
 
 /// A running WebDAV server, which is stopped on drop.
-pub struct Site {
+pub struct WebDavServer {
     root: PathBuf,
     url: String,
     _server: Box<dyn Any + Send + Sync>,
 }
 
-impl Site {
+impl WebDavServer {
     /// Starts a server.
     ///
     /// # Panics
     /// Panics if the server is not installed or does not start.
     #[must_use]
-    pub fn start(maker: Maker) -> Self {
-        if maker == Maker::Apache {
-            let apache = Apache::start(Setup::default());
+    pub fn start(implementation: WebDavImplementation) -> Self {
+        if implementation == WebDavImplementation::Apache {
+            let apache = ApacheServer::start(ApacheOptions::default());
             return Self { root: apache.root(), url: apache.url(""), _server: Box::new(apache) };
         }
-        let server = Server::start(maker);
+        let server = WebDavProcess::start(implementation);
         Self { root: server.root(), url: format!("http://{}/", server.address), _server: Box::new(server) }
     }
 
@@ -108,23 +108,23 @@ impl Site {
     /// # Panics
     /// Panics if `path` does not name a document, or if the client cannot be created.
     #[must_use]
-    pub fn door(&self, path: &str) -> WebDav {
+    pub fn backend(&self, path: &str) -> WebDavBackend {
         morpheus::install_tls();
-        let place = Place::parse(&self.url(path)).expect("invalid WebDAV URL");
-        let login = Login { username: USER.to_owned(), password: PASSWORD.into() };
-        let client = Client::new(&place, login).expect("failed to create the WebDAV client");
-        WebDav::new(place, Box::new(client))
+        let location = WebDavLocation::parse(&self.url(path)).expect("invalid WebDAV URL");
+        let login = WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() };
+        let client = WebDavClient::new(&location, login).expect("failed to create the WebDAV client");
+        WebDavBackend::new(location, Box::new(client))
     }
 }
 
-struct Server {
+struct WebDavProcess {
     dir: TempDir,
     address: SocketAddr,
     child: Option<Child>,
 }
 
-impl Server {
-    fn start(maker: Maker) -> Self {
+impl WebDavProcess {
+    fn start(implementation: WebDavImplementation) -> Self {
         let ip = Ipv4Addr::new(127, rand::random_range(100..120), rand::random(), rand::random_range(1..255));
         let dir = tempfile::Builder::new().prefix("dav.").tempdir_in("/dev/shm");
         let dir = dir.or_else(|_| tempfile::tempdir()).expect("failed to create a directory");
@@ -132,7 +132,7 @@ impl Server {
         for name in ["root", "temp"] {
             fs::create_dir(server.dir.path().join(name)).expect("failed to create a directory");
         }
-        server.run(maker);
+        server.spawn(implementation);
         server
     }
 
@@ -140,25 +140,25 @@ impl Server {
         self.dir.path().join("root")
     }
 
-    fn run(&mut self, maker: Maker) {
+    fn spawn(&mut self, implementation: WebDavImplementation) {
         let log = self.dir.path().join("log");
         let output = fs::File::create(&log).expect("failed to create the server's log file");
-        let mut command = self.command(maker);
+        let mut command = self.command(implementation);
         command.current_dir(self.dir.path()).env("HOME", self.dir.path()).env_remove("XDG_CONFIG_HOME");
         command.process_group(0).stdin(Stdio::null());
         command.stdout(output.try_clone().expect("failed to clone a file descriptor")).stderr(output);
         let mut child = command.spawn().expect("failed to start the WebDAV server");
-        until("the WebDAV server listens", || {
-            let ended = child.try_wait().expect("failed to query the child's exit status");
+        wait_until("the WebDAV server listens", || {
+            let exit_status = child.try_wait().expect("failed to query the child's exit status");
             let log = || fs::read_to_string(&log).unwrap_or_default();
-            assert!(ended.is_none(), "{maker:?} exited: {}; run `make test-full` to install it", log());
+            assert!(exit_status.is_none(), "{implementation:?} exited: {}; run `make test-full` to install it", log());
             TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok().then_some(())
         });
         self.child = Some(child);
     }
 
     /// Builds the server's command. The server exits with the thread that started it, even if the test is killed.
-    fn command(&self, maker: Maker) -> Command {
+    fn command(&self, implementation: WebDavImplementation) -> Command {
         let (dir, ip) = (self.dir.path().display().to_string(), self.address.ip().to_string());
         let (root, address) = (format!("{dir}/root"), self.address.to_string());
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.tools");
@@ -169,32 +169,32 @@ impl Server {
         };
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "TERM"]).env("PYTHONPATH", tools.join("webdav"));
-        match maker {
-            Maker::Apache => unreachable!("Apache is started by the apache module"),
-            Maker::Lighttpd => {
+        match implementation {
+            WebDavImplementation::Apache => unreachable!("Apache is started by the apache module"),
+            WebDavImplementation::Lighttpd => {
                 fs::write(format!("{dir}/users"), format!("{USER}:{PASSWORD}\n")).expect("failed to write the password file");
-                command.args(["/usr/sbin/lighttpd", "-D", "-f"]).arg(config(lighttpd(&dir, &ip)))
+                command.args(["/usr/sbin/lighttpd", "-D", "-f"]).arg(config(lighttpd_config(&dir, &ip)))
             }
-            Maker::Nginx => {
+            WebDavImplementation::Nginx => {
                 fs::write(format!("{dir}/users"), format!("{USER}:{{PLAIN}}{PASSWORD}\n"))
                     .expect("failed to write the password file");
-                command.args(["/usr/sbin/nginx", "-e", "log", "-p", &dir, "-c"]).arg(config(nginx(&address)))
+                command.args(["/usr/sbin/nginx", "-e", "log", "-p", &dir, "-c"]).arg(config(nginx_config(&address)))
             }
-            Maker::WsgiDav => {
+            WebDavImplementation::WsgiDav => {
                 let run = "from wsgidav.server.server_cli import run; run()";
-                command.args(["python3", "-c", run, "-c"]).arg(config(wsgidav(&root, &ip)))
+                command.args(["python3", "-c", run, "-c"]).arg(config(wsgidav_config(&root, &ip)))
             }
-            Maker::Rclone | Maker::RcloneWithCache => {
+            WebDavImplementation::Rclone | WebDavImplementation::RcloneWithCache => {
                 command.args(["rclone", "serve", "webdav", &root, "--addr", &address]);
                 command.args(["--user", USER, "--pass", PASSWORD]);
-                command.args((maker == Maker::Rclone).then_some("--dir-cache-time=0s"))
+                command.args((implementation == WebDavImplementation::Rclone).then_some("--dir-cache-time=0s"))
             }
-            Maker::Dufs => {
+            WebDavImplementation::Dufs => {
                 let (user, port) = (format!("{USER}:{PASSWORD}@/:rw"), PORT.to_string());
                 command.arg(tools.join("dufs/bin/dufs"));
                 command.args([&root, "--bind", &ip, "--port", &port, "--allow-all", "--auth", &user])
             }
-            Maker::Copyparty => {
+            WebDavImplementation::Copyparty => {
                 let (user, port) = (format!("{USER}:{PASSWORD}"), PORT.to_string());
                 let volume = format!("{root}::A,{USER}");
                 command.args([
@@ -218,23 +218,23 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for WebDavProcess {
     fn drop(&mut self) {
         let Some(mut child) = self.child.take() else { return };
         let group = i32::try_from(child.id()).ok().and_then(Pid::from_raw).expect("invalid pid");
         // The process group may have exited already.
         let _ = kill_process_group(group, Signal::TERM);
-        until("all WebDAV server processes have exited", || {
+        wait_until("all WebDAV server processes have exited", || {
             let _ = child.try_wait();
-            let gone = process::of_directory(self.dir.path()).is_empty();
+            let all_exited = process::processes_using(self.dir.path()).is_empty();
             let _ = kill_process_group(group, Signal::KILL);
-            gone.then_some(())
+            all_exited.then_some(())
         });
         let _ = child.wait();
     }
 }
 
-fn lighttpd(dir: &str, ip: &str) -> String {
+fn lighttpd_config(dir: &str, ip: &str) -> String {
     format!(
         r#"server.modules = ("mod_auth", "mod_authn_file", "mod_webdav")
 server.document-root = "{dir}/root"
@@ -249,7 +249,7 @@ webdav.activate = "enable"
     )
 }
 
-fn nginx(address: &str) -> String {
+fn nginx_config(address: &str) -> String {
     let paths: String = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|name| format!("{name}_temp_path temp/{name};\n"))
         .concat();
@@ -274,7 +274,7 @@ location / {{ dav_methods PUT DELETE MKCOL MOVE; dav_ext_methods PROPFIND OPTION
     )
 }
 
-fn wsgidav(root: &str, ip: &str) -> String {
+fn wsgidav_config(root: &str, ip: &str) -> String {
     format!(
         r#"{{"host": "{ip}", "port": {PORT}, "server": "cheroot", "verbose": 1, "provider_mapping": {{"/": "{root}"}},
 "http_authenticator": {{"accept_basic": true, "accept_digest": false, "default_to_digest": false}},

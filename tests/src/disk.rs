@@ -6,43 +6,43 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::node::Node;
-use crate::wait::until;
+use crate::wait::wait_until;
 
 /// Size of the disk, in MiB.
-const SIZE: usize = 96;
+const SIZE_MIB: usize = 96;
 
 /// A mounted tmpfs, which is unmounted on drop.
 #[derive(Debug)]
-pub struct Disk {
+pub struct SmallDisk {
     mounts: Vec<PathBuf>,
     filler: PathBuf,
 }
 
-impl Disk {
+impl SmallDisk {
     /// Mounts a disk that holds the directories `dirs` of `node`. The node must not have been started yet.
     ///
     /// # Panics
     /// Panics if the disk cannot be mounted.
     #[must_use]
-    pub fn holding(node: &Node, dirs: &[&str]) -> Self {
-        let at = node.path("disk");
-        let mut disk = Self { mounts: Vec::new(), filler: at.join("filler") };
-        fs::create_dir_all(&at).expect("failed to create the mountpoint");
-        disk.mount(&["-t", "tmpfs", "-o", &format!("size={SIZE}m"), "tmpfs"], at.clone());
+    pub fn for_node_dirs(node: &Node, dirs: &[&str]) -> Self {
+        let mountpoint = node.path("disk");
+        let mut disk = Self { mounts: Vec::new(), filler: mountpoint.join("filler") };
+        fs::create_dir_all(&mountpoint).expect("failed to create the mountpoint");
+        disk.mount(&["-t", "tmpfs", "-o", &format!("size={SIZE_MIB}m"), "tmpfs"], mountpoint.clone());
         for dir in dirs {
-            let (on, place) = (at.join(dir), node.path(dir));
-            for dir in [&on, &place] {
+            let (source, target) = (mountpoint.join(dir), node.path(dir));
+            for dir in [&source, &target] {
                 fs::create_dir_all(dir).expect("failed to create a directory");
             }
-            disk.mount(&["--bind", &on.display().to_string()], place);
+            disk.mount(&["--bind", &source.display().to_string()], target);
         }
         disk
     }
 
-    fn mount(&mut self, what: &[&str], at: PathBuf) {
-        let mounted = Command::new("mount").args(what).arg(&at).status().expect("failed to run mount");
-        assert!(mounted.success(), "failed to mount {}: run the test as root", at.display());
-        self.mounts.push(at);
+    fn mount(&mut self, args: &[&str], mountpoint: PathBuf) {
+        let status = Command::new("mount").args(args).arg(&mountpoint).status().expect("failed to run mount");
+        assert!(status.success(), "failed to mount {}: run the test as root", mountpoint.display());
+        self.mounts.push(mountpoint);
     }
 
     /// Fills all remaining space. Processes may free some again, for example by removing a partly written file.
@@ -52,18 +52,18 @@ impl Disk {
     pub fn fill(&self) {
         let filler = File::options().append(true).create(true).open(&self.filler);
         let mut filler = filler.expect("failed to open the filler file");
-        let mut piece: &[u8] = &[1; 1 << 20];
-        while !piece.is_empty() {
-            if filler.write_all(piece).is_err() {
-                piece = &piece[..piece.len() / 2];
+        let mut chunk: &[u8] = &[1; 1 << 20];
+        while !chunk.is_empty() {
+            if filler.write_all(chunk).is_err() {
+                chunk = &chunk[..chunk.len() / 2];
             }
         }
     }
 
     /// Refills the disk repeatedly until `node` reports that its engine's store is full.
     #[track_caller]
-    pub fn fill_until_said(&self, node: &Node) {
-        until("check engine:process reports engine_store", || {
+    pub fn fill_until_reported(&self, node: &Node) {
+        wait_until("check engine:process reports engine_store", || {
             self.fill();
             (node.check("engine:process")["reason"] == "engine_store").then_some(())
         });
@@ -78,15 +78,15 @@ impl Disk {
     }
 }
 
-impl Drop for Disk {
+impl Drop for SmallDisk {
     fn drop(&mut self) {
-        for at in self.mounts.iter().rev() {
-            unmount(at);
+        for mountpoint in self.mounts.iter().rev() {
+            unmount(mountpoint);
         }
     }
 }
 
 /// Unmounts lazily, because a server that is still stopping may have a file open.
-fn unmount(at: &Path) {
-    let _ = Command::new("umount").arg("-l").arg(at).status();
+fn unmount(mountpoint: &Path) {
+    let _ = Command::new("umount").arg("-l").arg(mountpoint).status();
 }

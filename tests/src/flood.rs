@@ -5,41 +5,41 @@ use std::io::{BufRead as _, BufReader};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 
-use crate::node::built;
+use crate::node::built_binary;
 
 /// Connections per process, because the clients have a file descriptor limit too.
-const EACH: usize = 500;
+const MAX_CONNECTIONS_PER_PROCESS: usize = 500;
 
 /// The processes that generate the flood, each with its own source address.
 #[derive(Debug)]
-pub struct Flood(Vec<Child>);
+pub struct ConnectionFlood(Vec<Child>);
 
-impl Flood {
+impl ConnectionFlood {
     /// Starts the flood against `target`, which must be in 127.0.0.0/8. Half of the `connections` send an incomplete
     /// request, and the others send nothing. Returns once every connection has been established or has failed.
     ///
     /// # Panics
     /// Panics if a process cannot be started or exits.
     #[must_use]
-    pub fn start(to: SocketAddr, connections: usize) -> Self {
-        let sources = connections.div_ceil(EACH);
+    pub fn start(target: SocketAddr, connections: usize) -> Self {
+        let sources = connections.div_ceil(MAX_CONNECTIONS_PER_PROCESS);
         let child = |n: usize| {
-            let from = Ipv4Addr::new(127, 0, 77, u8::try_from(n + 1).expect("a flood supports at most 255 processes"));
-            let mut command = Command::new(built("flood"));
-            command.args([to.to_string(), from.to_string()]);
-            command.args([["half", "idle"][n % 2], &EACH.to_string()]);
+            let source = Ipv4Addr::new(127, 0, 77, u8::try_from(n + 1).expect("a flood supports at most 255 processes"));
+            let mut command = Command::new(built_binary("flood"));
+            command.args([target.to_string(), source.to_string()]);
+            command.args([["half", "idle"][n % 2], &MAX_CONNECTIONS_PER_PROCESS.to_string()]);
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to start a flood process")
         };
         let mut flood = Self((0..sources).map(child).collect());
         for child in &mut flood.0 {
-            let said = child.stdout.take().and_then(|out| BufReader::new(out).lines().next());
-            assert!(matches!(said, Some(Ok(line)) if line == "open"), "a flood process exited before it opened its connections");
+            let first_line = child.stdout.take().and_then(|out| BufReader::new(out).lines().next());
+            assert!(matches!(first_line, Some(Ok(line)) if line == "open"), "a flood process exited before it opened its connections");
         }
         flood
     }
 }
 
-impl Drop for Flood {
+impl Drop for ConnectionFlood {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let _ = child.kill();

@@ -24,16 +24,16 @@ use fuser::{BackgroundSession, Config, Session, SessionACL};
 use rustix::fs::{CWD, Mode, OFlags};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
-use gate::{Gate, State};
-use mirror::Mirror;
+use gate::{FaultGate, FaultMode};
+use mirror::MirrorFs;
 
 /// A mounted file system. On drop, all blocked requests fail with EIO and it is unmounted.
 pub struct HangFs {
     mountpoint: PathBuf,
-    gate: Arc<Gate>,
+    gate: Arc<FaultGate>,
     /// A descriptor of the root directory, which stays usable if the file system is unmounted externally.
     root: Arc<OwnedFd>,
-    hold: Mutex<Option<JoinHandle<()>>>,
+    hold_thread: Mutex<Option<JoinHandle<()>>>,
     _session: BackgroundSession,
 }
 
@@ -45,25 +45,25 @@ impl HangFs {
     pub fn mount(backing: &Path, mountpoint: &Path) -> anyhow::Result<Self> {
         let mountpoint =
             mountpoint.canonicalize().with_context(|| format!("failed to resolve mountpoint {}", mountpoint.display()))?;
-        let gate = Arc::new(Gate::default());
-        let mirror = Mirror::new(backing, Arc::clone(&gate))
+        let gate = Arc::new(FaultGate::default());
+        let mirror = MirrorFs::new(backing, Arc::clone(&gate))
             .with_context(|| format!("failed to open {}", backing.display()))?;
         let mut config = Config::default();
         config.acl = SessionACL::All;
         config.n_threads = Some(1);
-        let device = connect(&mountpoint)
+        let device = mount_fuse(&mountpoint)
             .with_context(|| format!("failed to mount a FUSE file system at {}", mountpoint.display()))?;
         let serve = || -> anyhow::Result<_> {
             let session = Session::from_fd(mirror, device, SessionACL::All, config)?.spawn()?;
             let root = rustix::fs::openat(CWD, &mountpoint, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
             Ok((session, root))
         };
-        let served = serve().with_context(|| format!("failed to serve {}", mountpoint.display()));
-        if served.is_err() {
+        let result = serve().with_context(|| format!("failed to serve {}", mountpoint.display()));
+        if result.is_err() {
             let _ = unmount(&mountpoint, UnmountFlags::DETACH);
         }
-        let (session, root) = served?;
-        Ok(Self { mountpoint, gate, root: Arc::new(root), hold: Mutex::default(), _session: session })
+        let (session, root) = result?;
+        Ok(Self { mountpoint, gate, root: Arc::new(root), hold_thread: Mutex::default(), _session: session })
     }
 
     /// Returns the mountpoint.
@@ -74,36 +74,36 @@ impl HangFs {
 
     /// Blocks all requests from now on.
     pub fn hang(&self) {
-        if self.gate.state() == State::Hanging {
+        if self.gate.state() == FaultMode::Hanging {
             return;
         }
-        self.change(State::Serving);
+        self.set_state(FaultMode::Serving);
         let (gate, root) = (Arc::clone(&self.gate), Arc::clone(&self.root));
         let hold = thread::spawn(move || {
-            gate.set(State::Holding(rustix::thread::gettid()));
+            gate.set(FaultMode::Holding(rustix::thread::gettid()));
             // This call blocks until the state changes again. Its result is irrelevant.
             let _ = rustix::fs::fstatfs(&root);
         });
-        self.gate.until_hanging();
+        self.gate.wait_until_hanging();
         *self.lock() = Some(hold);
     }
 
     /// Fails all requests with `errno` from now on, including blocked ones.
     pub fn fail_with(&self, errno: i32) {
-        self.change(State::Failing(errno));
+        self.set_state(FaultMode::Failing(errno));
     }
 
     /// Makes creating a directory whose name starts with a dot fail with ENOENT, like Samba with `veto files = /.*/`.
     pub fn veto_dot_names(&self) {
-        self.change(State::Vetoing);
+        self.set_state(FaultMode::Vetoing);
     }
 
     /// Resumes serving requests, including blocked ones.
     pub fn resume(&self) {
-        self.change(State::Serving);
+        self.set_state(FaultMode::Serving);
     }
 
-    fn change(&self, state: State) {
+    fn set_state(&self, state: FaultMode) {
         self.gate.set(state);
         let hold = self.lock().take();
         if let Some(hold) = hold {
@@ -113,7 +113,7 @@ impl HangFs {
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<JoinHandle<()>>> {
-        self.hold.lock().unwrap_or_else(PoisonError::into_inner)
+        self.hold_thread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -127,7 +127,7 @@ impl Drop for HangFs {
 
 /// Mounts a FUSE file system and returns the descriptor from which its requests are read. The fuser crate's own mount
 /// is not used, because on drop it would unmount whatever is mounted underneath.
-fn connect(mountpoint: &Path) -> anyhow::Result<OwnedFd> {
+fn mount_fuse(mountpoint: &Path) -> anyhow::Result<OwnedFd> {
     let device = rustix::fs::openat(CWD, "/dev/fuse", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())
         .context("failed to open /dev/fuse")?;
     let data = CString::new(format!(

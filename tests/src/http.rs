@@ -7,11 +7,11 @@ use std::time::Duration;
 use serde_json::Value;
 
 /// Connect and read timeout. It is far longer than a response from memory takes, so reaching it means a hang.
-const DEADLINE: Duration = Duration::from_secs(60);
+const IO_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An HTTP response.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct HttpResponse {
     /// The status code.
     pub code: u16,
     /// The status line and header lines, as sent.
@@ -20,7 +20,7 @@ pub struct Answer {
     pub body: String,
 }
 
-impl Answer {
+impl HttpResponse {
     /// Parses the body as JSON.
     ///
     /// # Panics
@@ -35,14 +35,14 @@ impl Answer {
 ///
 /// # Errors
 /// Fails if the connection fails, the server sends nothing for a minute, or the response is malformed.
-pub fn get(address: SocketAddr, path: &str) -> io::Result<Answer> {
-    let mut stream = TcpStream::connect_timeout(&address, DEADLINE)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
+pub fn get(address: SocketAddr, path: &str) -> io::Result<HttpResponse> {
+    let mut stream = TcpStream::connect_timeout(&address, IO_TIMEOUT)?;
+    stream.set_read_timeout(Some(IO_TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
     let mut text = String::new();
     stream.read_to_string(&mut text)?;
-    let bad = || io::Error::new(io::ErrorKind::InvalidData, format!("malformed HTTP response: {text}"));
-    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(bad)?;
-    let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(bad)?;
-    Ok(Answer { code, head: head.to_owned(), body: body.to_owned() })
+    let malformed = || io::Error::new(io::ErrorKind::InvalidData, format!("malformed HTTP response: {text}"));
+    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(malformed)?;
+    let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).ok_or_else(malformed)?;
+    Ok(HttpResponse { code, head: head.to_owned(), body: body.to_owned() })
 }

@@ -1,7 +1,7 @@
 //! Selects the part of an agent's log to show when a test fails.
 
 /// Messages that appear by the dozen at each start or while a peer is down, and would crowd out everything else.
-const CHATTER: [&str; 5] = [
+const NOISY_MESSAGES: [&str; 5] = [
     "connect to route",
     "Route connection",
     "Router connection",
@@ -14,9 +14,9 @@ const CHATTER: [&str; 5] = [
 /// A server logs about 40 routine lines at startup, and earlier errors matter more. Routine lines are therefore kept
 /// only if they are among the last 30.
 #[must_use]
-pub fn news(log: &str) -> String {
+pub fn relevant_tail(log: &str) -> String {
     let is_routine = |line: &str| line.contains("[INF]") && !line.contains("leader");
-    let lines = log.lines().rev().filter(|line| !CHATTER.iter().any(|words| line.contains(words)));
+    let lines = log.lines().rev().filter(|line| !NOISY_MESSAGES.iter().any(|message| line.contains(message)));
     let lines = lines.enumerate().filter(|(age, line)| *age < 30 || !is_routine(line));
     let mut tail: Vec<_> = lines.map(|(_, line)| line).take(200).collect();
     tail.reverse();

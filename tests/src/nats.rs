@@ -19,7 +19,7 @@ pub const UNSUPPORTED_VERSION: &str = "2.11.11";
 /// Panics if the binary is not installed.
 #[must_use]
 pub fn server() -> PathBuf {
-    pinned(NEWEST_VERSION, "make test")
+    pinned_binary(NEWEST_VERSION, "make test")
 }
 
 /// Returns the path of a nats-server of the oldest supported minor version, which is also the one that NimsForest
@@ -29,7 +29,7 @@ pub fn server() -> PathBuf {
 /// Panics if the binary is not installed.
 #[must_use]
 pub fn oldest_supported() -> PathBuf {
-    pinned(OLDEST_SUPPORTED_VERSION, "make test")
+    pinned_binary(OLDEST_SUPPORTED_VERSION, "make test")
 }
 
 /// Returns the path of an unsupported nats-server. Its only use is to write a store for the import test.
@@ -38,7 +38,7 @@ pub fn oldest_supported() -> PathBuf {
 /// Panics if the binary is not installed.
 #[must_use]
 pub fn legacy() -> PathBuf {
-    pinned(LEGACY_VERSION, "make test-system")
+    pinned_binary(LEGACY_VERSION, "make test-system")
 }
 
 /// Replaces `path` with a fake nats-server that prints [`UNSUPPORTED_VERSION`] and rejects every other argument.
@@ -47,10 +47,10 @@ pub fn legacy() -> PathBuf {
 /// Panics if the file cannot be written.
 pub fn write_unsupported(path: &Path) {
     let script = format!("#!/bin/sh\n[ \"$1\" = --version ] && echo 'nats-server: v{UNSUPPORTED_VERSION}'\n");
-    programs::script(path, &script);
+    programs::write_script(path, &script);
 }
 
-fn pinned(version: &str, installed_by: &str) -> PathBuf {
+fn pinned_binary(version: &str, installed_by: &str) -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the test kit has no parent directory");
     let path = workspace.join(format!(".tools/nats-server-{version}"));
     assert!(path.is_file(), "{} is missing; `{installed_by}` installs it", path.display());

@@ -10,9 +10,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::http::{self, Answer};
-pub use crate::programs::built;
-use crate::wait::{until, until_value};
+use crate::http::{self, HttpResponse};
+pub use crate::programs::built_binary;
+use crate::wait::{wait_until, wait_for_value};
 use crate::{bounded, lab, process};
 
 /// A builder for a test node. [`NodeBuilder::start`] creates and starts the node.
@@ -20,16 +20,16 @@ use crate::{bounded, lab, process};
 pub struct NodeBuilder {
     id: String,
     engine: PathBuf,
-    kind: &'static str,
+    engine_kind: &'static str,
     registry: Option<PathBuf>,
     poll_interval: &'static str,
-    extra: String,
-    given: String,
+    extra_config: String,
+    engine_config: String,
     firewall: &'static str,
     environment: Vec<(String, String)>,
     binary: PathBuf,
     host: Option<(String, Ipv6Addr)>,
-    auto: bool,
+    auto_address: bool,
 }
 
 /// A test node and its agent. The agent and the engine are killed on drop.
@@ -45,40 +45,40 @@ pub struct Node {
     pub registry: PathBuf,
     environment: Vec<(String, String)>,
     binary: PathBuf,
-    host: Option<String>,
+    namespace: Option<String>,
     agent: Option<Child>,
     /// Reserves the address against other tests.
-    _claim: UdpSocket,
+    _reservation: UdpSocket,
 }
 
 /// The UDP port that nodes bind to reserve their addresses. Nothing else uses it.
-const CLAIMS: u16 = 8224;
+const RESERVATION_PORT: u16 = 8224;
 
 /// Returns a builder for the node `id` of the forest `grove`, with the engine binary `engine`.
 #[must_use]
-pub fn node(id: &str, engine: &Path) -> NodeBuilder {
+pub fn node_builder(id: &str, engine: &Path) -> NodeBuilder {
     NodeBuilder {
         id: id.to_owned(),
         engine: engine.to_owned(),
-        kind: "nats-server",
+        engine_kind: "nats-server",
         registry: None,
         poll_interval: "500ms",
-        extra: String::new(),
-        given: String::new(),
+        extra_config: String::new(),
+        engine_config: String::new(),
         // Tests must never change the firewall of the machine that runs them.
         firewall: "{ manage: false }",
         environment: Vec::new(),
         binary: agent_binary(),
         host: None,
-        auto: false,
+        auto_address: false,
     }
 }
 
 impl NodeBuilder {
     /// Sets `engine.kind`. The default is `nats-server`.
     #[must_use]
-    pub fn kind(mut self, kind: &'static str) -> Self {
-        self.kind = kind;
+    pub fn engine_kind(mut self, kind: &'static str) -> Self {
+        self.engine_kind = kind;
         self
     }
 
@@ -99,15 +99,15 @@ impl NodeBuilder {
     /// Appends lines to `agent.yaml`.
     #[must_use]
     pub fn config(mut self, lines: &str) -> Self {
-        self.extra.push_str(lines);
-        self.extra.push('\n');
+        self.extra_config.push_str(lines);
+        self.extra_config.push('\n');
         self
     }
 
     /// Appends a line to the `engine:` section of `agent.yaml`.
     #[must_use]
-    pub fn given(mut self, line: &str) -> Self {
-        self.given.push_str(&format!("  {line}\n"));
+    pub fn engine_config(mut self, line: &str) -> Self {
+        self.engine_config.push_str(&format!("  {line}\n"));
         self
     }
 
@@ -128,8 +128,8 @@ impl NodeBuilder {
 
     /// Makes a node in its own network namespace detect its address (`address: auto`).
     #[must_use]
-    pub fn auto(mut self) -> Self {
-        self.auto = true;
+    pub fn auto_address(mut self) -> Self {
+        self.auto_address = true;
         self
     }
 
@@ -145,9 +145,9 @@ impl NodeBuilder {
     /// The production timeout is one minute. Tests use a few seconds, which must exceed the time for which a loaded
     /// machine can stall a holder.
     #[must_use]
-    pub fn impatient(mut self, stale: u32) -> Self {
-        self.binary = built("short-lease-agent");
-        self.env("STALE_MS", &stale.to_string())
+    pub fn short_lease(mut self, timeout_ms: u32) -> Self {
+        self.binary = built_binary("short-lease-agent");
+        self.env("STALE_MS", &timeout_ms.to_string())
     }
 
     /// Writes the agent's files without starting it.
@@ -157,13 +157,13 @@ impl NodeBuilder {
     #[must_use]
     pub fn prepare(self) -> Node {
         let dir = tempfile::Builder::new().prefix("forest-").tempdir().expect("failed to create a temporary directory");
-        let (ip, claim) = claim_address();
+        let (ip, reservation) = reserve_address();
         let registry = self.registry.unwrap_or_else(|| dir.path().join("share/registry.json"));
-        let at = |name: &str| dir.path().join(name).display().to_string();
+        let path_of = |name: &str| dir.path().join(name).display().to_string();
         let (address, listen) = match &self.host {
-            Some(_) if self.auto => ("auto".to_owned(), String::new()),
+            Some(_) if self.auto_address => ("auto".to_owned(), String::new()),
             Some((_, address)) => (address.to_string(), String::new()),
-            None => (ip.to_string(), listen(ip)),
+            None => (ip.to_string(), listen_config(ip)),
         };
         let config = format!(
             "forest_id: grove\nnode_id: {id}\naddress: \"{address}\"\nregistry: {registry}\npoll_interval: {poll}\n\
@@ -172,15 +172,15 @@ impl NodeBuilder {
             id = self.id,
             registry = registry.display(),
             poll = self.poll_interval,
-            kind = self.kind,
+            kind = self.engine_kind,
             engine = self.engine.display(),
-            given = self.given,
+            given = self.engine_config,
             firewall = self.firewall,
-            data = at("jetstream"),
-            state = at("state"),
-            runtime = at("run"),
-            info = at("node-info.json"),
-            extra = self.extra,
+            data = path_of("jetstream"),
+            state = path_of("state"),
+            runtime = path_of("run"),
+            info = path_of("node-info.json"),
+            extra = self.extra_config,
         );
         fs::write(dir.path().join("agent.yaml"), config).expect("failed to write agent.yaml");
         Node {
@@ -190,9 +190,9 @@ impl NodeBuilder {
             registry,
             environment: self.environment,
             binary: self.binary,
-            host: self.host.map(|(name, _)| name),
+            namespace: self.host.map(|(name, _)| name),
             agent: None,
-            _claim: claim,
+            _reservation: reservation,
         }
     }
 
@@ -208,7 +208,7 @@ impl NodeBuilder {
     }
 }
 
-fn listen(ip: Ipv4Addr) -> String {
+fn listen_config(ip: Ipv4Addr) -> String {
     format!(
         "listen: {{ client: \"{ip}:4222\", cluster: \"{ip}:6222\", monitor: \"{ip}:8222\", health: \"{ip}:8223\" }}\n"
     )
@@ -216,19 +216,19 @@ fn listen(ip: Ipv4Addr) -> String {
 
 /// Returns a loopback address that no other test uses, in any process, while the returned socket is open.
 #[must_use]
-pub fn claim_address() -> (Ipv4Addr, UdpSocket) {
+pub fn reserve_address() -> (Ipv4Addr, UdpSocket) {
     loop {
         let [a, b, c] = rand::random::<[u8; 3]>();
         // Avoid 127.0.x.y, where a developer's own servers listen, and the first and last addresses of a network.
         let ip = Ipv4Addr::new(127, a.max(1), b, c.clamp(2, 254));
-        if let Ok(claim) = UdpSocket::bind((ip, CLAIMS)) {
-            return (ip, claim);
+        if let Ok(reservation) = UdpSocket::bind((ip, RESERVATION_PORT)) {
+            return (ip, reservation);
         }
     }
 }
 
 /// Reason codes of faults that tests cause and that `morpheus doctor` must report as its first finding.
-const FIRST_OF_ALL: [&str; 19] = [
+const DOCTOR_FIRST_REASONS: [&str; 19] = [
     "data_dir",
     "engine_crash_loop",
     "engine_downgrade",
@@ -256,7 +256,7 @@ const FIRST_OF_ALL: [&str; 19] = [
 /// Panics if the binary has not been built.
 #[must_use]
 pub fn agent_binary() -> PathBuf {
-    built("forest-agent")
+    built_binary("forest-agent")
 }
 
 impl Node {
@@ -269,13 +269,13 @@ impl Node {
     /// Returns an agent command that uses the node's configuration.
     #[must_use]
     pub fn command(&self, args: &[&str]) -> Command {
-        self.command_of(&self.binary, args)
+        self.command_with_binary(&self.binary, args)
     }
 
     /// Returns a command for the agent binary at `binary` that uses the node's configuration.
     #[must_use]
-    pub fn command_of(&self, binary: &Path, args: &[&str]) -> Command {
-        let mut command = match &self.host {
+    pub fn command_with_binary(&self, binary: &Path, args: &[&str]) -> Command {
+        let mut command = match &self.namespace {
             None => Command::new(binary),
             Some(host) => {
                 let mut command = Command::new("ip");
@@ -294,7 +294,7 @@ impl Node {
     /// Panics if the command cannot be started or hangs.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> Output {
-        bounded::output(&mut self.command(args))
+        bounded::run_with_timeout(&mut self.command(args))
     }
 
     /// Starts the agent, with its log appended to `agent.log`.
@@ -302,17 +302,17 @@ impl Node {
     /// # Panics
     /// Panics if the agent cannot be started.
     pub fn start(&mut self) {
-        self.start_with(&self.binary.clone());
+        self.start_with_binary(&self.binary.clone());
     }
 
     /// Starts the agent from the binary at `binary`.
     ///
     /// # Panics
     /// Panics if the agent cannot be started.
-    pub fn start_with(&mut self, binary: &Path) {
+    pub fn start_with_binary(&mut self, binary: &Path) {
         let log =
             fs::OpenOptions::new().create(true).append(true).open(self.path("agent.log")).expect("failed to open agent.log");
-        let mut command = self.command_of(binary, &["run"]);
+        let mut command = self.command_with_binary(binary, &["run"]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         self.agent = Some(child.expect("failed to start the agent"));
     }
@@ -340,32 +340,32 @@ impl Node {
 
     /// Sends `GET path` to the agent. Returns `None` if it does not respond.
     #[must_use]
-    pub fn get(&self, path: &str) -> Option<Answer> {
+    pub fn get(&self, path: &str) -> Option<HttpResponse> {
         http::get(self.health_address(), path).ok()
     }
 
     /// Waits until `path` responds with the status `code`. On a loaded machine, a healthy node can briefly look
     /// unhealthy because an engine probe times out.
     #[track_caller]
-    pub fn until_code(&self, path: &str, code: u16) -> Answer {
-        until(&format!("{path} responds with status {code}"), || self.get(path).filter(|answer| answer.code == code))
+    pub fn wait_for_status_code(&self, path: &str, code: u16) -> HttpResponse {
+        wait_until(&format!("{path} responds with status {code}"), || self.get(path).filter(|response| response.code == code))
     }
 
     /// Retries an agent command until it succeeds, because a healthy node can briefly look unhealthy under load.
     #[track_caller]
-    pub fn until_succeeds(&self, args: &[&str]) {
-        until(&format!("{args:?} succeeds"), || self.run(args).status.success().then_some(()));
+    pub fn retry_until_success(&self, args: &[&str]) {
+        wait_until(&format!("{args:?} succeeds"), || self.run(args).status.success().then_some(()));
     }
 
     /// Returns the health report, or null if the agent does not respond.
     #[must_use]
     pub fn health(&self) -> Value {
-        if let Some(host) = &self.host {
+        if let Some(host) = &self.namespace {
             // Do not use the `status` command, which treats an agent as absent after two seconds without a response.
-            let at = SocketAddr::from((Ipv4Addr::LOCALHOST, 8223));
-            return lab::on(host, || http::get(at, "/health")).map_or(Value::Null, |answer| answer.json());
+            let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 8223));
+            return lab::run_in_namespace(host, || http::get(address, "/health")).map_or(Value::Null, |response| response.json());
         }
-        self.get("/health").map_or(Value::Null, |answer| answer.json())
+        self.get("/health").map_or(Value::Null, |response| response.json())
     }
 
     /// Returns the check `key` of the health report, or null.
@@ -378,26 +378,26 @@ impl Node {
     ///
     /// For a single-node forest and a reason that `morpheus doctor` can see, also waits until doctor reports it first.
     #[track_caller]
-    pub fn until_reason(&self, key: &str, reason: &str) -> Value {
-        let check = until_value(
+    pub fn wait_for_reason(&self, key: &str, reason: &str) -> Value {
+        let check = wait_for_value(
             &format!("check {key} reports {reason}"),
             || self.check(key),
             |check| check["reason"] == reason,
         );
-        if self.host.is_none() && FIRST_OF_ALL.contains(&reason) && self.is_alone() {
+        if self.namespace.is_none() && DOCTOR_FIRST_REASONS.contains(&reason) && self.is_only_node() {
             // An engine that ignores SIGTERM is soon killed, so on a busy machine doctor may miss that state.
-            let is_over = || reason == "engine_ignores_term" && self.check(key)["reason"] != reason;
-            until_value(
+            let has_cleared = || reason == "engine_ignores_term" && self.check(key)["reason"] != reason;
+            wait_for_value(
                 &format!("morpheus doctor reports {reason} as its first finding"),
-                || self.doctor(),
-                |first| first["reason"] == reason || is_over(),
+                || self.first_doctor_finding(),
+                |finding| finding["reason"] == reason || has_cleared(),
             );
         }
         check
     }
 
     /// Returns whether this node is the forest's only registry entry.
-    fn is_alone(&self) -> bool {
+    fn is_only_node(&self) -> bool {
         let registry = fs::read(&self.registry).unwrap_or_default();
         let registry: Value = serde_json::from_slice(&registry).unwrap_or_default();
         registry["nodes"]["grove"]
@@ -407,27 +407,27 @@ impl Node {
 
     /// Returns the first finding of `morpheus doctor`, or null if there is none. The CLI is configured with only the
     /// registry.
-    fn doctor(&self) -> Value {
+    fn first_doctor_finding(&self) -> Value {
         let config = self.path("morpheus.yaml");
         let text = format!("registry:\n  type: local\n  path: {}\n", self.registry.display());
         fs::write(&config, text).expect("failed to write morpheus.yaml");
-        let mut morpheus = Command::new(built("morpheus"));
+        let mut morpheus = Command::new(built_binary("morpheus"));
         morpheus.args(["doctor", "grove", "--json", "--config"]).arg(config);
         morpheus.env("XDG_STATE_HOME", self.path("cli")).env("XDG_CONFIG_HOME", self.path("cli"));
-        let told = morpheus.output().map(|output| output.stdout).unwrap_or_default();
-        serde_json::from_slice::<Value>(&told).unwrap_or_default()["findings"][0].clone()
+        let stdout = morpheus.output().map(|output| output.stdout).unwrap_or_default();
+        serde_json::from_slice::<Value>(&stdout).unwrap_or_default()["findings"][0].clone()
     }
 
     /// Waits until the health report has the status `pass`, and returns it.
     #[track_caller]
-    pub fn until_pass(&self) -> Value {
-        until_value(&format!("{} is healthy", self.id), || self.health(), |health| health["status"] == "pass")
+    pub fn wait_until_healthy(&self) -> Value {
+        wait_for_value(&format!("{} is healthy", self.id), || self.health(), |health| health["status"] == "pass")
     }
 
     /// Waits until the engine is running and returns its pid.
     #[track_caller]
     pub fn engine_pid(&self) -> u32 {
-        until(&format!("the engine of {} is running", self.id), || {
+        wait_until(&format!("the engine of {} is running", self.id), || {
             self.health()["engine"]["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok())
         })
     }
@@ -442,9 +442,9 @@ impl Node {
     /// # Panics
     /// Panics if the agent does not exit before the timeout.
     #[track_caller]
-    pub fn ended(&mut self) -> Option<i32> {
+    pub fn wait_for_exit(&mut self) -> Option<i32> {
         let agent = self.agent.as_mut().expect("the agent has not been started");
-        let status = until("the agent has exited", || agent.try_wait().expect("failed to query the agent's exit status"));
+        let status = wait_until("the agent has exited", || agent.try_wait().expect("failed to query the agent's exit status"));
         self.agent = None;
         status.code()
     }
@@ -453,13 +453,13 @@ impl Node {
     #[track_caller]
     pub fn stop(&mut self) -> Option<i32> {
         self.signal(Signal::TERM);
-        self.ended()
+        self.wait_for_exit()
     }
 
     /// Returns the pid and command line of each running process of this node.
     #[must_use]
     pub fn processes(&self) -> Vec<(u32, String)> {
-        process::of_directory(self.dir.path())
+        process::processes_using(self.dir.path())
     }
 
     /// Returns the agent's log so far.
@@ -472,8 +472,8 @@ impl Node {
 impl Node {
     /// Prints the health report and the end of the agent's log, to help diagnose a failed test.
     #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
-    fn explain(&self) {
-        let tail = crate::logs::news(&self.log());
+    fn print_diagnostics(&self) {
+        let tail = crate::logs::relevant_tail(&self.log());
         eprintln!("--- {}: health {:#}\n--- end of the agent's log:\n{tail}", self.id, self.health());
     }
 }
@@ -481,7 +481,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.explain();
+            self.print_diagnostics();
         }
         if let Some(mut agent) = self.agent.take() {
             let _ = agent.kill();

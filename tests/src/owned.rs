@@ -25,7 +25,7 @@ pub fn with_own_umask(test: impl FnOnce(fn())) {
     let thread = std::thread::current();
     let name = thread.name().expect("the test thread has no name");
     let mut command = Command::new(std::env::current_exe().expect("failed to get the test binary's path"));
-    let output = bounded::output(command.args([name, "--exact", "--include-ignored"]).env(IS_CHILD, "1"));
+    let output = bounded::run_with_timeout(command.args([name, "--exact", "--include-ignored"]).env(IS_CHILD, "1"));
     let stdout = String::from_utf8_lossy(&output.stdout);
     // The prefix keeps this output apart from the results of the enclosing run.
     assert!(output.status.success() && stdout.contains(" 1 passed"), "{}", stdout.replace('\n', "\n| "));
@@ -39,25 +39,25 @@ pub fn with_own_umask(test: impl FnOnce(fn())) {
 /// # Panics
 /// Panics with a list of the entries that violate these rules.
 #[track_caller]
-pub fn check(path: &Path, secrets: &[String]) -> usize {
-    let mut faults = Vec::new();
-    let count = walk(path, secrets, &mut faults);
-    assert_eq!(faults, [""; 0], "these files have an unsafe owner or mode");
+pub fn assert_safe_permissions(path: &Path, secrets: &[String]) -> usize {
+    let mut violations = Vec::new();
+    let count = walk(path, secrets, &mut violations);
+    assert_eq!(violations, [""; 0], "these files have an unsafe owner or mode");
     count
 }
 
-fn walk(path: &Path, secrets: &[String], faults: &mut Vec<String>) -> usize {
+fn walk(path: &Path, secrets: &[String], violations: &mut Vec<String>) -> usize {
     // Skip symlinks, and files that were deleted during the walk.
     let Some(meta) = path.symlink_metadata().ok().filter(|meta| !meta.is_symlink()) else { return 0 };
     let mode = meta.mode() & 0o7777;
-    let holds = |secret: &String| {
+    let contains_secret = |secret: &String| {
         let bytes = fs::read(path).unwrap_or_default();
         bytes.windows(secret.len()).any(|part| part == secret.as_bytes())
     };
-    let is_told = mode & 0o077 != 0 && meta.is_file() && secrets.iter().any(holds);
-    if meta.uid() != geteuid().as_raw() || mode & 0o022 != 0 || is_told {
-        faults.push(format!("{mode:04o} {} {}", meta.uid(), path.display()));
+    let exposes_secret = mode & 0o077 != 0 && meta.is_file() && secrets.iter().any(contains_secret);
+    if meta.uid() != geteuid().as_raw() || mode & 0o022 != 0 || exposes_secret {
+        violations.push(format!("{mode:04o} {} {}", meta.uid(), path.display()));
     }
-    let below = fs::read_dir(path).into_iter().flatten().flatten();
-    1 + below.map(|entry| walk(&entry.path(), secrets, faults)).sum::<usize>()
+    let children = fs::read_dir(path).into_iter().flatten().flatten();
+    1 + children.map(|entry| walk(&entry.path(), secrets, violations)).sum::<usize>()
 }

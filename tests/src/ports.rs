@@ -6,23 +6,23 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, UdpSocket};
 
 /// A free local TCP port, reserved against other tests until this value is dropped.
 #[derive(Debug)]
-pub struct Port {
+pub struct ReservedPort {
     /// The port number, which is below the kernel's ephemeral range.
     pub number: u16,
     /// By convention, the test that binds a UDP port owns the TCP port with the same number.
-    _claim: UdpSocket,
+    _reservation: UdpSocket,
 }
 
 /// Reserves a free port.
 #[must_use]
-pub fn claim() -> Port {
+pub fn reserve_port() -> ReservedPort {
     loop {
         // Higher numbers are the fixed ports of the engine tests, each of which uses its own address.
         let number = rand::random_range(10_000..24_000);
-        let Ok(claim) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else { continue };
+        let Ok(reservation) = UdpSocket::bind((Ipv4Addr::LOCALHOST, number)) else { continue };
         let any: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
         if any.iter().all(|ip| is_free(*ip, number)) {
-            return Port { number, _claim: claim };
+            return ReservedPort { number, _reservation: reservation };
         }
     }
 }

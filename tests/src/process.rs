@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Returns whether the process is running. A zombie is not.
 #[must_use]
-pub fn runs(pid: u32) -> bool {
+pub fn is_running(pid: u32) -> bool {
     state(pid).is_some_and(|state| state != 'Z' && state != 'X')
 }
 
@@ -20,14 +20,14 @@ pub fn state(pid: u32) -> Option<char> {
 
 /// Returns the number of threads in the process.
 #[must_use]
-pub fn threads(pid: u32) -> usize {
+pub fn thread_count(pid: u32) -> usize {
     fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count)
 }
 
 /// Returns the process's resident memory in bytes, or 0 if it does not exist.
 #[must_use]
-pub fn memory(pid: u32) -> u64 {
-    status(pid, "VmRSS:") << 10
+pub fn resident_memory(pid: u32) -> u64 {
+    status_field(pid, "VmRSS:") << 10
 }
 
 /// Returns the process's peak resident memory, in KiB.
@@ -36,14 +36,14 @@ pub fn memory(pid: u32) -> u64 {
 /// not update the mark every time it reclaims pages.
 #[must_use]
 pub fn peak_memory(pid: u32) -> u64 {
-    status(pid, "VmHWM:")
+    status_field(pid, "VmHWM:")
 }
 
 /// Returns a value from `/proc/PID/status` in KiB, or 0 if the process does not exist.
-fn status(pid: u32, key: &str) -> u64 {
+fn status_field(pid: u32, key: &str) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let figure = status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
-    figure.trim().trim_end_matches(" kB").parse().unwrap_or_default()
+    let value = status.lines().find_map(|line| line.strip_prefix(key)).unwrap_or_default();
+    value.trim().trim_end_matches(" kB").parse().unwrap_or_default()
 }
 
 /// Sends a signal. Does nothing if the process does not exist.
@@ -56,20 +56,20 @@ pub fn signal(pid: u32, signal: Signal) {
 /// Returns the pid and command line of every other process whose command line or environment contains `dir`. This finds
 /// the processes that a test's agents left behind.
 #[must_use]
-pub fn of_directory(dir: &Path) -> Vec<(u32, String)> {
+pub fn processes_using(dir: &Path) -> Vec<(u32, String)> {
     let name = dir.to_string_lossy().into_owned();
     let Ok(entries) = fs::read_dir("/proc") else {
         return Vec::new();
     };
     entries
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|pid| *pid != std::process::id() && runs(*pid))
+        .filter(|pid| *pid != std::process::id() && is_running(*pid))
         .filter_map(|pid| {
             let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
             let command = String::from_utf8_lossy(&command).replace('\0', " ");
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            let named = command.contains(&name) || String::from_utf8_lossy(&environment).contains(&name);
-            named.then_some((pid, command))
+            let mentions_dir = command.contains(&name) || String::from_utf8_lossy(&environment).contains(&name);
+            mentions_dir.then_some((pid, command))
         })
         .collect()
 }
@@ -77,7 +77,7 @@ pub fn of_directory(dir: &Path) -> Vec<(u32, String)> {
 /// Returns the process's start time in clock ticks since boot. Together with the pid, it identifies a process even if
 /// the pid is reused.
 #[must_use]
-pub fn start(pid: u32) -> Option<u64> {
+pub fn start_time(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
 }

@@ -11,7 +11,7 @@ use std::process::Command;
 /// # Panics
 /// Panics if the binary has not been built.
 #[must_use]
-pub fn built(name: &str) -> PathBuf {
+pub fn built_binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to get the test binary's path");
     let dir = test.ancestors().find(|dir| dir.join(name).is_file());
     dir.unwrap_or_else(|| panic!("binary {name} not found in any directory above {}; run `cargo build --workspace`", test.display()))
@@ -22,19 +22,19 @@ pub fn built(name: &str) -> PathBuf {
 ///
 /// # Panics
 /// Panics if the script cannot be written.
-pub fn script(path: &Path, text: &str) {
-    put(path, "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", text.as_ref());
+pub fn write_script(path: &Path, text: &str) {
+    replace_via_shell(path, "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", text.as_ref());
 }
 
 /// Atomically replaces `path` with a copy of the executable `from`.
 ///
 /// # Panics
 /// Panics if the file cannot be copied.
-pub fn copy(from: &Path, path: &Path) {
-    put(path, "cp \"$3\" \"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", from.as_ref());
+pub fn copy_executable(from: &Path, path: &Path) {
+    replace_via_shell(path, "cp \"$3\" \"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", from.as_ref());
 }
 
-fn put(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
+fn replace_via_shell(path: &Path, commands: &str, argument: &std::ffi::OsStr) {
     let temp = path.with_added_extension("new");
     let mut shell = Command::new("/bin/sh");
     let status = shell.args(["-c", commands, "sh"]).args([&temp, path]).arg(argument).status();

@@ -1,13 +1,13 @@
 //! Reads a registry while other processes write it, and counts the outcomes.
 
-use forest_core::registry::{Door, Files, Limits, ReadError, Registry, SystemClock, read};
+use forest_core::registry::{Backend, DocumentPaths, RegistryTimeouts, DocumentReadError, Registry, SystemClock, read};
 use serde::{Deserialize, Serialize};
 
 /// The number of reads with each outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Readings {
+pub struct ReadStats {
     /// Reads that returned a complete registry.
-    pub whole: u32,
+    pub complete: u32,
     /// Reads that returned a corrupt document even after retries.
     pub torn: u32,
     /// Reads that found no registry file.
@@ -15,14 +15,14 @@ pub struct Readings {
     /// Reads that failed because the directory or the server was not accessible.
     pub failed: u32,
     /// The message of the last error.
-    pub last: Option<String>,
+    pub last_error: Option<String>,
 }
 
 /// The outcome of one read.
 #[derive(Debug)]
-pub enum Reading {
+pub enum ReadOutcome {
     /// The read returned a complete registry.
-    Whole,
+    Complete,
     /// The document was corrupt. Holds the error message.
     Torn(String),
     /// The registry file does not exist.
@@ -31,34 +31,34 @@ pub enum Reading {
     Failed(String),
 }
 
-impl Readings {
+impl ReadStats {
     /// Counts the outcome of one read.
-    pub fn note(&mut self, reading: Reading) {
-        match reading {
-            Reading::Whole => self.whole += 1,
-            Reading::Missing => self.missing += 1,
-            Reading::Torn(why) => {
+    pub fn record(&mut self, outcome: ReadOutcome) {
+        match outcome {
+            ReadOutcome::Complete => self.complete += 1,
+            ReadOutcome::Missing => self.missing += 1,
+            ReadOutcome::Torn(message) => {
                 self.torn += 1;
-                self.last = Some(why);
+                self.last_error = Some(message);
             }
-            Reading::Failed(why) => {
+            ReadOutcome::Failed(message) => {
                 self.failed += 1;
-                self.last = Some(why);
+                self.last_error = Some(message);
             }
         }
     }
 }
 
 /// Reads the registry once, with the same algorithm as the agent and the CLI.
-pub fn read_once<D: Door, E: std::fmt::Display>(open: impl Fn() -> Result<D, E>) -> Reading {
-    let door = match open() {
-        Ok(door) => door,
-        Err(err) => return Reading::Failed(err.to_string()),
+pub fn read_once<D: Backend, E: std::fmt::Display>(open: impl Fn() -> Result<D, E>) -> ReadOutcome {
+    let backend = match open() {
+        Ok(backend) => backend,
+        Err(err) => return ReadOutcome::Failed(err.to_string()),
     };
-    match read::<Registry>(&door, &SystemClock, &Limits::default(), &Files::default()) {
-        Ok(_) => Reading::Whole,
-        Err(ReadError::Missing(_)) => Reading::Missing,
-        Err(err @ ReadError::Corrupt { .. }) => Reading::Torn(forest_core::error::chain(&err)),
-        Err(err) => Reading::Failed(forest_core::error::chain(&err)),
+    match read::<Registry>(&backend, &SystemClock, &RegistryTimeouts::default(), &DocumentPaths::default()) {
+        Ok(_) => ReadOutcome::Complete,
+        Err(DocumentReadError::Missing(_)) => ReadOutcome::Missing,
+        Err(err @ DocumentReadError::Corrupt { .. }) => ReadOutcome::Torn(forest_core::error::format_chain(&err)),
+        Err(err) => ReadOutcome::Failed(forest_core::error::format_chain(&err)),
     }
 }

@@ -8,24 +8,24 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::authority::{Authority, Certificate, LIFETIME};
-use forest_core::secrets::Record;
+use forest_core::authority::{CertificateAuthority, ServerCertificate, DEFAULT_CERTIFICATE_TTL};
+use forest_core::secrets::ClusterRecord;
 use jiff::Timestamp;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
 /// The rogue server's node name, which no test node uses.
-const NAME: &str = "rogue-server";
+const ROGUE_NODE_NAME: &str = "rogue-server";
 
 /// Issues a certificate for a server at `ip`, valid for `lifetime` starting at `not_before`.
 ///
 /// # Panics
 /// Panics if the certificate cannot be issued.
 #[must_use]
-pub fn certificate(authority: &Authority, ip: IpAddr, since: Timestamp, lifetime: Duration) -> Certificate {
-    let (forest, node) = (&"grove".parse().expect("invalid forest id"), &NAME.parse().expect("invalid node id"));
-    authority.issue(forest, node, &[ip], since, lifetime).expect("failed to issue a certificate")
+pub fn issue_certificate(ca: &CertificateAuthority, ip: IpAddr, not_before: Timestamp, lifetime: Duration) -> ServerCertificate {
+    let (forest, node) = (&"grove".parse().expect("invalid forest id"), &ROGUE_NODE_NAME.parse().expect("invalid node id"));
+    ca.issue(forest, node, &[ip], not_before, lifetime).expect("failed to issue a certificate")
 }
 
 /// Returns the `tls` block for a nats-server's `cluster` section, and writes its certificate files to `dir`.
@@ -34,26 +34,26 @@ pub fn certificate(authority: &Authority, ip: IpAddr, since: Timestamp, lifetime
 /// # Panics
 /// Panics if the files cannot be written.
 #[must_use]
-pub fn tls(own: &Certificate, known: &Authority, dir: &Path) -> String {
-    let (pem, ca) = (dir.join(format!("{NAME}.pem")), dir.join(format!("{NAME}-ca.pem")));
-    fs::write(&pem, format!("{}{}", own.certificate, own.key.expose())).expect("failed to write the server certificate");
-    fs::write(&ca, &known.certificate).expect("failed to write the CA certificate");
+pub fn tls_config(server_cert: &ServerCertificate, trusted_ca: &CertificateAuthority, dir: &Path) -> String {
+    let (pem, ca) = (dir.join(format!("{ROGUE_NODE_NAME}.pem")), dir.join(format!("{ROGUE_NODE_NAME}-ca.pem")));
+    fs::write(&pem, format!("{}{}", server_cert.certificate, server_cert.key.expose())).expect("failed to write the server certificate");
+    fs::write(&ca, &trusted_ca.certificate).expect("failed to write the CA certificate");
     format!("tls {{ cert_file: {pem:?}, key_file: {pem:?}, ca_file: {ca:?}, verify: true, timeout: 5 }}")
 }
 
 /// Returns the `tls` block for a server that has a valid certificate from the forest's CA.
 ///
 /// # Panics
-/// Panics if [`tls`] does, or if the forest has no CA.
+/// Panics if [`tls_config`] does, or if the forest has no CA.
 #[must_use]
-pub fn as_one_of(record: &Record, ip: IpAddr, dir: &Path) -> String {
-    let authority = record.authority.as_ref().expect("the cluster record has no CA");
-    tls(&certificate(authority, ip, Timestamp::now(), LIFETIME), authority, dir)
+pub fn trusted_tls_config(record: &ClusterRecord, ip: IpAddr, dir: &Path) -> String {
+    let ca = record.ca.as_ref().expect("the cluster record has no CA");
+    tls_config(&issue_certificate(ca, ip, Timestamp::now(), DEFAULT_CERTIFICATE_TTL), ca, dir)
 }
 
 /// A bidirectional byte stream.
-pub trait Stream: Read + Write {}
-impl<T: Read + Write> Stream for T {}
+pub trait ReadWrite: Read + Write {}
+impl<T: Read + Write> ReadWrite for T {}
 
 /// Connects to a cluster port as a server of the forest would, with TLS if the forest has a CA.
 ///
@@ -62,19 +62,19 @@ impl<T: Read + Write> Stream for T {}
 ///
 /// # Panics
 /// Panics if the forest's certificates are invalid.
-pub fn dial(at: SocketAddr, record: &Record, patience: Duration) -> io::Result<Box<dyn Stream>> {
-    let stream = TcpStream::connect(at)?;
-    stream.set_read_timeout(Some(patience))?;
-    let Some(authority) = &record.authority else { return Ok(Box::new(stream)) };
-    let own = certificate(authority, at.ip(), Timestamp::now(), LIFETIME);
+pub fn connect_to_cluster_port(address: SocketAddr, record: &ClusterRecord, read_timeout: Duration) -> io::Result<Box<dyn ReadWrite>> {
+    let stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(read_timeout))?;
+    let Some(ca) = &record.ca else { return Ok(Box::new(stream)) };
+    let server_cert = issue_certificate(ca, address.ip(), Timestamp::now(), DEFAULT_CERTIFICATE_TTL);
     let pem = |text: &str| CertificateDer::from_pem_slice(text.as_bytes()).expect("invalid PEM certificate");
     let mut roots = RootCertStore::empty();
-    roots.add(pem(&authority.certificate)).expect("failed to add the CA to the root store");
-    let key = PrivateKeyDer::from_pem_slice(own.key.expose().as_bytes()).expect("invalid PEM private key");
+    roots.add(pem(&ca.certificate)).expect("failed to add the CA to the root store");
+    let key = PrivateKeyDer::from_pem_slice(server_cert.key.expose().as_bytes()).expect("invalid PEM private key");
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.expect("failed to select TLS versions").with_root_certificates(roots);
-    let config = config.with_client_auth_cert(vec![pem(&own.certificate)], key).expect("failed to configure the TLS client certificate");
-    let connection = ClientConnection::new(Arc::new(config), ServerName::IpAddress(at.ip().into()));
+    let config = config.with_client_auth_cert(vec![pem(&server_cert.certificate)], key).expect("failed to configure the TLS client certificate");
+    let connection = ClientConnection::new(Arc::new(config), ServerName::IpAddress(address.ip().into()));
     Ok(Box::new(StreamOwned::new(connection.expect("failed to create the TLS connection"), stream)))
 }

@@ -7,30 +7,30 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use forest_agent::testing::child::Command;
+use forest_agent::testing::child::ChildCommand;
 use forest_core::health::LastExit;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
 
 /// Timeout for waiting on the child. Only a hang reaches it.
-pub const HANG: Duration = Duration::from_secs(60);
+pub const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A child in its own process group, with its output in a log file. The whole group is killed on drop.
 #[derive(Debug)]
-pub struct Running {
+pub struct ChildGuard {
     child: Child,
     log: PathBuf,
 }
 
-impl Running {
+impl ChildGuard {
     /// Starts `command` and appends its output to `log`. The child inherits only `PATH` from this process's
     /// environment.
     ///
     /// # Errors
     /// Fails if the log cannot be opened or the binary cannot be started.
-    pub fn start(command: &Command, log: &Path) -> io::Result<Self> {
-        let out = File::options().create(true).append(true).open(log)?;
-        let child = std::process::Command::new(&command.program)
+    pub fn start(command: &ChildCommand, log: &Path) -> io::Result<Self> {
+        let log_file = File::options().create(true).append(true).open(log)?;
+        let child = std::process::Command::new(&command.binary)
             .args(&command.args)
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
@@ -38,8 +38,8 @@ impl Running {
             .current_dir(&command.cwd)
             .process_group(0)
             .stdin(Stdio::null())
-            .stdout(out.try_clone()?)
-            .stderr(out)
+            .stdout(log_file.try_clone()?)
+            .stderr(log_file)
             .spawn()?;
         Ok(Self { child, log: log.to_owned() })
     }
@@ -52,7 +52,7 @@ impl Running {
 
     /// Returns all lines of the log so far.
     #[must_use]
-    pub fn lines(&self) -> Vec<String> {
+    pub fn log_lines(&self) -> Vec<String> {
         let bytes = fs::read(&self.log).unwrap_or_default();
         String::from_utf8_lossy(&bytes).lines().map(str::to_owned).collect()
     }
@@ -69,14 +69,14 @@ impl Running {
     /// Waits for the process to exit and returns its exit status.
     ///
     /// # Panics
-    /// Panics if the process does not exit within [`HANG`].
-    pub async fn ended(&mut self) -> LastExit {
-        let begun = Instant::now();
+    /// Panics if the process does not exit within [`EXIT_TIMEOUT`].
+    pub async fn wait_for_exit(&mut self) -> LastExit {
+        let start = Instant::now();
         loop {
             if let Some(status) = self.child.try_wait().expect("failed to query the child's exit status") {
                 return LastExit { code: status.code(), signal: status.signal(), time: String::new() };
             }
-            assert!(begun.elapsed() < HANG, "timed out waiting for the child process to exit; its log:\n{}", self.lines().join("\n"));
+            assert!(start.elapsed() < EXIT_TIMEOUT, "timed out waiting for the child process to exit; its log:\n{}", self.log_lines().join("\n"));
             sleep(Duration::from_millis(5)).await;
         }
     }
@@ -85,12 +85,12 @@ impl Running {
     ///
     /// # Panics
     /// Panics if the status cannot be queried.
-    pub fn runs(&mut self) -> bool {
+    pub fn is_running(&mut self) -> bool {
         self.child.try_wait().expect("failed to query the child's exit status").is_none()
     }
 }
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         if let Some(group) = i32::try_from(self.pid()).ok().and_then(Pid::from_raw) {
             // An error means that the group has already exited.

@@ -5,9 +5,9 @@ pub const WIDTH: u16 = 100;
 
 /// Returns the lines that remain on screen after `output`, without trailing spaces or colours.
 #[must_use]
-pub fn left(shown: &str) -> Vec<String> {
+pub fn render_screen(output: &str) -> Vec<String> {
     let (mut rows, mut row, mut column) = (vec![Vec::new()], 0_usize, 0_usize);
-    let mut chars = shown.chars().peekable();
+    let mut chars = output.chars().peekable();
     while let Some(c) = chars.next() {
         match c {
             '\r' => column = 0,
@@ -25,9 +25,9 @@ pub fn left(shown: &str) -> Vec<String> {
                 let count = number.parse().unwrap_or(1);
                 match chars.next() {
                     Some('H') => {
-                        let place = number.split_once(';').unwrap_or(("1", "1"));
-                        let [line, place] = [place.0, place.1].map(|text| text.parse().unwrap_or(1_usize));
-                        (row, column) = (line.saturating_sub(1), place.saturating_sub(1));
+                        let position = number.split_once(';').unwrap_or(("1", "1"));
+                        let [line, position] = [position.0, position.1].map(|text| text.parse().unwrap_or(1_usize));
+                        (row, column) = (line.saturating_sub(1), position.saturating_sub(1));
                         rows.resize(rows.len().max(row + 1), Vec::new());
                     }
                     // Entering or leaving the alternate screen.
@@ -62,14 +62,14 @@ pub fn left(shown: &str) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{WIDTH, left};
+    use super::{WIDTH, render_screen};
 
     #[test]
     fn erased_and_overwritten_text_is_not_on_the_final_screen() {
-        assert_eq!(left("a\r\nb\r\n\u{1b}[1A\r\u{1b}[2Kc\r\n"), ["a", "c", ""]);
-        assert_eq!(left("\u{1b}[32mpass\u{1b}[0m  x\rP"), ["Pass  x"]);
-        assert_eq!(left("a\u{1b}[?1049h\u{1b}[2;3Hx\u{1b}[1;1Hy\u{1b}[2;4Hz"), ["y", "  xz"]);
+        assert_eq!(render_screen("a\r\nb\r\n\u{1b}[1A\r\u{1b}[2Kc\r\n"), ["a", "c", ""]);
+        assert_eq!(render_screen("\u{1b}[32mpass\u{1b}[0m  x\rP"), ["Pass  x"]);
+        assert_eq!(render_screen("a\u{1b}[?1049h\u{1b}[2;3Hx\u{1b}[1;1Hy\u{1b}[2;4Hz"), ["y", "  xz"]);
         let full = "-".repeat(usize::from(WIDTH));
-        assert_eq!(left(&format!("{full}a\u{1b}[1A\r\u{1b}[2Kb")), ["b", "a"]);
+        assert_eq!(render_screen(&format!("{full}a\u{1b}[1A\r\u{1b}[2Kb")), ["b", "a"]);
     }
 }

@@ -10,21 +10,21 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::cloud::laptop::said;
-use crate::cloud::{Machine, Said};
-use crate::lab::Lab;
-use crate::node::built;
-use crate::programs::script;
-use crate::wait::until;
+use crate::cloud::laptop::run_command;
+use crate::cloud::{SimulatedMachine, CapturedOutput};
+use crate::lab::TestNetwork;
+use crate::node::built_binary;
+use crate::programs::write_script;
+use crate::wait::wait_until;
 
 /// The sshd configuration. It selects a cheap key exchange, because the default one takes longer than most of the
 /// remote commands.
-const SSHD: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ssh/authorized_keys\nStrictModes no\nUsePAM no\n\
+const SSHD_CONFIG: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ssh/authorized_keys\nStrictModes no\nUsePAM no\n\
                     KexAlgorithms curve25519-sha256\n\
                     PidFile none\nMaxStartups 100\nSetEnv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n";
 
 /// The boot script. It clears the runtime state in `/run` and starts the agent if it is installed.
-const BOOT: &str = "mount -t proc proc /proc
+const BOOT_SCRIPT: &str = "mount -t proc proc /proc
 rm -rf /run/units /run/forest-agent
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 [ ! -e /etc/systemd/system/forest-agent.service ] || systemctl start forest-agent
@@ -32,7 +32,7 @@ exec /usr/sbin/sshd -D -e -f /etc/ssh/sshd_config
 ";
 
 /// A fake `systemctl`. It runs one main process per service and restarts it when it exits, except with exit code 78.
-const SYSTEMCTL: &str = r#"#!/bin/sh
+const FAKE_SYSTEMCTL: &str = r#"#!/bin/sh
 for word; do
     case $word in --now) now=1 ;; -*) ;; *) if [ -n "$verb" ]; then unit=${word%.service}; else verb=$word; fi ;; esac
 done
@@ -65,19 +65,19 @@ kill) is_running && kill -KILL "$main" ;;
 esac
 "#;
 
-const JOURNALCTL: &str = r#"#!/bin/sh
+const FAKE_JOURNALCTL: &str = r#"#!/bin/sh
 exec sed 's/["\]/\&/g; s/[[:cntrl:]]/ /g; s/.*/{"MESSAGE":"&"}/' /run/journal
 "#;
 
 /// A set of simulated machines, numbered from 1, and the operator's host, which reaches them as `m1`, `m2` and so on.
-pub struct Machines {
-    machines: Vec<Machine>,
+pub struct SshMachines {
+    machines: Vec<SimulatedMachine>,
     /// The operator's home directory.
     pub home: TempDir,
-    lab: Lab,
+    network: TestNetwork,
 }
 
-impl Machines {
+impl SshMachines {
     /// Starts `count` machines with nothing installed.
     ///
     /// # Panics
@@ -85,41 +85,41 @@ impl Machines {
     #[must_use]
     pub fn new(count: usize) -> Self {
         let home = tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
-        let lab = Lab::new(count + 1).expect("failed to create the test network, which needs root and iproute2");
-        let mut all = Self { machines: Vec::new(), home, lab };
+        let network = TestNetwork::new(count + 1).expect("failed to create the test network, which needs root and iproute2");
+        let mut fixture = Self { machines: Vec::new(), home, network };
         for dir in [".ssh", "bin"] {
-            fs::create_dir(all.path(dir)).expect("failed to create a directory");
+            fs::create_dir(fixture.path(dir)).expect("failed to create a directory");
         }
-        let public = key(&all.path(".ssh/id"));
-        let (own, mut known) = (all.path(".ssh").display().to_string(), String::new());
+        let public_key = generate_key(&fixture.path(".ssh/id"));
+        let (ssh_dir, mut known_hosts) = (fixture.path(".ssh").display().to_string(), String::new());
         let mut config = format!(
-            "Host *\n  IdentityFile {own}/id\n  IdentitiesOnly yes\n  UserKnownHostsFile {own}/known_hosts\n"
+            "Host *\n  IdentityFile {ssh_dir}/id\n  IdentitiesOnly yes\n  UserKnownHostsFile {ssh_dir}/known_hosts\n"
         );
         for n in 1..=count {
-            let ip = all.lab.address(n + 1);
-            let machine = Machine::furnished(&format!("m{n}"));
+            let ip = fixture.network.address(n + 1);
+            let machine = SimulatedMachine::create(&format!("m{n}"));
             for dir in ["etc/ssh", "etc/systemd/system", "run/sshd", "run/systemd/system", "root"] {
                 fs::create_dir_all(machine.path(dir)).expect("failed to create a directory");
             }
             // Writing to a String cannot fail.
-            let _ = writeln!(known, "{ip} {}", key(&machine.path("etc/ssh/host_key")));
+            let _ = writeln!(known_hosts, "{ip} {}", generate_key(&machine.path("etc/ssh/host_key")));
             let _ = writeln!(config, "Host m{n}\n  HostName {ip}\n  User root");
-            fs::write(machine.path("etc/ssh/authorized_keys"), &public).expect("failed to write authorized_keys");
+            fs::write(machine.path("etc/ssh/authorized_keys"), &public_key).expect("failed to write authorized_keys");
             // Without a shadow entry, sshd treats the root account as locked.
             fs::write(machine.path("etc/shadow"), "root:*:1::::::\n").expect("failed to write /etc/shadow");
-            fs::write(machine.path("etc/ssh/sshd_config"), SSHD).expect("failed to write an ssh configuration file");
-            script(&machine.path("usr-local-bin/systemctl"), SYSTEMCTL);
-            script(&machine.path("usr-local-bin/journalctl"), JOURNALCTL);
-            all.machines.push(machine);
-            all.power_on(n);
+            fs::write(machine.path("etc/ssh/sshd_config"), SSHD_CONFIG).expect("failed to write an ssh configuration file");
+            write_script(&machine.path("usr-local-bin/systemctl"), FAKE_SYSTEMCTL);
+            write_script(&machine.path("usr-local-bin/journalctl"), FAKE_JOURNALCTL);
+            fixture.machines.push(machine);
+            fixture.power_on(n);
         }
-        fs::write(all.path(".ssh/known_hosts"), known).expect("failed to write known_hosts");
-        fs::write(all.path(".ssh/config"), config).expect("failed to write an ssh configuration file");
-        script(&all.path("bin/ssh"), &format!("#!/bin/sh\nexec /usr/bin/ssh -F {own}/config \"$@\"\n"));
+        fs::write(fixture.path(".ssh/known_hosts"), known_hosts).expect("failed to write known_hosts");
+        fs::write(fixture.path(".ssh/config"), config).expect("failed to write an ssh configuration file");
+        write_script(&fixture.path("bin/ssh"), &format!("#!/bin/sh\nexec /usr/bin/ssh -F {ssh_dir}/config \"$@\"\n"));
         for n in 1..=count {
-            until("sshd accepts logins", || (all.run(n, "true").code == Some(0)).then_some(()));
+            wait_until("sshd accepts logins", || (fixture.run(n, "true").code == Some(0)).then_some(()));
         }
-        all
+        fixture
     }
 
     /// Returns the path of `name` in the operator's home directory.
@@ -131,16 +131,16 @@ impl Machines {
     /// Returns the host path of `name` on machine `n`. The top-level directories are `etc`, `opt`, `run`,
     /// `usr-local-bin`, `var-lib`, `mnt` and `root`.
     #[must_use]
-    pub fn disk(&self, n: usize, name: &str) -> PathBuf {
+    pub fn disk_path(&self, n: usize, name: &str) -> PathBuf {
         self.machines[n - 1].path(name)
     }
 
     /// Boots machine `n`, which must be off.
     pub fn power_on(&mut self, n: usize) {
-        let (host, machine) = (self.lab.host(n + 1), &mut self.machines[n - 1]);
+        let (host, machine) = (self.network.namespace(n + 1), &mut self.machines[n - 1]);
         let root = machine.path("root").display().to_string();
-        let rest = format!("mount --bind {root} /root\n{BOOT}");
-        let boot = machine.mounts() + &rest;
+        let boot_commands = format!("mount --bind {root} /root\n{BOOT_SCRIPT}");
+        let boot = machine.bind_mount_script() + &boot_commands;
         machine.start(&host, &["--mount", "--pid", "--fork", "--kill-child"], &boot, &[]);
     }
 
@@ -151,15 +151,15 @@ impl Machines {
 
     /// Runs a shell command on machine `n` over ssh.
     #[must_use]
-    pub fn run(&self, n: usize, line: &str) -> Said {
+    pub fn run(&self, n: usize, line: &str) -> CapturedOutput {
         let mut command = self.command("ssh");
-        said(command.args(["-o", "BatchMode=yes", &format!("m{n}"), line]))
+        run_command(command.args(["-o", "BatchMode=yes", &format!("m{n}"), line]))
     }
 
     /// Returns a morpheus command that inherits none of the test's environment.
     #[must_use]
     pub fn morpheus(&self, args: &[&str]) -> Command {
-        let mut command = self.command(&built("morpheus").display().to_string());
+        let mut command = self.command(&built_binary("morpheus").display().to_string());
         command.args(args);
         command
     }
@@ -168,7 +168,7 @@ impl Machines {
     #[must_use]
     pub fn command(&self, program: &str) -> Command {
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.lab.host(1), "env"]);
+        command.args(["netns", "exec", &self.network.namespace(1), "env"]);
         command.arg(format!("PATH={}:/usr/sbin:/usr/bin:/sbin:/bin", self.path("bin").display()));
         command.arg(program).env_clear().current_dir(self.home.path()).stdin(Stdio::null());
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
@@ -178,14 +178,14 @@ impl Machines {
 }
 
 /// Generates an ssh key at `path` and returns the public key.
-fn key(path: &std::path::Path) -> String {
+fn generate_key(path: &std::path::Path) -> String {
     let mut command = Command::new("ssh-keygen");
-    let made = command.args(["-q", "-t", "ed25519", "-N", "", "-C", "", "-f"]).arg(path).status();
-    assert!(made.is_ok_and(|status| status.success()), "failed to run ssh-keygen: install openssh-client");
+    let result = command.args(["-q", "-t", "ed25519", "-N", "", "-C", "", "-f"]).arg(path).status();
+    assert!(result.is_ok_and(|status| status.success()), "failed to run ssh-keygen: install openssh-client");
     fs::read_to_string(path.with_extension("pub")).expect("failed to read the public key").trim().to_owned()
 }
 
-impl Drop for Machines {
+impl Drop for SshMachines {
     #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         for machine in self.machines.iter().filter(|_| std::thread::panicking()) {

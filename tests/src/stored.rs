@@ -1,4 +1,4 @@
-//! Reads back the numbered messages that a [`Publisher`](crate::client::Publisher) sent to a stream.
+//! Reads back the numbered messages that a [`Publisher`](crate::client::BackgroundPublisher) sent to a stream.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -7,27 +7,27 @@ use async_nats::jetstream::{Context, consumer, stream};
 use futures::StreamExt as _;
 use tokio::time::sleep;
 
-use crate::wait::PATIENCE;
+use crate::wait::WAIT_TIMEOUT;
 
 /// Returns the numbers of all messages in the stream. Retries failed reads, because a leader election may be in
 /// progress.
 ///
 /// # Panics
 /// Panics if the stream cannot be read before the timeout.
-pub async fn numbers(js: &Context, name: &str) -> HashSet<u64> {
-    let begun = Instant::now();
+pub async fn stored_numbers(js: &Context, name: &str) -> HashSet<u64> {
+    let start = Instant::now();
     loop {
         match tokio::time::timeout(Duration::from_secs(20), read_all(js, name)).await {
             Ok(Ok(numbers)) => return numbers,
-            failed if begun.elapsed() < PATIENCE => drop(failed),
-            failed => panic!("failed to read stream {name}: {failed:?}\n{:#?}", state_of(js, name).await),
+            failed if start.elapsed() < WAIT_TIMEOUT => drop(failed),
+            failed => panic!("failed to read stream {name}: {failed:?}\n{:#?}", stream_diagnostics(js, name).await),
         }
         sleep(Duration::from_millis(200)).await;
     }
 }
 
 /// Returns the info of the stream and its consumers, for the failure message.
-async fn state_of(
+async fn stream_diagnostics(
     js: &Context,
     name: &str,
 ) -> Result<(stream::Info, Vec<consumer::Info>), async_nats::Error> {

@@ -11,19 +11,19 @@ use std::thread::JoinHandle;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::screen::{WIDTH, left};
-use crate::wait::until;
+use crate::screen::{WIDTH, render_screen};
+use crate::wait::wait_until;
 
 /// A command that runs in a pseudoterminal. It is killed on drop.
 #[derive(Debug)]
-pub struct Terminal {
+pub struct PtySession {
     child: Child,
-    keyboard: File,
-    screen: Arc<Mutex<Vec<u8>>>,
+    controller: File,
+    raw_output: Arc<Mutex<Vec<u8>>>,
     reader: Option<JoinHandle<()>>,
 }
 
-impl Terminal {
+impl PtySession {
     /// Starts the command.
     ///
     /// # Panics
@@ -31,23 +31,23 @@ impl Terminal {
     #[must_use]
     #[track_caller]
     pub fn start(command: &mut Command) -> Self {
-        let ours =
+        let controller_fd =
             openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("failed to open a pseudoterminal");
-        grantpt(&ours).and_then(|()| unlockpt(&ours)).expect("failed to unlock the pseudoterminal");
+        grantpt(&controller_fd).and_then(|()| unlockpt(&controller_fd)).expect("failed to unlock the pseudoterminal");
         let size = Winsize { ws_row: 40, ws_col: WIDTH, ws_xpixel: 0, ws_ypixel: 0 };
-        tcsetwinsize(&ours, size).expect("failed to set the terminal size");
-        let name = ptsname(&ours, Vec::new()).expect("failed to get the pseudoterminal's path");
+        tcsetwinsize(&controller_fd, size).expect("failed to set the terminal size");
+        let name = ptsname(&controller_fd, Vec::new()).expect("failed to get the pseudoterminal's path");
         let path = Path::new(std::ffi::OsStr::from_bytes(name.as_bytes()));
-        let its = File::options().read(true).write(true).open(path).expect("failed to open the child's side of the pseudoterminal");
-        let end = || Stdio::from(its.try_clone().expect("failed to clone a file descriptor"));
-        let child = command.stdin(end()).stdout(end()).stderr(end()).spawn().expect("failed to start the command");
+        let child_side = File::options().read(true).write(true).open(path).expect("failed to open the child's side of the pseudoterminal");
+        let child_stdio = || Stdio::from(child_side.try_clone().expect("failed to clone a file descriptor"));
+        let child = command.stdin(child_stdio()).stdout(child_stdio()).stderr(child_stdio()).spawn().expect("failed to start the command");
         // Close our descriptors of the child's side, because reading ends only when the last one is closed.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-        let keyboard = File::from(ours);
-        let (mut source, screen) = (keyboard.try_clone().expect("failed to clone a file descriptor"), Arc::default());
-        let shown = Arc::clone(&screen);
-        let reader = std::thread::spawn(move || read_all(&mut source, &shown));
-        Self { child, keyboard, screen, reader: Some(reader) }
+        let controller = File::from(controller_fd);
+        let (mut source, raw_output) = (controller.try_clone().expect("failed to clone a file descriptor"), Arc::default());
+        let buffer = Arc::clone(&raw_output);
+        let reader = std::thread::spawn(move || read_all(&mut source, &buffer));
+        Self { child, controller, raw_output, reader: Some(reader) }
     }
 
     /// Returns the process id.
@@ -61,8 +61,8 @@ impl Terminal {
     /// # Panics
     /// Panics if the text does not appear before the timeout.
     #[track_caller]
-    pub fn shows(&self, text: &str) {
-        until(&format!("the terminal shows {text:?}"), || self.screen().contains(text).then_some(()));
+    pub fn wait_for_text(&self, text: &str) {
+        wait_until(&format!("the terminal shows {text:?}"), || self.raw_output().contains(text).then_some(()));
     }
 
     /// Waits until the output contains `text` or the command exits. Returns whether the text appeared.
@@ -70,11 +70,11 @@ impl Terminal {
     /// # Panics
     /// Panics if neither happens before the timeout.
     #[track_caller]
-    pub fn asks(&mut self, text: &str) -> bool {
-        until(&format!("the terminal shows {text:?}, or the command exits"), || {
-            let has_ended = self.child.try_wait().expect("failed to query the child's exit status").is_some();
-            let shows = self.screen().contains(text);
-            (shows || has_ended).then_some(shows)
+    pub fn wait_for_text_or_exit(&mut self, text: &str) -> bool {
+        wait_until(&format!("the terminal shows {text:?}, or the command exits"), || {
+            let has_exited = self.child.try_wait().expect("failed to query the child's exit status").is_some();
+            let has_text = self.raw_output().contains(text);
+            (has_text || has_exited).then_some(has_text)
         })
     }
 
@@ -82,16 +82,16 @@ impl Terminal {
     ///
     /// # Panics
     /// Panics if writing to the terminal fails.
-    pub fn types(&mut self, line: &str) {
-        self.presses(&format!("{line}\n"));
+    pub fn type_line(&mut self, line: &str) {
+        self.press_keys(&format!("{line}\n"));
     }
 
     /// Types `keys`, without Enter.
     ///
     /// # Panics
     /// Panics if writing to the terminal fails.
-    pub fn presses(&mut self, keys: &str) {
-        self.keyboard.write_all(keys.as_bytes()).expect("failed to write to the terminal");
+    pub fn press_keys(&mut self, keys: &str) {
+        self.controller.write_all(keys.as_bytes()).expect("failed to write to the terminal");
     }
 
     /// Waits until the rendered screen contains `text`. Use it for full-screen interfaces.
@@ -99,17 +99,17 @@ impl Terminal {
     /// # Panics
     /// Panics if the text does not appear before the timeout.
     #[track_caller]
-    pub fn draws(&self, text: &str) {
-        let stands = || left(&self.screen()).iter().any(|line| line.contains(text));
-        until(&format!("the screen shows {text:?}"), || stands().then_some(()));
+    pub fn wait_for_screen_text(&self, text: &str) {
+        let is_on_screen = || render_screen(&self.raw_output()).iter().any(|line| line.contains(text));
+        wait_until(&format!("the screen shows {text:?}"), || is_on_screen().then_some(()));
     }
 
     /// Presses Ctrl-C. This sends SIGINT only if the terminal is the command's controlling terminal (`setsid --ctty`).
     ///
     /// # Panics
     /// Panics if writing to the terminal fails.
-    pub fn interrupts(&mut self) {
-        self.keyboard.write_all(b"\x03").expect("failed to write to the terminal");
+    pub fn press_ctrl_c(&mut self) {
+        self.controller.write_all(b"\x03").expect("failed to write to the terminal");
     }
 
     /// Waits for the command to exit, and returns its exit status and all its output.
@@ -118,29 +118,29 @@ impl Terminal {
     /// Panics if the command does not exit before the timeout.
     #[must_use]
     #[track_caller]
-    pub fn ended(mut self) -> (ExitStatus, String) {
-        let status = until("the command exits", || self.child.try_wait().expect("failed to query the child's exit status"));
+    pub fn wait_with_output(mut self) -> (ExitStatus, String) {
+        let status = wait_until("the command exits", || self.child.try_wait().expect("failed to query the child's exit status"));
         if let Some(reader) = self.reader.take() {
             reader.join().expect("the terminal reader thread panicked");
         }
-        (status, self.screen())
+        (status, self.raw_output())
     }
 
-    fn screen(&self) -> String {
-        let bytes = self.screen.lock().unwrap_or_else(PoisonError::into_inner);
+    fn raw_output(&self) -> String {
+        let bytes = self.raw_output.lock().unwrap_or_else(PoisonError::into_inner);
         String::from_utf8_lossy(&bytes).into_owned()
     }
 }
 
 /// Reads until the other side is closed, which a pseudoterminal reports as an error.
-fn read_all(source: &mut File, shown: &Mutex<Vec<u8>>) {
+fn read_all(source: &mut File, buffer: &Mutex<Vec<u8>>) {
     let mut bytes = [0; 4096];
     while let Ok(count @ 1..) = source.read(&mut bytes) {
-        shown.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&bytes[..count]);
+        buffer.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(&bytes[..count]);
     }
 }
 
-impl Drop for Terminal {
+impl Drop for PtySession {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();

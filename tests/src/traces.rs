@@ -8,8 +8,8 @@ use std::path::Path;
 /// # Panics
 /// Panics if the file type of an entry cannot be determined.
 #[must_use]
-pub fn files_with(dir: &Path, texts: &[&str]) -> Vec<String> {
-    let (mut found, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+pub fn files_containing(dir: &Path, texts: &[&str]) -> Vec<String> {
+    let (mut matches, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
             let (path, kind) = (entry.path(), entry.file_type().expect("failed to get the file type"));
@@ -19,10 +19,10 @@ pub fn files_with(dir: &Path, texts: &[&str]) -> Vec<String> {
                 // A file that was deleted in the meantime counts as empty.
                 let bytes = fs::read(&path).unwrap_or_default();
                 let text = String::from_utf8_lossy(&bytes);
-                found
+                matches
                     .extend(texts.iter().any(|part| text.contains(part)).then(|| path.display().to_string()));
             }
         }
     }
-    found
+    matches
 }

@@ -8,25 +8,25 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
 /// A simulated volume. It is unmounted and its contents are discarded on drop.
 #[derive(Debug)]
-pub struct Volume {
+pub struct SimulatedVolume {
     /// The backing tmpfs, which stays mounted.
     disk: PathBuf,
-    at: PathBuf,
+    mountpoint: PathBuf,
 }
 
-impl Volume {
+impl SimulatedVolume {
     /// Creates an empty volume and mounts it at `mountpoint`. The directory is created if necessary.
     ///
     /// # Errors
     /// Fails if the volume cannot be mounted.
-    pub fn new(at: &Path) -> anyhow::Result<Self> {
-        let mut disk = at.to_owned().into_os_string();
+    pub fn new(mountpoint: &Path) -> anyhow::Result<Self> {
+        let mut disk = mountpoint.to_owned().into_os_string();
         disk.push(".disk");
         let disk = PathBuf::from(disk);
         fs::create_dir_all(&disk).with_context(|| format!("failed to create {}", disk.display()))?;
         mount("volume", &disk, "tmpfs", MountFlags::empty(), None)
             .with_context(|| format!("failed to mount a tmpfs at {}", disk.display()))?;
-        let volume = Self { disk, at: at.to_owned() };
+        let volume = Self { disk, mountpoint: mountpoint.to_owned() };
         volume.mount()?;
         Ok(volume)
     }
@@ -36,8 +36,8 @@ impl Volume {
     /// # Errors
     /// Fails if the volume cannot be mounted.
     pub fn mount(&self) -> anyhow::Result<()> {
-        fs::create_dir_all(&self.at).with_context(|| format!("failed to create {}", self.at.display()))?;
-        mount_bind(&self.disk, &self.at).with_context(|| format!("failed to mount {}", self.at.display()))
+        fs::create_dir_all(&self.mountpoint).with_context(|| format!("failed to create {}", self.mountpoint.display()))?;
+        mount_bind(&self.disk, &self.mountpoint).with_context(|| format!("failed to mount {}", self.mountpoint.display()))
     }
 
     /// Unmounts the volume lazily, so that open files stay usable.
@@ -45,12 +45,12 @@ impl Volume {
     /// # Errors
     /// Fails if the volume is not mounted.
     pub fn unmount(&self) -> anyhow::Result<()> {
-        unmount(&self.at, UnmountFlags::DETACH)
-            .with_context(|| format!("failed to unmount {}", self.at.display()))
+        unmount(&self.mountpoint, UnmountFlags::DETACH)
+            .with_context(|| format!("failed to unmount {}", self.mountpoint.display()))
     }
 }
 
-impl Drop for Volume {
+impl Drop for SimulatedVolume {
     fn drop(&mut self) {
         let _ = self.unmount();
         let _ = unmount(&self.disk, UnmountFlags::DETACH);

@@ -20,8 +20,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use forest_core::version::Version;
-use morpheus::nats_release::{self, BASE_URL_VARIABLE, Release, ReleaseError};
+use forest_core::version::NatsVersion;
+use morpheus::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, ReleaseError};
 
 /// Maximum wait for a connection or a read before the next source is tried.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(8);
@@ -47,11 +47,11 @@ pub(crate) enum PinnedServer {
 }
 
 impl PinnedServer {
-    fn version(self) -> Version {
+    fn version(self) -> NatsVersion {
         match self {
             Self::Newest => nats_release::DEFAULT_VERSION,
             Self::OldestSupported => nats_release::NIMSFOREST_VERSION,
-            Self::Legacy => Version::new(2, 9, 10),
+            Self::Legacy => NatsVersion::new(2, 9, 10),
         }
     }
 }
@@ -60,7 +60,7 @@ impl PinnedServer {
 struct Source {
     name: &'static str,
     /// Leaves a verified executable in the given empty directory and returns its path.
-    fetch: fn(Version, &Path) -> Result<PathBuf, SourceError>,
+    fetch: fn(NatsVersion, &Path) -> Result<PathBuf, SourceError>,
 }
 
 #[derive(Debug)]
@@ -87,7 +87,7 @@ pub(crate) fn install(server: PinnedServer) -> anyhow::Result<PathBuf> {
     install_from(&SOURCES, server.version(), &crate::workspace::root().join(".tools"))
 }
 
-fn install_from(sources: &[Source], version: Version, directory: &Path) -> anyhow::Result<PathBuf> {
+fn install_from(sources: &[Source], version: NatsVersion, directory: &Path) -> anyhow::Result<PathBuf> {
     let target = directory.join(format!("nats-server-{version}"));
     if target.is_file() {
         return Ok(target);
@@ -131,9 +131,9 @@ fn install_from(sources: &[Source], version: Version, directory: &Path) -> anyho
     )
 }
 
-fn fetch_official_release(version: Version, scratch: &Path) -> Result<PathBuf, SourceError> {
+fn fetch_official_release(version: NatsVersion, scratch: &Path) -> Result<PathBuf, SourceError> {
     let base_url = std::env::var(BASE_URL_VARIABLE).ok().filter(|url| !url.is_empty());
-    let release = Release::new(base_url.as_deref(), version, std::env::consts::ARCH)?;
+    let release = NatsRelease::new(base_url.as_deref(), version, std::env::consts::ARCH)?;
     morpheus::install_tls();
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -158,9 +158,9 @@ impl From<ReleaseError> for SourceError {
 }
 
 /// Checks that `binary` runs on this machine and is the pinned version. A Debian suite may have moved on to another.
-fn check_version(binary: &Path, expected: Version) -> anyhow::Result<()> {
+fn check_version(binary: &Path, expected: NatsVersion) -> anyhow::Result<()> {
     let output = run(Command::new(binary).arg("--version")).context("its binary does not run here")?;
-    let actual = Version::printed(&output).context("its binary reports no version")?;
+    let actual = NatsVersion::from_version_output(&output).context("its binary reports no version")?;
     ensure!(actual == expected, "it has version {actual}");
     Ok(())
 }

@@ -8,22 +8,22 @@ use std::path::{Path, PathBuf};
 use forest_core::secret::Secret;
 use sha2::{Digest, Sha256};
 
-use crate::account::Account;
+use crate::account::ServiceUser;
 use crate::fault::Fault;
 
 /// The only variables that children inherit from the agent's environment.
-const INHERITED: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
+const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 
 /// Launch options that the operator sets for a child, in addition to what it needs in order to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gifts {
+pub struct LaunchOptions {
     /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
     pub env: Vec<(String, Secret)>,
     /// Digests of the files that the child reads at startup.
-    pub reads: Vec<forest_core::program::Sha256>,
+    pub file_digests: Vec<forest_core::program::Sha256>,
 }
 
-impl Gifts {
+impl LaunchOptions {
     /// Returns a digest (64 hex digits) of all the options, or `None` if no option is set.
     pub fn digest(&self) -> Option<String> {
         if *self == Self::default() {
@@ -36,7 +36,7 @@ impl Gifts {
         }
         // Separates the variables from the file digests: no string can have this length.
         sha.update(usize::MAX.to_le_bytes());
-        self.reads.iter().for_each(|read| sha.update(read.0));
+        self.file_digests.iter().for_each(|file_digest| sha.update(file_digest.0));
         Some(const_hex::encode(sha.finalize()))
     }
 }
@@ -44,34 +44,34 @@ impl Gifts {
 /// A command line with its environment, working directory and user. `Debug` omits the environment values because they
 /// may be secrets.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Command {
-    pub program: PathBuf,
+pub struct ChildCommand {
+    pub binary: PathBuf,
     /// Arguments, without the program name. They never contain a secret.
     pub args: Vec<OsString>,
     /// Environment variables in addition to the few inherited ones.
     pub env: Vec<(OsString, OsString)>,
     /// Launch options set by the operator.
-    pub gifts: Box<Gifts>,
+    pub launch_options: Box<LaunchOptions>,
     /// The working directory.
     pub cwd: PathBuf,
     /// User to run as, or `None` for the agent's own user. It is not part of the digest, and a change takes effect at
     /// the next start.
     pub user: Option<String>,
     /// Directory whose ownership is transferred to that user before each start.
-    pub store: Option<PathBuf>,
+    pub store_dir: Option<PathBuf>,
 }
 
-impl Command {
+impl ChildCommand {
     /// Creates a command that runs `binary` in `/` without arguments.
-    pub fn new(program: impl Into<PathBuf>) -> Self {
+    pub fn new(binary: impl Into<PathBuf>) -> Self {
         Self {
-            program: program.into(),
+            binary: binary.into(),
             args: Vec::new(),
             env: Vec::new(),
-            gifts: Box::default(),
+            launch_options: Box::default(),
             cwd: PathBuf::from("/"),
             user: None,
-            store: None,
+            store_dir: None,
         }
     }
 
@@ -91,14 +91,14 @@ impl Command {
     }
 
     /// Sets the operator's launch options.
-    pub fn given(mut self, gifts: Gifts) -> Self {
-        self.gifts = Box::new(gifts);
+    pub fn with_launch_options(mut self, options: LaunchOptions) -> Self {
+        self.launch_options = Box::new(options);
         self
     }
 
     /// Sets the user to run as and the store directory that this user must own.
-    pub fn run_by(mut self, user: Option<&str>, store: Option<&Path>) -> Self {
-        (self.user, self.store) = (user.map(str::to_owned), store.map(Path::to_owned));
+    pub fn run_as(mut self, user: Option<&str>, store_dir: Option<&Path>) -> Self {
+        (self.user, self.store_dir) = (user.map(str::to_owned), store_dir.map(Path::to_owned));
         self
     }
 
@@ -106,35 +106,35 @@ impl Command {
     ///
     /// # Errors
     /// Fails with `engine_user` if the user does not exist or cannot access a path that the command names.
-    pub fn account(&self) -> Result<Option<Account>, Fault> {
-        let Some(account) = Account::of(self.user.as_deref())? else { return Ok(None) };
-        let named = self.args.iter().chain(self.env.iter().map(|(_, value)| value)).map(Path::new);
+    pub fn service_user(&self) -> Result<Option<ServiceUser>, Fault> {
+        let Some(user) = ServiceUser::lookup(self.user.as_deref())? else { return Ok(None) };
+        let values = self.args.iter().chain(self.env.iter().map(|(_, value)| value)).map(Path::new);
         let paths =
-            [self.program.as_path(), &self.cwd].into_iter().chain(named.filter(|path| path.is_absolute()));
+            [self.binary.as_path(), &self.cwd].into_iter().chain(values.filter(|path| path.is_absolute()));
         for path in paths {
-            account.reach(path)?;
+            user.check_access(path)?;
         }
-        Ok(Some(account))
+        Ok(Some(user))
     }
 
     /// Transfers ownership of the store to the account to run as, and returns that account. Blocks while it does so.
-    pub fn hand_over(&self) -> Result<Option<Account>, Fault> {
-        let account = self.account()?;
-        if let (Some(account), Some(store)) = (&account, &self.store) {
-            account.give(store)?;
+    pub fn chown_store_to_user(&self) -> Result<Option<ServiceUser>, Fault> {
+        let user = self.service_user()?;
+        if let (Some(user), Some(store_dir)) = (&user, &self.store_dir) {
+            user.chown_store(store_dir)?;
         }
-        Ok(account)
+        Ok(user)
     }
 
     /// Returns a digest (64 hex digits) of the whole command except its user and store directory.
     pub fn digest(&self) -> String {
         let names_and_values = self.env.iter().flat_map(|(name, value)| [name, value]);
-        let mut parts = vec![self.program.as_os_str(), self.cwd.as_os_str()];
+        let mut parts = vec![self.binary.as_os_str(), self.cwd.as_os_str()];
         parts.extend(self.args.iter().map(OsString::as_os_str));
         let mut sha = Sha256::new();
         sha.update(self.args.len().to_le_bytes());
-        let gifts = self.gifts.digest().map(OsString::from);
-        let rest = names_and_values.chain(&gifts).map(OsString::as_os_str);
+        let options = self.launch_options.digest().map(OsString::from);
+        let rest = names_and_values.chain(&options).map(OsString::as_os_str);
         for part in parts.into_iter().chain(rest) {
             sha.update(part.len().to_le_bytes());
             sha.update(part.as_bytes());
@@ -143,12 +143,12 @@ impl Command {
     }
 }
 
-impl fmt::Debug for Command {
+impl fmt::Debug for ChildCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let given = self.gifts.env.iter().map(|(name, _)| OsStr::new(name));
-        let names: Vec<_> = self.env.iter().map(|(name, _)| name.as_os_str()).chain(given).collect();
+        let option_names = self.launch_options.env.iter().map(|(name, _)| OsStr::new(name));
+        let names: Vec<_> = self.env.iter().map(|(name, _)| name.as_os_str()).chain(option_names).collect();
         f.debug_struct("Command")
-            .field("binary", &self.program)
+            .field("binary", &self.binary)
             .field("args", &self.args)
             .field("env", &names)
             .field("cwd", &self.cwd)
@@ -159,37 +159,37 @@ impl fmt::Debug for Command {
 
 /// Filters `vars` down to the variables that children inherit: PATH, HOME, TZ and LANG. `main` passes
 /// `std::env::vars_os()`.
-pub fn inherited(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
-    let keep = |name: &OsString| INHERITED.iter().any(|kept| name == kept);
-    vars.into_iter().filter(|(name, _)| keep(name)).collect()
+pub fn inherited_env(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
+    let is_inherited = |name: &OsString| INHERITED_ENV_VARS.iter().any(|allowed| name == allowed);
+    vars.into_iter().filter(|(name, _)| is_inherited(name)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn gifts(name: &str, value: &str, read: u8) -> Gifts {
-        Gifts {
+    fn launch_options(name: &str, value: &str, file_digest: u8) -> LaunchOptions {
+        LaunchOptions {
             env: vec![(name.to_owned(), value.into())],
-            reads: vec![forest_core::program::Sha256([read; 32])],
+            file_digests: vec![forest_core::program::Sha256([file_digest; 32])],
         }
     }
 
     #[test]
     fn digest_changes_with_every_part_and_with_part_boundaries() {
-        let base = || Command::new("/bin/a").args(["b", "c"]).env("D", "e");
+        let base = || ChildCommand::new("/bin/a").args(["b", "c"]).env("D", "e");
         let others = [
-            Command::new("/bin/a").args(["bc"]).env("D", "e"),
-            Command::new("/bin/a").args(["b", "c", "D"]).env("e", ""),
+            ChildCommand::new("/bin/a").args(["bc"]).env("D", "e"),
+            ChildCommand::new("/bin/a").args(["b", "c", "D"]).env("e", ""),
             base().cwd("/tmp"),
             base().env("F", ""),
-            base().given(gifts("F", "", 0)),
-            base().given(gifts("F", "g", 0)),
-            base().given(gifts("F", "g", 1)),
-            Command::new("/bin/A").args(["b", "c"]).env("D", "e"),
+            base().with_launch_options(launch_options("F", "", 0)),
+            base().with_launch_options(launch_options("F", "g", 0)),
+            base().with_launch_options(launch_options("F", "g", 1)),
+            ChildCommand::new("/bin/A").args(["b", "c"]).env("D", "e"),
         ];
         assert_eq!(base().digest(), base().digest());
-        let digests: Vec<_> = others.iter().map(Command::digest).collect();
+        let digests: Vec<_> = others.iter().map(ChildCommand::digest).collect();
         for (index, digest) in digests.iter().enumerate() {
             assert_ne!(base().digest(), *digest, "{:?}", others[index]);
             assert!(!digests[..index].contains(digest), "{:?}", others[index]);
@@ -198,16 +198,16 @@ mod tests {
 
     #[test]
     fn debug_output_hides_environment_values() {
-        let command = Command::new("/bin/a").env("TOKEN", "s3cret").given(gifts("KEY", "s3cret", 0));
-        let shown = format!("{command:?}");
-        assert!(shown.contains("TOKEN") && shown.contains("KEY") && !shown.contains("s3cret"), "{shown}");
+        let command = ChildCommand::new("/bin/a").env("TOKEN", "s3cret").with_launch_options(launch_options("KEY", "s3cret", 0));
+        let output = format!("{command:?}");
+        assert!(output.contains("TOKEN") && output.contains("KEY") && !output.contains("s3cret"), "{output}");
     }
 
     #[test]
     fn only_allowlisted_variables_are_inherited() {
         let vars = [("PATH", "/bin"), ("HCLOUD_TOKEN", "x"), ("LANG", "C")];
         let vars = vars.map(|(name, value)| (OsString::from(name), OsString::from(value)));
-        let names: Vec<_> = inherited(vars).into_iter().map(|(name, _)| name).collect();
+        let names: Vec<_> = inherited_env(vars).into_iter().map(|(name, _)| name).collect();
         assert_eq!(names, ["PATH", "LANG"]);
     }
 }

@@ -14,337 +14,337 @@ use jiff::Timestamp;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::adopt::{self, Adopted};
-use super::command::Command;
-use super::limits::Limits;
-use super::log::{Log, LogState, Masks};
-use super::machine::{Action, Event, Goal, Now, Phase, State, step};
+use super::adopt::{self, AdoptedProcess};
+use super::command::ChildCommand;
+use super::limits::SupervisorLimits;
+use super::log::{LogHandle, LogState, Redactor};
+use super::machine::{SupervisorAction, SupervisorEvent, DesiredChildState, EventTime, SupervisorPhase, SupervisorState, step};
 use super::mark;
-use super::process::{Exit, Process};
-use super::record::{Record, Records};
-use super::spawn::{Gate, Launch, SpawnError, SpawnErrorKind, Spawner, Started};
+use super::process::{ProcessExit, ChildProcess};
+use super::record::{PidRecord, PidRecordStore};
+use super::spawn::{PreStartHook, SpawnRequest, SpawnError, SpawnErrorKind, ProcessSpawner, SpawnedProcess};
 use super::status::{ChildPhase, ChildStatus};
-use super::supervisor::{Message, Want};
+use super::supervisor::{SupervisorMessage, DesiredRun};
 use super::token;
 
 /// The dependencies and settings of a supervisor task.
-pub(super) struct Parts {
+pub(super) struct SupervisorDeps {
     pub(super) name: String,
-    pub(super) prefix: String,
-    pub(super) limits: Limits,
-    pub(super) records: Arc<Records>,
-    pub(super) mark_path: std::path::PathBuf,
-    pub(super) spawner: Spawner,
+    pub(super) token_prefix: String,
+    pub(super) limits: SupervisorLimits,
+    pub(super) records: Arc<PidRecordStore>,
+    pub(super) spawn_lock_path: std::path::PathBuf,
+    pub(super) spawner: ProcessSpawner,
     pub(super) log_path: std::path::PathBuf,
-    pub(super) log: Log,
-    pub(super) gate: Option<Gate>,
-    pub(super) masks: Masks,
+    pub(super) log: LogHandle,
+    pub(super) pre_start_hook: Option<PreStartHook>,
+    pub(super) redactor: Redactor,
 }
 
-type Answer = oneshot::Receiver<Result<Started, SpawnError>>;
+type SpawnResultReceiver = oneshot::Receiver<Result<SpawnedProcess, SpawnError>>;
 
 /// A running process and the command that it was started with.
-struct Living {
-    process: Process,
+struct RunningChild {
+    process: ChildProcess,
     token: String,
-    command: Option<String>,
+    command_digest: Option<String>,
     adopted: bool,
     /// Whether this is a one-off run.
-    once: bool,
+    is_one_off: bool,
 }
 
 /// A spawn request that has no response yet.
-struct Pending {
-    answer: Answer,
+struct PendingSpawn {
+    result: SpawnResultReceiver,
     token: String,
-    command: String,
-    once: bool,
+    command_digest: String,
+    is_one_off: bool,
 }
 
-pub(super) struct Driver {
-    parts: Parts,
-    began: (Instant, Timestamp),
-    state: State,
-    command: Option<Command>,
+pub(super) struct SupervisorTask {
+    deps: SupervisorDeps,
+    started_at: (Instant, Timestamp),
+    state: SupervisorState,
+    command: Option<ChildCommand>,
     /// One-off command for the next start.
-    once: Option<Command>,
-    living: Option<Living>,
-    pending: Option<Pending>,
+    one_off_command: Option<ChildCommand>,
+    running: Option<RunningChild>,
+    pending: Option<PendingSpawn>,
     last_exit: Option<LastExit>,
-    ended_once: Option<u32>,
-    last_words: Vec<String>,
+    last_one_off_pid: Option<u32>,
+    exit_log_tail: Vec<String>,
     spawn_error: Option<SpawnError>,
     status: watch::Sender<ChildStatus>,
-    ending: Option<oneshot::Sender<()>>,
+    shutdown_tx: Option<oneshot::Sender<()>>,
 }
 
-impl Driver {
-    pub(super) fn new(parts: Parts, status: watch::Sender<ChildStatus>) -> Self {
+impl SupervisorTask {
+    pub(super) fn new(deps: SupervisorDeps, status: watch::Sender<ChildStatus>) -> Self {
         Self {
-            parts,
-            began: (Instant::now(), Timestamp::now()),
-            state: State::default(),
+            deps,
+            started_at: (Instant::now(), Timestamp::now()),
+            state: SupervisorState::default(),
             command: None,
-            once: None,
-            living: None,
+            one_off_command: None,
+            running: None,
             pending: None,
             last_exit: None,
-            ended_once: None,
-            last_words: Vec::new(),
+            last_one_off_pid: None,
+            exit_log_tail: Vec::new(),
             spawn_error: None,
             status,
-            ending: None,
+            shutdown_tx: None,
         }
     }
 
     /// Adopts the child if it is already running, then supervises it until shutdown or detach.
-    pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Message>) {
-        self.parts.log.followed().await;
+    pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<SupervisorMessage>) {
+        self.deps.log.sync().await;
         self.adopt().await;
-        let mut log = self.parts.log.state();
-        let done = loop {
+        let mut log = self.deps.log.state();
+        let done_tx = loop {
             self.publish(&log.borrow_and_update());
-            if self.ending.is_some() && self.state.phase == Phase::Stopped {
-                break self.ending.take();
+            if self.shutdown_tx.is_some() && self.state.phase == SupervisorPhase::Stopped {
+                break self.shutdown_tx.take();
             }
-            let deadline = self.state.deadline(&self.parts.limits);
+            let deadline = self.state.deadline(&self.deps.limits);
             // Every arm is cancel-safe: it waits for a condition that stays true or a message that stays queued.
             tokio::select! {
                 message = inbox.recv() => match message {
-                    Some(Message::Want(want)) => self.want(want),
-                    Some(Message::Healthy(true)) => self.feed(Event::Healthy),
-                    Some(Message::Healthy(false)) => self.feed(Event::Unhealthy),
-                    Some(Message::Retry) => self.feed(Event::Retry),
-                    Some(Message::Shutdown(done)) => self.shut_down(done),
-                    Some(Message::Detach(done)) => break Some(done),
+                    Some(SupervisorMessage::SetDesired(desired)) => self.set_desired(desired),
+                    Some(SupervisorMessage::Healthy(true)) => self.handle_event(SupervisorEvent::Healthy),
+                    Some(SupervisorMessage::Healthy(false)) => self.handle_event(SupervisorEvent::Unhealthy),
+                    Some(SupervisorMessage::Retry) => self.handle_event(SupervisorEvent::Retry),
+                    Some(SupervisorMessage::Shutdown(done_tx)) => self.begin_shutdown(done_tx),
+                    Some(SupervisorMessage::Detach(done_tx)) => break Some(done_tx),
                     None => break None,
                 },
-                exit = exited(self.living.as_ref()) => self.exited(exit).await,
-                answer = answered(self.pending.as_mut()) => self.started(answer).await,
-                () = until(self.began.0, deadline) => self.feed(Event::Tick),
-                () = changed(&mut log) => {}
+                exit = wait_for_exit(self.running.as_ref()) => self.handle_exit(exit).await,
+                result = wait_for_spawn(self.pending.as_mut()) => self.handle_spawn_result(result).await,
+                () = sleep_until_deadline(self.started_at.0, deadline) => self.handle_event(SupervisorEvent::Tick),
+                () = wait_for_log_change(&mut log) => {}
             }
         };
-        self.leave().await;
-        if let Some(done) = done {
+        self.finish().await;
+        if let Some(done_tx) = done_tx {
             // The caller may have timed out.
-            let _ = done.send(());
+            let _ = done_tx.send(());
         }
     }
 
     async fn adopt(&mut self) {
-        mark::clear(&self.parts.mark_path).await;
-        let record = self.parts.records.get(&self.parts.name);
-        let prefix = self.parts.prefix.clone();
-        let found = blocking(move || adopt::adopt(record.as_ref(), &prefix)).await.flatten();
-        let record = found.as_ref().map(|found| Record {
-            token: found.token.clone(),
+        mark::wait_until_free(&self.deps.spawn_lock_path).await;
+        let record = self.deps.records.get(&self.deps.name);
+        let prefix = self.deps.token_prefix.clone();
+        let adopted = run_blocking(move || adopt::adopt(record.as_ref(), &prefix)).await.flatten();
+        let record = adopted.as_ref().map(|adopted| PidRecord {
+            token: adopted.token.clone(),
             boot_id: boot_id().unwrap_or_default(),
-            command: found.command.clone().unwrap_or_default(),
-            process: Some(found.id),
+            command: adopted.command.clone().unwrap_or_default(),
+            process: Some(adopted.id),
         });
-        self.keep_record(record).await;
-        let Some(Adopted { id, fd, token, command }) = found else {
+        self.save_record(record).await;
+        let Some(AdoptedProcess { id, fd, token, command: command_digest }) = adopted else {
             return;
         };
-        match Process::new(id, fd) {
+        match ChildProcess::new(id, fd) {
             Ok(process) => {
-                tracing::info!(child = self.parts.name, pid = process.pid(), "adopted running child process");
-                self.living = Some(Living { process, token, command, adopted: true, once: false });
-                self.feed(Event::Adopted);
+                tracing::info!(child = self.deps.name, pid = process.pid(), "adopted running child process");
+                self.running = Some(RunningChild { process, token, command_digest, adopted: true, is_one_off: false });
+                self.handle_event(SupervisorEvent::Adopted);
             }
-            Err(err) => self.cannot_watch(token, &err).await,
+            Err(err) => self.kill_unwatchable(token, &err).await,
         }
     }
 
-    fn want(&mut self, want: Want) {
-        if self.ending.is_some() {
+    fn set_desired(&mut self, desired: DesiredRun) {
+        if self.shutdown_tx.is_some() {
             return;
         }
-        if let Want::Run(command) | Want::Once { command, .. } = &want {
-            self.parts.masks.hide(command.gifts.env.iter().map(|(_, value)| value));
+        if let DesiredRun::Run(command) | DesiredRun::RunOnce { command, .. } = &desired {
+            self.deps.redactor.add_secrets(command.launch_options.env.iter().map(|(_, value)| value));
         }
-        match want {
-            Want::Run(command) => {
+        match desired {
+            DesiredRun::Run(command) => {
                 self.command = Some(command);
-                self.feed(Event::Want(Goal::Run));
+                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
-            Want::Stop { reason } => {
-                self.once = None;
-                self.feed(Event::Want(Goal::Stop(reason)));
+            DesiredRun::Stop { reason } => {
+                self.one_off_command = None;
+                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop(reason)));
             }
-            Want::Once { instead_of: Some(pid), command, .. } if self.runs(pid) => {
-                self.once = Some(command);
-                self.feed(Event::Replace);
+            DesiredRun::RunOnce { replace_pid: Some(pid), command, .. } if self.is_running_pid(pid) => {
+                self.one_off_command = Some(command);
+                self.handle_event(SupervisorEvent::Replace);
             }
-            Want::Once { instead_of: None, command, .. }
-                if matches!(self.state.phase, Phase::Idle | Phase::Stopped) =>
+            DesiredRun::RunOnce { replace_pid: None, command, .. }
+                if matches!(self.state.phase, SupervisorPhase::Idle | SupervisorPhase::Stopped) =>
             {
-                self.once = Some(command);
-                self.feed(Event::Want(Goal::Run));
+                self.one_off_command = Some(command);
+                self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Run));
             }
-            Want::Once { .. } => {}
-            Want::Replace { pid } if self.runs(pid) => self.feed(Event::Replace),
-            Want::Excuse { pid } if self.runs(pid) => self.feed(Event::Excused),
-            Want::Replace { .. } | Want::Excuse { .. } => {}
+            DesiredRun::RunOnce { .. } => {}
+            DesiredRun::Replace { pid } if self.is_running_pid(pid) => self.handle_event(SupervisorEvent::Replace),
+            DesiredRun::ExpectExit { pid } if self.is_running_pid(pid) => self.handle_event(SupervisorEvent::ExpectExit),
+            DesiredRun::Replace { .. } | DesiredRun::ExpectExit { .. } => {}
         }
     }
 
-    fn runs(&self, pid: u32) -> bool {
-        let is_it = |living: &Living| living.process.pid() == pid;
-        matches!(self.state.phase, Phase::Running { .. }) && self.living.as_ref().is_some_and(is_it)
+    fn is_running_pid(&self, pid: u32) -> bool {
+        let has_pid = |running: &RunningChild| running.process.pid() == pid;
+        matches!(self.state.phase, SupervisorPhase::Running { .. }) && self.running.as_ref().is_some_and(has_pid)
     }
 
-    fn shut_down(&mut self, done: oneshot::Sender<()>) {
-        self.ending = Some(done);
-        self.feed(Event::Want(Goal::Stop("the agent is shutting down".to_owned())));
+    fn begin_shutdown(&mut self, done_tx: oneshot::Sender<()>) {
+        self.shutdown_tx = Some(done_tx);
+        self.handle_event(SupervisorEvent::SetDesired(DesiredChildState::Stop("the agent is shutting down".to_owned())));
     }
 
-    async fn started(&mut self, answer: Result<Started, SpawnError>) {
-        let Some(Pending { token, command, once, .. }) = self.pending.take() else {
+    async fn handle_spawn_result(&mut self, result: Result<SpawnedProcess, SpawnError>) {
+        let Some(PendingSpawn { token, command_digest, is_one_off, .. }) = self.pending.take() else {
             return;
         };
-        let watched = answer.map(|Started { id, fd }| Process::new(id, fd));
-        match watched {
+        let process_result = result.map(|SpawnedProcess { id, fd }| ChildProcess::new(id, fd));
+        match process_result {
             Ok(Ok(process)) => {
-                tracing::info!(child = self.parts.name, pid = process.pid(), "child process started");
+                tracing::info!(child = self.deps.name, pid = process.pid(), "child process started");
                 self.spawn_error = None;
-                self.living = Some(Living { process, token, command: Some(command), adopted: false, once });
-                self.feed(Event::Spawned);
+                self.running = Some(RunningChild { process, token, command_digest: Some(command_digest), adopted: false, is_one_off });
+                self.handle_event(SupervisorEvent::Spawned);
             }
             Ok(Err(err)) => {
-                self.cannot_watch(token, &err).await;
-                self.feed(Event::SpawnFailed);
+                self.kill_unwatchable(token, &err).await;
+                self.handle_event(SupervisorEvent::SpawnFailed);
             }
             Err(err) => {
-                tracing::warn!(child = self.parts.name, %err, "failed to start child process");
+                tracing::warn!(child = self.deps.name, %err, "failed to start child process");
                 self.spawn_error = Some(err);
-                self.feed(Event::SpawnFailed);
+                self.handle_event(SupervisorEvent::SpawnFailed);
             }
         }
     }
 
     /// Kills a process that cannot be watched, because the supervisor would not notice its exit.
-    async fn cannot_watch(&mut self, token: String, err: &std::io::Error) {
+    async fn kill_unwatchable(&mut self, token: String, err: &std::io::Error) {
         let message = format!("failed to monitor the child process: {err}");
-        tracing::warn!(child = self.parts.name, message);
+        tracing::warn!(child = self.deps.name, message);
         self.spawn_error = Some(SpawnError { kind: SpawnErrorKind::Other, message });
-        blocking(move || adopt::sweep(&token)).await;
-        self.keep_record(None).await;
+        run_blocking(move || adopt::kill_leftovers(&token)).await;
+        self.save_record(None).await;
     }
 
-    async fn exited(&mut self, exit: Exit) {
-        let Some(Living { process, token, command, once, .. }) = self.living.take() else {
+    async fn handle_exit(&mut self, exit: ProcessExit) {
+        let Some(RunningChild { process, token, command_digest, is_one_off, .. }) = self.running.take() else {
             return;
         };
-        let Exit { code, signal } = exit;
-        let (child, pid) = (self.parts.name.as_str(), process.pid());
+        let ProcessExit { code, signal } = exit;
+        let (child, pid) = (self.deps.name.as_str(), process.pid());
         match self.state.phase {
-            Phase::Stopping { .. } => tracing::info!(child, pid, code, signal, "child process stopped on request"),
-            _ if self.state.excused => tracing::info!(child, pid, code, signal, "child process exited for a planned restart"),
+            SupervisorPhase::Stopping { .. } => tracing::info!(child, pid, code, signal, "child process stopped on request"),
+            _ if self.state.exit_expected => tracing::info!(child, pid, code, signal, "child process exited for a planned restart"),
             _ => tracing::warn!(child, pid, code, signal, "child process exited unexpectedly"),
         }
-        blocking(move || {
+        run_blocking(move || {
             // Kill the leftovers by token first, because that waits for them to exit. A dying process can no longer be
             // found by its environment but may still hold a port.
-            adopt::sweep(&token);
-            process.bury();
+            adopt::kill_leftovers(&token);
+            process.reap();
         })
         .await;
-        self.keep_record(None).await;
-        self.parts.log.child_ended().await;
-        self.last_words = self.parts.log.state().borrow().tail.clone();
+        self.save_record(None).await;
+        self.deps.log.drain_after_exit().await;
+        self.exit_log_tail = self.deps.log.state().borrow().tail.clone();
         let time = rfc3339(Timestamp::now());
         self.last_exit = Some(LastExit { code, signal, time });
-        self.ended_once = if once { Some(pid) } else { self.ended_once };
-        let next = self.once.as_ref().or(self.command.as_ref()).map(Command::digest);
-        let on_purpose = self.once.is_some();
-        let is_same = next.is_none() || next == command;
-        self.feed(if is_same { Event::Exited } else { Event::MadeWay { on_purpose } });
+        self.last_one_off_pid = if is_one_off { Some(pid) } else { self.last_one_off_pid };
+        let next_digest = self.one_off_command.as_ref().or(self.command.as_ref()).map(ChildCommand::digest);
+        let planned = self.one_off_command.is_some();
+        let is_same_command = next_digest.is_none() || next_digest == command_digest;
+        self.handle_event(if is_same_command { SupervisorEvent::Exited } else { SupervisorEvent::ExitedForNewCommand { planned } });
     }
 
-    fn feed(&mut self, event: Event) {
-        let now = Now { at: self.began.0.elapsed(), jitter: rand::random() };
-        let looped = self.state.crash_loop;
+    fn handle_event(&mut self, event: SupervisorEvent) {
+        let now = EventTime { at: self.started_at.0.elapsed(), jitter: rand::random() };
+        let was_crash_looping = self.state.crash_loop;
         let state = std::mem::take(&mut self.state);
-        let (state, actions) = step(state, event, now, &self.parts.limits);
+        let (state, actions) = step(state, event, now, &self.deps.limits);
         self.state = state;
-        if self.state.crash_loop && !looped {
-            tracing::warn!(child = self.parts.name, "child process is crash-looping; restarting with maximum backoff");
+        if self.state.crash_loop && !was_crash_looping {
+            tracing::warn!(child = self.deps.name, "child process is crash-looping; restarting with maximum backoff");
         }
         for action in actions {
-            self.act(action);
+            self.apply(action);
         }
     }
 
-    fn act(&mut self, action: Action) {
-        let signalled = match (action, &self.living) {
-            (Action::Spawn, _) => return self.spawn(),
-            (Action::Term, Some(living)) => living.process.term(),
-            (Action::Kill, Some(living)) => living.process.kill(),
-            (Action::Term | Action::Kill, None) => return,
+    fn apply(&mut self, action: SupervisorAction) {
+        let result = match (action, &self.running) {
+            (SupervisorAction::Spawn, _) => return self.spawn(),
+            (SupervisorAction::Terminate, Some(running)) => running.process.terminate(),
+            (SupervisorAction::Kill, Some(running)) => running.process.kill(),
+            (SupervisorAction::Terminate | SupervisorAction::Kill, None) => return,
         };
-        match signalled {
-            Ok(()) => tracing::info!(child = self.parts.name, ?action, "sent signal to child process"),
-            Err(err) => tracing::warn!(child = self.parts.name, ?action, %err, "failed to signal child process"),
+        match result {
+            Ok(()) => tracing::info!(child = self.deps.name, ?action, "sent signal to child process"),
+            Err(err) => tracing::warn!(child = self.deps.name, ?action, %err, "failed to signal child process"),
         }
     }
 
     fn spawn(&mut self) {
-        let once = self.once.is_some();
-        let Some(command) = self.once.take().or_else(|| self.command.clone()) else {
+        let is_one_off = self.one_off_command.is_some();
+        let Some(command) = self.one_off_command.take().or_else(|| self.command.clone()) else {
             // An adopted child exited before its command was set. Wait for the command.
-            self.state.phase = Phase::Idle;
+            self.state.phase = SupervisorPhase::Idle;
             return;
         };
-        self.parts.log.heed();
-        let token = token::fresh(&self.parts.prefix);
-        self.pending = Some(Pending {
+        self.deps.log.expect_output();
+        let token = token::generate(&self.deps.token_prefix);
+        self.pending = Some(PendingSpawn {
             token: token.clone(),
-            command: command.digest(),
-            once,
-            answer: self.parts.spawner.launch(Launch {
-                name: self.parts.name.clone(),
+            command_digest: command.digest(),
+            is_one_off,
+            result: self.deps.spawner.request_spawn(SpawnRequest {
+                name: self.deps.name.clone(),
                 command,
                 token,
-                log: self.parts.log_path.clone(),
-                gate: self.parts.gate.clone(),
+                log_path: self.deps.log_path.clone(),
+                pre_start_hook: self.deps.pre_start_hook.clone(),
             }),
         });
     }
 
-    async fn keep_record(&self, record: Option<Record>) {
-        let (records, name) = (Arc::clone(&self.parts.records), self.parts.name.clone());
-        blocking(move || records.set(&name, record)).await;
+    async fn save_record(&self, record: Option<PidRecord>) {
+        let (records, name) = (Arc::clone(&self.deps.records), self.deps.name.clone());
+        run_blocking(move || records.set(&name, record)).await;
     }
 
     /// Finishes a pending spawn and saves the log position, so that the next agent can take over.
-    async fn leave(self) {
+    async fn finish(self) {
         if let Some(pending) = self.pending {
             // The spawner writes the record before it responds.
-            let _ = pending.answer.await;
+            let _ = pending.result.await;
         }
-        self.parts.log.close().await;
+        self.deps.log.close().await;
     }
 
     fn publish(&self, log: &LogState) {
-        let living = self.living.as_ref();
-        let wanted = self.command.as_ref().map(Command::digest);
-        let changed = |living: &Living| wanted.is_some() && living.command != wanted;
+        let running = self.running.as_ref();
+        let desired_digest = self.command.as_ref().map(ChildCommand::digest);
+        let changed = |running: &RunningChild| desired_digest.is_some() && running.command_digest != desired_digest;
         let status = ChildStatus {
             phase: self.phase(),
             restarts: self.state.restarts,
             last_exit: self.last_exit.clone(),
-            ended_once: self.ended_once,
+            last_one_off_pid: self.last_one_off_pid,
             crash_loop: self.state.crash_loop,
-            ignores_term: self.state.ignores_term,
+            ignores_sigterm: self.state.ignores_sigterm,
             spawn_error: self.spawn_error.clone(),
-            adopted: living.is_some_and(|living| living.adopted),
-            pending_change: living.is_some_and(changed),
+            adopted: running.is_some_and(|running| running.adopted),
+            pending_change: running.is_some_and(changed),
             log_tail: log.tail.clone(),
-            telling: log.telling.clone(),
-            last_words: self.last_words.clone(),
-            log_flood: log.flood,
+            significant_lines: log.significant_lines.clone(),
+            exit_log_tail: self.exit_log_tail.clone(),
+            log_flood: log.is_flooding,
         };
         self.status.send_if_modified(|last| {
             let changed = *last != status;
@@ -354,44 +354,44 @@ impl Driver {
     }
 
     fn phase(&self) -> ChildPhase {
-        let wall = |at: Duration| self.began.1 + at;
-        let reason = || match &self.state.goal {
-            Some(Goal::Stop(reason)) => Some(reason.clone()),
+        let to_wall_clock = |at: Duration| self.started_at.1 + at;
+        let reason = || match &self.state.desired {
+            Some(DesiredChildState::Stop(reason)) => Some(reason.clone()),
             _ => None,
         };
         match self.state.phase {
-            Phase::Idle => ChildPhase::Idle,
-            Phase::Starting => ChildPhase::Starting,
-            Phase::Running { since } => ChildPhase::Running {
-                pid: self.living.as_ref().map_or(0, |living| living.process.pid()),
-                since: wall(since),
+            SupervisorPhase::Idle => ChildPhase::Idle,
+            SupervisorPhase::Starting => ChildPhase::Starting,
+            SupervisorPhase::Running { since } => ChildPhase::Running {
+                pid: self.running.as_ref().map_or(0, |running| running.process.pid()),
+                since: to_wall_clock(since),
             },
-            Phase::Backoff { until } => {
-                ChildPhase::Backoff { until: wall(until), attempt: self.state.attempt }
+            SupervisorPhase::Backoff { until } => {
+                ChildPhase::Backoff { until: to_wall_clock(until), attempt: self.state.attempt }
             }
-            Phase::Stopping { since, .. } => ChildPhase::Stopping { since: wall(since), reason: reason() },
-            Phase::Stopped => ChildPhase::Stopped { reason: reason().unwrap_or_default() },
+            SupervisorPhase::Stopping { since, .. } => ChildPhase::Stopping { since: to_wall_clock(since), reason: reason() },
+            SupervisorPhase::Stopped => ChildPhase::Stopped { reason: reason().unwrap_or_default() },
         }
     }
 }
 
 /// Runs `work` on a blocking thread. Returns `None` if the runtime is shutting down or `work` panics.
-async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     tokio::task::spawn_blocking(work).await.ok()
 }
 
-async fn exited(living: Option<&Living>) -> Exit {
-    match living {
-        Some(living) => living.process.exited().await,
+async fn wait_for_exit(running: Option<&RunningChild>) -> ProcessExit {
+    match running {
+        Some(running) => running.process.wait_for_exit().await,
         None => std::future::pending().await,
     }
 }
 
-async fn answered(pending: Option<&mut Pending>) -> Result<Started, SpawnError> {
+async fn wait_for_spawn(pending: Option<&mut PendingSpawn>) -> Result<SpawnedProcess, SpawnError> {
     let Some(pending) = pending else {
         return std::future::pending().await;
     };
-    (&mut pending.answer).await.unwrap_or_else(|_| {
+    (&mut pending.result).await.unwrap_or_else(|_| {
         Err(SpawnError {
             kind: SpawnErrorKind::Other,
             message: "the process spawner thread has exited".to_owned(),
@@ -399,14 +399,14 @@ async fn answered(pending: Option<&mut Pending>) -> Result<Started, SpawnError> 
     })
 }
 
-async fn until(began: Instant, deadline: Option<Duration>) {
+async fn sleep_until_deadline(started_at: Instant, deadline: Option<Duration>) {
     match deadline {
-        Some(deadline) => tokio::time::sleep_until(began + deadline).await,
+        Some(deadline) => tokio::time::sleep_until(started_at + deadline).await,
         None => std::future::pending().await,
     }
 }
 
-async fn changed(log: &mut watch::Receiver<LogState>) {
+async fn wait_for_log_change(log: &mut watch::Receiver<LogState>) {
     if log.changed().await.is_err() {
         std::future::pending::<()>().await;
     }

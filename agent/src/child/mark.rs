@@ -17,12 +17,12 @@ use rustix::io::Errno;
 use tokio::time::Instant;
 
 /// Maximum wait for the exec of a process that a previous agent forked. The binary may be on a slow disk.
-const EXEC_WAIT: Duration = Duration::from_secs(10);
+const EXEC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Guard of the spawn lock. The lock is held until the guard is dropped and every process forked in the meantime has
 /// called exec.
 #[derive(Debug)]
-pub(super) struct Mark {
+pub(super) struct SpawnLock {
     _file: File,
 }
 
@@ -31,22 +31,22 @@ pub(super) struct Mark {
     clippy::disallowed_methods,
     reason = "this lock never blocks; it only detects a descriptor that is still open in a forked process"
 )]
-pub(super) fn take(path: &Path) -> io::Result<Option<Mark>> {
+pub(super) fn try_lock(path: &Path) -> io::Result<Option<SpawnLock>> {
     let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(Mark { _file: file })),
+        Ok(()) => Ok(Some(SpawnLock { _file: file })),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(err) => Err(err.into()),
     }
 }
 
 /// Waits, with a timeout, until no spawn is in progress.
-pub(super) async fn clear(path: &Path) {
-    let until = Instant::now() + EXEC_WAIT;
+pub(super) async fn wait_until_free(path: &Path) {
+    let deadline = Instant::now() + EXEC_TIMEOUT;
     loop {
-        match take(path) {
+        match try_lock(path) {
             Ok(Some(_)) => return,
-            Ok(None) if Instant::now() < until => tokio::time::sleep(Duration::from_millis(5)).await,
+            Ok(None) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(5)).await,
             Ok(None) => {
                 tracing::warn!(path = %path.display(), "timed out waiting for the previous agent's spawn");
                 return;
@@ -67,12 +67,12 @@ mod tests {
     async fn wait_for_a_held_spawn_lock_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.lock");
-        let mark = take(&path).unwrap();
-        assert!(mark.is_some() && take(&path).unwrap().is_none());
-        let begun = Instant::now();
-        clear(&path).await;
-        assert!(begun.elapsed() >= EXEC_WAIT);
-        drop(mark);
-        assert!(take(&path).unwrap().is_some());
+        let lock = try_lock(&path).unwrap();
+        assert!(lock.is_some() && try_lock(&path).unwrap().is_none());
+        let start = Instant::now();
+        wait_until_free(&path).await;
+        assert!(start.elapsed() >= EXEC_TIMEOUT);
+        drop(lock);
+        assert!(try_lock(&path).unwrap().is_some());
     }
 }

@@ -33,91 +33,91 @@ use std::sync::Arc;
 
 use forest_core::reason::Reason;
 
-pub use self::command::{Command, Gifts, inherited};
-pub use self::limits::Limits;
-pub use self::log::{Ears, Heard, Masks};
-pub use self::spawn::{Gate, SpawnError, SpawnErrorKind};
+pub use self::command::{ChildCommand, LaunchOptions, inherited_env};
+pub use self::limits::SupervisorLimits;
+pub use self::log::{LogFilter, LogLineClass, Redactor};
+pub use self::spawn::{PreStartHook, SpawnError, SpawnErrorKind};
 pub use self::status::{ChildPhase, ChildStatus};
-pub use self::supervisor::{SupervisorHandle, Want};
+pub use self::supervisor::{SupervisorHandle, DesiredRun};
 
-use self::driver::Parts;
-use self::log::Reader;
-use self::record::Records;
-use self::spawn::Spawner;
-use crate::fault::{Fault, chain};
+use self::driver::SupervisorDeps;
+use self::log::LogThread;
+use self::record::PidRecordStore;
+use self::spawn::ProcessSpawner;
+use crate::fault::{Fault, format_chain};
 
 /// Resources shared by all children of one agent. Created once. The spawner thread and the log thread run as long as
 /// this value or any of its supervisors exists.
 #[derive(Debug)]
-pub struct Children {
+pub struct SupervisorFactory {
     state_dir: PathBuf,
-    instance: String,
-    records: Arc<Records>,
-    mark_path: PathBuf,
-    spawner: Spawner,
-    logs: Reader,
-    ears: Ears,
+    instance_id: String,
+    records: Arc<PidRecordStore>,
+    spawn_lock_path: PathBuf,
+    spawner: ProcessSpawner,
+    log_thread: LogThread,
+    log_filter: LogFilter,
 }
 
-impl Children {
+impl SupervisorFactory {
     /// Loads the pid records and starts the spawner and log threads. `env` is the base environment of every child (see
-    /// [`inherited`]). Only one agent at a time may open a given `state_dir`.
+    /// [`inherited_env`]). Only one agent at a time may open a given `state_dir`.
     ///
     /// # Errors
     /// Fails with `state_dir` if the log directory or the instance id cannot be created, or a thread cannot be started.
     pub fn open(state_dir: &Path, runtime_dir: &Path, env: Vec<(OsString, OsString)>) -> Result<Self, Fault> {
-        log::make_dir(state_dir).map_err(|err| {
+        log::create_dir(state_dir).map_err(|err| {
             let dir = state_dir.join("log");
             Fault::new(Reason::StateDir, format!("cannot create log directory {}: {err}", dir.display()))
         })?;
-        let instance = crate::instance::of(state_dir, true);
-        let instance = instance.map_err(|err| Fault::new(Reason::StateDir, chain(&err)))?;
-        let records = Arc::new(Records::open(runtime_dir.join("children.json")));
-        let mark_path = runtime_dir.join("children.lock");
-        let spawner = Spawner::start(Arc::clone(&records), mark_path.clone(), env);
+        let instance = crate::instance::load_or_create(state_dir, true);
+        let instance = instance.map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))?;
+        let records = Arc::new(PidRecordStore::open(runtime_dir.join("children.json")));
+        let spawn_lock_path = runtime_dir.join("children.lock");
+        let spawner = ProcessSpawner::start(Arc::clone(&records), spawn_lock_path.clone(), env);
         Ok(Self {
             state_dir: state_dir.to_owned(),
-            instance: instance.unwrap_or_default(),
+            instance_id: instance.unwrap_or_default(),
             records,
-            mark_path,
-            spawner: spawner.map_err(|err| no_thread(&err))?,
-            logs: Reader::start().map_err(|err| no_thread(&err))?,
-            ears: Ears::default(),
+            spawn_lock_path,
+            spawner: spawner.map_err(|err| thread_start_fault(&err))?,
+            log_thread: LogThread::start().map_err(|err| thread_start_fault(&err))?,
+            log_filter: LogFilter::default(),
         })
     }
 
     /// Sets the log filter for supervisors that are created from now on.
-    pub fn heard_by(self, ears: Ears) -> Self {
-        Self { ears, ..self }
+    pub fn with_log_filter(self, log_filter: LogFilter) -> Self {
+        Self { log_filter, ..self }
     }
 
     /// Starts a supervisor for the child `name`, which is also the name of its log. The supervisor adopts the child if
     /// it is running, and otherwise waits for a desired state. Only one supervisor per name may exist at a time. Must
     /// be called within a tokio runtime.
-    pub fn supervise(&self, name: &str, limits: Limits) -> SupervisorHandle {
-        self.supervise_behind(None, name, limits)
+    pub fn supervise(&self, name: &str, limits: SupervisorLimits) -> SupervisorHandle {
+        self.supervise_with_hook(None, name, limits)
     }
 
     /// Starts a supervisor with an optional pre-start hook, which can refuse each start.
-    pub fn supervise_behind(&self, gate: Option<Gate>, name: &str, limits: Limits) -> SupervisorHandle {
+    pub fn supervise_with_hook(&self, pre_start_hook: Option<PreStartHook>, name: &str, limits: SupervisorLimits) -> SupervisorHandle {
         let log_path = log::path(&self.state_dir, name);
         let log =
-            self.logs.follow(log_path.clone(), limits.log.clone(), self.ears.clone(), log::to_tracing(name));
-        SupervisorHandle::start(Parts {
+            self.log_thread.tail(log_path.clone(), limits.log.clone(), self.log_filter.clone(), log::tracing_sink(name));
+        SupervisorHandle::start(SupervisorDeps {
             name: name.to_owned(),
-            prefix: token::prefix(&self.instance, name),
+            token_prefix: token::prefix(&self.instance_id, name),
             limits,
             records: Arc::clone(&self.records),
-            mark_path: self.mark_path.clone(),
+            spawn_lock_path: self.spawn_lock_path.clone(),
             spawner: self.spawner.clone(),
             log_path,
             log,
-            gate,
-            masks: self.ears.masks.clone(),
+            pre_start_hook,
+            redactor: self.log_filter.redactor.clone(),
         })
     }
 }
 
-fn no_thread(err: &std::io::Error) -> Fault {
+fn thread_start_fault(err: &std::io::Error) -> Fault {
     Fault::new(Reason::StateDir, format!("failed to start a supervisor thread: {err}"))
 }

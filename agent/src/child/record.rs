@@ -13,7 +13,7 @@ use crate::files::{self, FileError};
 
 /// The record of one child.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct PidRecord {
     /// Token in the child's environment.
     pub(super) token: String,
     /// Id of the boot in which the child was started. A pid is meaningless after a reboot.
@@ -34,18 +34,18 @@ pub(super) struct ProcessId {
 
 /// The records file and its cached contents.
 #[derive(Debug)]
-pub(super) struct Records {
+pub(super) struct PidRecordStore {
     path: PathBuf,
-    children: Mutex<BTreeMap<String, Record>>,
+    children: Mutex<BTreeMap<String, PidRecord>>,
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Text {
+struct PidRecordsFile {
     version: u32,
-    children: BTreeMap<String, Record>,
+    children: BTreeMap<String, PidRecord>,
 }
 
-impl Records {
+impl PidRecordStore {
     /// Reads `path`. An unreadable or damaged file is logged and treated as empty.
     pub(super) fn open(path: PathBuf) -> Self {
         let children = match std::fs::read(&path) {
@@ -62,13 +62,13 @@ impl Records {
         Self { path, children: Mutex::new(children) }
     }
 
-    pub(super) fn get(&self, name: &str) -> Option<Record> {
+    pub(super) fn get(&self, name: &str) -> Option<PidRecord> {
         let children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         children.get(name).cloned()
     }
 
     /// Sets the record of child `name`, or removes it if `record` is `None`. A write failure is only logged.
-    pub(super) fn set(&self, name: &str, record: Option<Record>) {
+    pub(super) fn set(&self, name: &str, record: Option<PidRecord>) {
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         if children.get(name) == record.as_ref() {
             return;
@@ -78,28 +78,28 @@ impl Records {
             None => children.remove(name),
         };
         if let Err(err) = self.write(&children) {
-            let err = crate::fault::chain(&err);
+            let err = crate::fault::format_chain(&err);
             tracing::warn!(child = name, err, "failed to update children.json");
         }
     }
 
-    fn write(&self, children: &BTreeMap<String, Record>) -> Result<(), FileError> {
-        let text = Text { version: 1, children: children.clone() };
-        let text = serde_json::to_vec_pretty(&text).unwrap_or_default();
-        files::put(&self.path, &text, 0o600)
+    fn write(&self, children: &BTreeMap<String, PidRecord>) -> Result<(), FileError> {
+        let contents = PidRecordsFile { version: 1, children: children.clone() };
+        let contents = serde_json::to_vec_pretty(&contents).unwrap_or_default();
+        files::write_atomic(&self.path, &contents, 0o600)
     }
 }
 
-fn parse(bytes: &[u8]) -> serde_json::Result<BTreeMap<String, Record>> {
-    serde_json::from_slice::<Text>(bytes).map(|text| text.children)
+fn parse(bytes: &[u8]) -> serde_json::Result<BTreeMap<String, PidRecord>> {
+    serde_json::from_slice::<PidRecordsFile>(bytes).map(|contents| contents.children)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn record() -> Record {
-        Record {
+    fn record() -> PidRecord {
+        PidRecord {
             token: "a.b".to_owned(),
             boot_id: "c".to_owned(),
             command: "d".to_owned(),
@@ -111,12 +111,12 @@ mod tests {
     fn records_and_removals_persist_across_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("children.json");
-        Records::open(path.clone()).set("engine", Some(record()));
-        let again = Records::open(path.clone());
-        assert_eq!(again.get("engine"), Some(record()));
-        assert_eq!(again.get("witness"), None);
-        again.set("engine", None);
-        assert_eq!(Records::open(path).get("engine"), None);
+        PidRecordStore::open(path.clone()).set("engine", Some(record()));
+        let reopened = PidRecordStore::open(path.clone());
+        assert_eq!(reopened.get("engine"), Some(record()));
+        assert_eq!(reopened.get("witness"), None);
+        reopened.set("engine", None);
+        assert_eq!(PidRecordStore::open(path).get("engine"), None);
     }
 
     #[test]
@@ -125,10 +125,10 @@ mod tests {
         let path = dir.path().join("children.json");
         for damaged in ["", "{", "[]", "{\"version\":1,\"children\":{\"engine\":{}}}"] {
             std::fs::write(&path, damaged).unwrap();
-            let records = Records::open(path.clone());
+            let records = PidRecordStore::open(path.clone());
             assert_eq!(records.get("engine"), None);
             records.set("engine", Some(record()));
-            assert_eq!(Records::open(path.clone()).get("engine"), Some(record()));
+            assert_eq!(PidRecordStore::open(path.clone()).get("engine"), Some(record()));
         }
     }
 }

@@ -18,19 +18,19 @@ use forest_core::proc::{boot_id, stat};
 use forest_core::reason::Reason;
 use tokio::sync::oneshot;
 
-use super::command::Command;
+use super::command::ChildCommand;
 use super::log;
 use super::mark;
 use super::process;
-use super::record::{ProcessId, Record, Records};
+use super::record::{ProcessId, PidRecord, PidRecordStore};
 use super::token;
-use crate::account::Account;
+use crate::account::ServiceUser;
 use crate::fault::Fault;
-use crate::signals::unblocked;
+use crate::signals::with_signals_unblocked;
 
 /// Variables that name the directories in which a program may write its own files. The agent's private `/tmp` is
 /// removed when the agent stops.
-const HOMES: [&str; 2] = ["HOME", "TMPDIR"];
+const HOME_ENV_VARS: [&str; 2] = ["HOME", "TMPDIR"];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnErrorKind {
@@ -51,7 +51,7 @@ pub enum SpawnErrorKind {
     /// The log file cannot be opened.
     Log,
     /// The pre-start hook or the setup of the service user refused the start.
-    Withheld(Reason),
+    Rejected(Reason),
     /// Any other failure, such as running out of memory or processes.
     Other,
 }
@@ -65,150 +65,150 @@ pub struct SpawnError {
     pub message: String,
 }
 
-pub(super) struct Launch {
+pub(super) struct SpawnRequest {
     pub(super) name: String,
-    pub(super) command: Command,
+    pub(super) command: ChildCommand,
     /// Token to put in the child's environment.
     pub(super) token: String,
-    pub(super) log: PathBuf,
+    pub(super) log_path: PathBuf,
     /// Hook to run before the spawn.
-    pub(super) gate: Option<Gate>,
+    pub(super) pre_start_hook: Option<PreStartHook>,
 }
 
 /// A pre-start hook. It runs on the spawner thread before each start, may block, and may refuse the start.
 #[derive(Clone)]
-pub struct Gate(Arc<Question>);
+pub struct PreStartHook(Arc<PreStartFn>);
 
-type Question = dyn Fn(&Command) -> Result<(), Fault> + Send + Sync;
+type PreStartFn = dyn Fn(&ChildCommand) -> Result<(), Fault> + Send + Sync;
 
-impl Gate {
-    pub fn new(ask: impl Fn(&Command) -> Result<(), Fault> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(ask))
+impl PreStartHook {
+    pub fn new(hook: impl Fn(&ChildCommand) -> Result<(), Fault> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(hook))
     }
 
     /// Returns a hook that calls `prepare` first and then this hook.
-    pub fn after(self, ready: impl Fn() + Send + Sync + 'static) -> Self {
+    pub fn preceded_by(self, prepare: impl Fn() + Send + Sync + 'static) -> Self {
         Self::new(move |command| {
-            ready();
+            prepare();
             (self.0)(command)
         })
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Started {
+pub(super) struct SpawnedProcess {
     pub(super) id: ProcessId,
     pub(super) fd: OwnedFd,
 }
 
-type Reply = oneshot::Sender<Result<Started, SpawnError>>;
+type SpawnResultSender = oneshot::Sender<Result<SpawnedProcess, SpawnError>>;
 
 /// Handle of the spawner thread. The thread exits once all handles are dropped and its queue is empty.
 #[derive(Debug, Clone)]
-pub(super) struct Spawner {
-    orders: mpsc::Sender<(Launch, Reply)>,
+pub(super) struct ProcessSpawner {
+    requests: mpsc::Sender<(SpawnRequest, SpawnResultSender)>,
 }
 
-impl Spawner {
+impl ProcessSpawner {
     /// Starts the thread. `base_env` is the base environment of every child.
     pub(super) fn start(
-        records: Arc<Records>,
-        mark: PathBuf,
-        base: Vec<(OsString, OsString)>,
+        records: Arc<PidRecordStore>,
+        spawn_lock_path: PathBuf,
+        base_env: Vec<(OsString, OsString)>,
     ) -> io::Result<Self> {
-        let thread = Thread { records, mark, base };
-        let (orders, inbox) = mpsc::channel::<(Launch, Reply)>();
+        let thread = SpawnerThread { records, spawn_lock_path, base_env };
+        let (requests, inbox) = mpsc::channel::<(SpawnRequest, SpawnResultSender)>();
         std::thread::Builder::new().name("spawner".to_owned()).spawn(move || {
-            for (launch, reply) in inbox {
+            for (request, reply) in inbox {
                 // If the requester is gone, the child is still recorded and the next agent adopts it.
-                let _ = reply.send(thread.start(&launch));
+                let _ = reply.send(thread.spawn_and_record(&request));
             }
         })?;
-        Ok(Self { orders })
+        Ok(Self { requests })
     }
 
     /// Requests a spawn. The child is started and recorded even if the receiver is dropped.
-    pub(super) fn launch(&self, launch: Launch) -> oneshot::Receiver<Result<Started, SpawnError>> {
-        let (reply, answer) = oneshot::channel();
+    pub(super) fn request_spawn(&self, request: SpawnRequest) -> oneshot::Receiver<Result<SpawnedProcess, SpawnError>> {
+        let (reply, receiver) = oneshot::channel();
         // A failed send drops the reply sender, which the receiver sees as an error.
-        let _ = self.orders.send((launch, reply));
-        answer
+        let _ = self.requests.send((request, reply));
+        receiver
     }
 }
 
-struct Thread {
-    records: Arc<Records>,
-    mark: PathBuf,
-    base: Vec<(OsString, OsString)>,
+struct SpawnerThread {
+    records: Arc<PidRecordStore>,
+    spawn_lock_path: PathBuf,
+    base_env: Vec<(OsString, OsString)>,
 }
 
-impl Thread {
+impl SpawnerThread {
     /// Writes the record, spawns the child and adds its pid to the record. If the agent is killed between these steps,
     /// the child can still be found by its token.
-    fn start(&self, launch: &Launch) -> Result<Started, SpawnError> {
-        let mut record = Record {
-            token: launch.token.clone(),
+    fn spawn_and_record(&self, request: &SpawnRequest) -> Result<SpawnedProcess, SpawnError> {
+        let mut record = PidRecord {
+            token: request.token.clone(),
             boot_id: boot_id().unwrap_or_default(),
-            command: launch.command.digest(),
+            command: request.command.digest(),
             process: None,
         };
-        let withheld = |fault: Fault| SpawnError {
-            kind: SpawnErrorKind::Withheld(fault.reason),
+        let to_rejection = |fault: Fault| SpawnError {
+            kind: SpawnErrorKind::Rejected(fault.reason),
             message: fault.message,
         };
-        if let Some(Gate(ask)) = &launch.gate {
-            ask(&launch.command).map_err(withheld)?;
+        if let Some(PreStartHook(hook)) = &request.pre_start_hook {
+            hook(&request.command).map_err(to_rejection)?;
         }
-        let account = launch.command.hand_over().map_err(withheld)?;
-        self.records.set(&launch.name, Some(record.clone()));
-        let started = self.spawn(launch, account.as_ref());
-        record.process = started.as_ref().ok().map(|started| started.id);
-        self.records.set(&launch.name, started.is_ok().then_some(record));
-        started
+        let user = request.command.chown_store_to_user().map_err(to_rejection)?;
+        self.records.set(&request.name, Some(record.clone()));
+        let spawned = self.spawn(request, user.as_ref());
+        record.process = spawned.as_ref().ok().map(|spawned| spawned.id);
+        self.records.set(&request.name, spawned.is_ok().then_some(record));
+        spawned
     }
 
-    fn spawn(&self, launch: &Launch, account: Option<&Account>) -> Result<Started, SpawnError> {
-        let command = &launch.command;
-        let log = log::open_or_make(&launch.log).map_err(|err| SpawnError {
+    fn spawn(&self, request: &SpawnRequest, user: Option<&ServiceUser>) -> Result<SpawnedProcess, SpawnError> {
+        let command = &request.command;
+        let log = log::open_or_create(&request.log_path).map_err(|err| SpawnError {
             kind: SpawnErrorKind::Log,
-            message: format!("cannot open log file {}: {err}", launch.log.display()),
+            message: format!("cannot open log file {}: {err}", request.log_path.display()),
         })?;
-        let log2 = log.try_clone().map_err(|err| refused(command, &err))?;
+        let stderr_log = log.try_clone().map_err(|err| to_spawn_error(command, &err))?;
         // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
         // this spawn.
-        let _mark = mark::take(&self.mark)
-            .inspect_err(|err| tracing::warn!(path = %self.mark.display(), %err, "failed to take the spawn lock"));
-        let mut process = std::process::Command::new(&command.program);
+        let _spawn_lock = mark::try_lock(&self.spawn_lock_path)
+            .inspect_err(|err| tracing::warn!(path = %self.spawn_lock_path.display(), %err, "failed to take the spawn lock"));
+        let mut process = std::process::Command::new(&command.binary);
         process
             .args(&command.args)
             .env_clear()
-            .envs(self.base.iter().cloned())
+            .envs(self.base_env.iter().cloned())
             // The operator's variables come before those that the agent sets below, so they cannot override them.
-            .envs(command.gifts.env.iter().map(|(name, value)| (name, value.expose())))
-            .envs(account.into_iter().flat_map(|account| HOMES.map(|name| (name, &account.home))))
+            .envs(command.launch_options.env.iter().map(|(name, value)| (name, value.expose())))
+            .envs(user.into_iter().flat_map(|user| HOME_ENV_VARS.map(|name| (name, &user.home))))
             .envs(command.env.iter().cloned())
-            .env(token::VARIABLE, &launch.token)
+            .env(token::ENV_VAR, &request.token)
             .current_dir(&command.cwd)
             .stdin(Stdio::null())
             .stdout(log)
-            .stderr(log2)
+            .stderr(stderr_log)
             .process_group(0);
-        if let Some(account) = account {
+        if let Some(user) = user {
             // This also drops all supplementary groups and capabilities.
-            process.gid(account.gid).uid(account.uid);
+            process.gid(user.gid).uid(user.uid);
         }
-        let child = unblocked(|| process.spawn()).flatten().map_err(|err| refused(command, &err))?;
-        hold(child).map_err(|err| refused(command, &err))
+        let child = with_signals_unblocked(|| process.spawn()).flatten().map_err(|err| to_spawn_error(command, &err))?;
+        into_pidfd(child).map_err(|err| to_spawn_error(command, &err))
     }
 }
 
 /// Replaces the `Child` with a pidfd. The pid cannot be reused in between, because the process is not reaped until the
 /// pidfd reports its exit.
-fn hold(mut child: std::process::Child) -> io::Result<Started> {
+fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
     let pid = child.id().cast_signed();
-    let held = process::open(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.start_time)));
-    match held {
-        Ok((fd, start_time)) => Ok(Started { id: ProcessId { pid, start_time }, fd }),
+    let opened = process::open_pidfd(pid).and_then(|fd| Ok((fd, stat(pid.unsigned_abs())?.start_time)));
+    match opened {
+        Ok((fd, start_time)) => Ok(SpawnedProcess { id: ProcessId { pid, start_time }, fd }),
         Err(err) => {
             // The agent may be out of descriptors. Kill a process that cannot be watched, so that it does not run
             // alongside its replacement.
@@ -218,37 +218,37 @@ fn hold(mut child: std::process::Child) -> io::Result<Started> {
     }
 }
 
-fn refused(command: &Command, err: &io::Error) -> SpawnError {
+fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
     let kind = kind(command, err);
-    let program = command.program.display();
+    let binary = command.binary.display();
     let message = match kind {
-        SpawnErrorKind::Missing => format!("{program} does not exist"),
-        SpawnErrorKind::NotAFile => format!("{program} is not a file"),
-        SpawnErrorKind::NotExecutable => format!("{program} is not executable; run chmod +x {program}"),
-        SpawnErrorKind::WrongFormat => format!("{program} is not a valid executable for this machine"),
-        SpawnErrorKind::InterpreterMissing => format!("the interpreter of {program} does not exist"),
+        SpawnErrorKind::Missing => format!("{binary} does not exist"),
+        SpawnErrorKind::NotAFile => format!("{binary} is not a file"),
+        SpawnErrorKind::NotExecutable => format!("{binary} is not executable; run chmod +x {binary}"),
+        SpawnErrorKind::WrongFormat => format!("{binary} is not a valid executable for this machine"),
+        SpawnErrorKind::InterpreterMissing => format!("the interpreter of {binary} does not exist"),
         SpawnErrorKind::WorkingDirectory => {
             format!("cannot enter working directory {}: {err}", command.cwd.display())
         }
-        _ => format!("cannot start {program}: {err}"),
+        _ => format!("cannot start {binary}: {err}"),
     };
     SpawnError { kind, message }
 }
 
 /// Classifies a spawn error. The errno alone does not show whether it concerns the program, its interpreter or the
 /// working directory.
-fn kind(command: &Command, err: &io::Error) -> SpawnErrorKind {
+fn kind(command: &ChildCommand, err: &io::Error) -> SpawnErrorKind {
     use rustix::io::Errno;
 
     if !command.cwd.is_dir() {
         return SpawnErrorKind::WorkingDirectory;
     }
-    let found = std::fs::metadata(&command.program);
-    let mode = found.as_ref().map_or(0, |found| found.permissions().mode());
-    match (Errno::from_io_error(err), found) {
+    let metadata = std::fs::metadata(&command.binary);
+    let mode = metadata.as_ref().map_or(0, |metadata| metadata.permissions().mode());
+    match (Errno::from_io_error(err), metadata) {
         (Some(Errno::NOENT), Ok(_)) => SpawnErrorKind::InterpreterMissing,
         (Some(Errno::NOENT | Errno::NOTDIR), _) => SpawnErrorKind::Missing,
-        (Some(Errno::ACCESS), Ok(found)) if !found.is_file() => SpawnErrorKind::NotAFile,
+        (Some(Errno::ACCESS), Ok(metadata)) if !metadata.is_file() => SpawnErrorKind::NotAFile,
         (Some(Errno::ACCESS), Ok(_)) if mode & 0o111 == 0 => SpawnErrorKind::NotExecutable,
         (Some(Errno::ACCESS | Errno::PERM), _) => SpawnErrorKind::Permission,
         (Some(Errno::NOEXEC), _) => SpawnErrorKind::WrongFormat,

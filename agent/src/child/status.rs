@@ -14,12 +14,12 @@ pub struct ChildStatus {
     pub restarts: u64,
     /// The most recent exit. For a child adopted from a dead agent, only the time is known.
     pub last_exit: Option<LastExit>,
-    /// Pid of the most recent one-off run that has exited (see [`super::Want::Once`]).
-    pub ended_once: Option<u32>,
+    /// Pid of the most recent one-off run that has exited (see [`super::Want::RunOnce`]).
+    pub last_one_off_pid: Option<u32>,
     /// Whether the child exited too often in a short time and is being restarted slowly. Cleared by a long healthy run.
     pub crash_loop: bool,
     /// Whether the child ignored SIGTERM. Set a few seconds after the signal and cleared at the next start.
-    pub ignores_term: bool,
+    pub ignores_sigterm: bool,
     /// Error of the last failed start, or `None` once a start succeeds.
     pub spawn_error: Option<SpawnError>,
     /// Whether the running process was started by a previous agent.
@@ -29,10 +29,10 @@ pub struct ChildStatus {
     /// The last log lines, oldest first, sanitized and truncated.
     pub log_tail: Vec<String>,
     /// The log tail at the time of the most recent exit.
-    pub last_words: Vec<String>,
+    pub exit_log_tail: Vec<String>,
     /// Significant log lines of the current or most recent run, beginning with its start line. The log filter selects
     /// them.
-    pub telling: Vec<String>,
+    pub significant_lines: Vec<String>,
     /// Whether the child's output exceeds the flood threshold.
     pub log_flood: bool,
 }

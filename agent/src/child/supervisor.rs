@@ -6,16 +6,16 @@
 use forest_core::reason::Reason;
 use tokio::sync::{mpsc, oneshot, watch};
 
-use super::command::Command;
-use super::driver::{Driver, Parts};
-use super::limits::Limits;
+use super::command::ChildCommand;
+use super::driver::{SupervisorTask, SupervisorDeps};
+use super::limits::SupervisorLimits;
 use super::status::ChildStatus;
 use crate::fault::Fault;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Want {
+pub enum DesiredRun {
     /// Keep the child running with this command. A running child is not restarted when the command changes.
-    Run(Command),
+    Run(ChildCommand),
     Stop {
         /// Human-readable reason.
         reason: String,
@@ -27,23 +27,23 @@ pub enum Want {
     },
     /// Announces that the caller is about to stop this process for a planned restart. The replacement starts
     /// immediately.
-    Excuse {
+    ExpectExit {
         /// Process that will be stopped. The request is ignored if a different process is running by now.
         pid: u32,
     },
     /// Run a different command once, without restarting it. However it exits, the regular command starts again
     /// immediately.
-    Once {
+    RunOnce {
         /// Process to stop for the one-off run. With `None`, the run starts only if the child is idle or stopped.
-        instead_of: Option<u32>,
-        command: Command,
+        replace_pid: Option<u32>,
+        command: ChildCommand,
         /// Human-readable reason.
         reason: String,
     },
 }
 
-pub(super) enum Message {
-    Want(Want),
+pub(super) enum SupervisorMessage {
+    SetDesired(DesiredRun),
     Healthy(bool),
     Retry,
     Shutdown(oneshot::Sender<()>),
@@ -53,36 +53,36 @@ pub(super) enum Message {
 /// Handle of one child's supervisor. Dropping it ends supervision and leaves the child running.
 #[derive(Debug)]
 pub struct SupervisorHandle {
-    inbox: mpsc::UnboundedSender<Message>,
+    inbox: mpsc::UnboundedSender<SupervisorMessage>,
     status: watch::Receiver<ChildStatus>,
-    limits: Limits,
+    limits: SupervisorLimits,
 }
 
 impl SupervisorHandle {
     /// Starts the supervisor task, which first adopts the child if it is running. Must be called within a tokio
     /// runtime.
-    pub(super) fn start(parts: Parts) -> Self {
+    pub(super) fn start(deps: SupervisorDeps) -> Self {
         let (inbox, messages) = mpsc::unbounded_channel();
         let (sender, status) = watch::channel(ChildStatus::default());
-        let limits = parts.limits.clone();
-        tokio::spawn(Driver::new(parts, sender).run(messages));
+        let limits = deps.limits.clone();
+        tokio::spawn(SupervisorTask::new(deps, sender).run(messages));
         Self { inbox, status, limits }
     }
 
     /// Sets the desired state. The latest request wins, and repeating a request changes nothing.
-    pub fn want(&self, want: Want) {
+    pub fn set_desired(&self, desired: DesiredRun) {
         // The send cannot fail, because only methods that consume the handle stop the task.
-        let _ = self.inbox.send(Message::Want(want));
+        let _ = self.inbox.send(SupervisorMessage::SetDesired(desired));
     }
 
     /// Reports the result of a health probe. A long healthy run resets the child's failure history.
-    pub fn healthy(&self, healthy: bool) {
-        let _ = self.inbox.send(Message::Healthy(healthy));
+    pub fn report_health(&self, healthy: bool) {
+        let _ = self.inbox.send(SupervisorMessage::Healthy(healthy));
     }
 
     /// Ends the current backoff, because the cause of the failure is gone.
-    pub fn retry(&self) {
-        let _ = self.inbox.send(Message::Retry);
+    pub fn retry_now(&self) {
+        let _ = self.inbox.send(SupervisorMessage::Retry);
     }
 
     /// Returns a receiver that is notified of every status change.
@@ -97,13 +97,13 @@ impl SupervisorHandle {
     /// Fails with `engine_ignores_term` if the child is still alive several seconds after SIGKILL, which means that it
     /// is stuck in the kernel. It stays recorded, and the next agent adopts it.
     pub async fn shutdown(self) -> Result<(), Fault> {
-        let (done, wait) = oneshot::channel();
-        let _ = self.inbox.send(Message::Shutdown(done));
-        let bound = self.limits.grace + self.limits.kill_wait;
-        let ended = tokio::time::timeout(bound, wait).await;
-        ended.map(drop).map_err(|_| {
+        let (done_tx, done_rx) = oneshot::channel();
+        let _ = self.inbox.send(SupervisorMessage::Shutdown(done_tx));
+        let timeout = self.limits.stop_grace_period + self.limits.kill_timeout;
+        let result = tokio::time::timeout(timeout, done_rx).await;
+        result.map(drop).map_err(|_| {
             let phase = &self.status.borrow().phase;
-            let message = format!("child process did not exit within {bound:?} (phase: {phase:?})");
+            let message = format!("child process did not exit within {timeout:?} (phase: {phase:?})");
             Fault::new(Reason::EngineIgnoresTerm, message)
         })
     }
@@ -111,9 +111,9 @@ impl SupervisorHandle {
     /// Ends supervision and leaves the child running, for an agent that is about to exec its successor. Waits until no
     /// spawn is pending and the record and log position are saved.
     pub async fn detach(self) {
-        let (done, wait) = oneshot::channel();
-        let _ = self.inbox.send(Message::Detach(done));
+        let (done_tx, done_rx) = oneshot::channel();
+        let _ = self.inbox.send(SupervisorMessage::Detach(done_tx));
         // A timeout is needed because a spawn hangs if the binary's file system does.
-        let _ = tokio::time::timeout(self.limits.kill_wait, wait).await;
+        let _ = tokio::time::timeout(self.limits.kill_timeout, done_rx).await;
     }
 }

@@ -2,7 +2,7 @@
 //! file: `FOREST_AGENT_CHILD=<prefix>.<nonce>`. The prefix depends only on the installation and the child's name. The
 //! nonce distinguishes one start from the next. The child's descendants inherit the token.
 
-pub(super) const VARIABLE: &str = "FOREST_AGENT_CHILD";
+pub(super) const ENV_VAR: &str = "FOREST_AGENT_CHILD";
 
 /// Returns the token prefix shared by all starts of child `name` in the installation `instance`. It is not derived from
 /// a path, because containers that see each other's processes may use the same paths.
@@ -11,7 +11,7 @@ pub(super) fn prefix(instance: &str, name: &str) -> String {
 }
 
 /// Returns a new unique token.
-pub(super) fn fresh(prefix: &str) -> String {
+pub(super) fn generate(prefix: &str) -> String {
     format!("{prefix}.{:016x}", rand::random::<u64>())
 }
 
@@ -20,9 +20,9 @@ pub(super) fn find(environ: &[u8], prefix: &str) -> Option<String> {
     let entries = environ.split(|byte| *byte == 0);
     let mut entries = entries.filter_map(|entry| std::str::from_utf8(entry).ok());
     entries.find_map(|entry| {
-        let token = entry.strip_prefix(VARIABLE)?.strip_prefix('=')?;
-        let (start, _) = token.split_once('.')?;
-        (start == prefix).then(|| token.to_owned())
+        let token = entry.strip_prefix(ENV_VAR)?.strip_prefix('=')?;
+        let (token_prefix, _) = token.split_once('.')?;
+        (token_prefix == prefix).then(|| token.to_owned())
     })
 }
 
@@ -33,8 +33,8 @@ mod tests {
     #[test]
     fn token_is_found_only_by_its_own_prefix() {
         let prefix = prefix("0123456789abcdef", "engine");
-        let token = fresh(&prefix);
-        let environ = format!("A=\u{fffd}\0{VARIABLE}={token}\0B=2\0");
+        let token = generate(&prefix);
+        let environ = format!("A=\u{fffd}\0{ENV_VAR}={token}\0B=2\0");
         assert_eq!(find(environ.as_bytes(), &prefix), Some(token));
         for (instance, name) in [("0123456789abcdef", "witness"), ("0123456789abcdee", "engine")] {
             assert_eq!(find(environ.as_bytes(), &super::prefix(instance, name)), None);

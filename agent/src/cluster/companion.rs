@@ -8,129 +8,129 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
-use forest_core::secrets::Record;
+use forest_core::secrets::ClusterRecord;
 use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 
-use crate::child::Want;
-use crate::engine::nats_config::{Cluster, NatsConfig, Role};
+use crate::child::DesiredRun;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
 use crate::engine::nats_server;
-use crate::engine::planned::Planned;
+use crate::engine::planned::LaunchSpec;
 use crate::fault::Fault;
-use crate::jetstream::client::{Api, Link};
-use crate::jetstream::monitor::Unanswered;
-use crate::node::{ChildName, Limits, Wants};
-use crate::settings::Settings;
+use crate::jetstream::client::{NatsClient, CachedClient};
+use crate::jetstream::monitor::RequestError;
+use crate::node::{ChildName, JetStreamLimits, DesiredRunSender};
+use crate::settings::AgentSettings;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
-const FILE_NAME: &str = "admin-server.conf";
+const CONFIG_FILE_NAME: &str = "admin-server.conf";
 /// Timeout for starting, joining the cluster and getting a response. This normally takes a fraction of a second.
-const VISIT: Duration = Duration::from_secs(20);
-const RETRY: Duration = Duration::from_millis(200);
+const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Handle for starting an admin server.
 #[derive(Debug, Clone)]
-pub struct Companion {
-    settings: Arc<Settings>,
+pub struct AdminServer {
+    settings: Arc<AgentSettings>,
     binary: Result<PathBuf, Fault>,
-    wants: Wants,
+    supervisor_tx: DesiredRunSender,
 }
 
 /// The cluster that the admin server joins.
 #[derive(Debug, Clone, Copy)]
-pub struct Destination<'a> {
+pub struct TargetCluster<'a> {
     /// The cluster name that NimsForest uses.
     pub cluster: &'a str,
     /// Route addresses of the servers on all nodes.
     pub routes: &'a [SocketAddr],
-    pub address: Address,
-    pub record: &'a Record,
+    pub address: NodeAddress,
+    pub record: &'a ClusterRecord,
 }
 
 /// Guard that stops the admin server when dropped.
-struct Visit<'a>(&'a Wants);
+struct AdminServerGuard<'a>(&'a DesiredRunSender);
 
-impl Drop for Visit<'_> {
+impl Drop for AdminServerGuard<'_> {
     fn drop(&mut self) {
-        dismiss(self.0, "the admin request has finished");
+        stop_admin_server(self.0, "the admin request has finished");
     }
 }
 
-fn dismiss(wants: &Wants, reason: &str) {
+fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
     // Sending fails only while the agent is shutting down.
-    let _ = wants.send((ChildName::Companion, Want::Stop { reason: reason.to_owned() }));
+    let _ = supervisor_tx.send((ChildName::AdminServer, DesiredRun::Stop { reason: reason.to_owned() }));
 }
 
-impl Companion {
+impl AdminServer {
     /// Creates the handle and stops any admin server left by a previous agent run. `binary` is a nats-server.
-    pub fn new(settings: Arc<Settings>, binary: Result<PathBuf, Fault>, wants: Wants) -> Self {
-        dismiss(&wants, "no admin request is pending");
-        Self { settings, binary, wants }
+    pub fn new(settings: Arc<AgentSettings>, binary: Result<PathBuf, Fault>, supervisor_tx: DesiredRunSender) -> Self {
+        stop_admin_server(&supervisor_tx, "no admin request is pending");
+        Self { settings, binary, supervisor_tx }
     }
 
     /// Starts an admin server, retries the request `request` through it until that succeeds, and stops the server.
     ///
     /// # Errors
     /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
-    pub async fn carry(
+    pub async fn run_request(
         &self,
-        destination: Destination<'_>,
-        order: impl Fn(Api) -> BoxFuture<'static, Result<(), Unanswered>> + Send,
+        target: TargetCluster<'_>,
+        request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), RequestError>> + Send,
     ) -> Result<(), Fault> {
-        let planned = self.planned(destination)?;
-        planned.write()?;
-        nats_server::check_config(&planned.command, &planned.file).await?;
-        let _visit = Visit(&self.wants);
+        let spec = self.launch_spec(target)?;
+        spec.write()?;
+        nats_server::check_config(&spec.command, &spec.config_path).await?;
+        let _guard = AdminServerGuard(&self.supervisor_tx);
         // Sending fails only while the agent is shutting down.
-        let _ = self.wants.send((ChildName::Companion, Want::Run(planned.command)));
-        let (mut link, until) = (Link::default(), Instant::now() + VISIT);
+        let _ = self.supervisor_tx.send((ChildName::AdminServer, DesiredRun::Run(spec.command)));
+        let (mut cached_client, deadline) = (CachedClient::default(), Instant::now() + ADMIN_REQUEST_TIMEOUT);
         loop {
             // Retry, because the server has no routes just after it starts and the request then has no responders.
-            let at = self.settings.witness_listen().client;
-            let failed =
-                match link.to(at, Some(destination.record.in_force().sys), Duration::from_secs(1)).await {
-                    Ok(api) => match order(api).await {
+            let addr = self.settings.witness_listen().client;
+            let error =
+                match cached_client.get_or_connect(addr, Some(target.record.active_credentials().sys), Duration::from_secs(1)).await {
+                    Ok(nats) => match request(nats).await {
                         Ok(()) => return Ok(()),
                         Err(err) => err,
                     },
                     Err(err) => err,
                 };
-            if Instant::now() >= until {
-                let message = format!("system account request through the admin server failed: {failed}");
+            if Instant::now() >= deadline {
+                let message = format!("system account request through the admin server failed: {error}");
                 return Err(Fault::new(Reason::WitnessDown, message));
             }
-            sleep(RETRY).await;
+            sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn planned(&self, destination: Destination<'_>) -> Result<Planned, Fault> {
+    fn launch_spec(&self, target: TargetCluster<'_>) -> Result<LaunchSpec, Fault> {
         let (settings, binary) = (&self.settings, self.binary.clone()?);
         let listen = settings.witness_listen();
         let name = format!("c-{}", settings.node);
         let config = NatsConfig {
             name: &name,
-            role: Role::Companion,
-            client: listen.client,
+            role: ServerRole::Admin,
+            client_listen: listen.client,
             store_dir: &settings.state_dir,
-            limits: Limits { max_memory: 0, max_file: 0 },
-            cluster: Some(Cluster {
-                name: destination.cluster,
+            limits: JetStreamLimits { max_memory: 0, max_file: 0 },
+            cluster: Some(ClusterConfig {
+                name: target.cluster,
                 listen: listen.cluster,
-                advertise: SocketAddr::new(destination.address.ip(), listen.cluster.port()),
-                routes: destination.routes,
-                expects: 0,
-                route: None,
-                dial: &[],
-                sys: destination.record.in_force().sys,
+                advertise: SocketAddr::new(target.address.ip(), listen.cluster.port()),
+                routes: target.routes,
+                expected_voters: 0,
+                route_auth: None,
+                dial_credentials: &[],
+                system_user: target.record.active_credentials().sys,
                 tls: None,
             }),
         };
-        let file = settings.runtime_dir.join(FILE_NAME);
+        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
         // The admin server has no store and needs no writable directory.
-        let command = nats_server::command(&binary, &file, Path::new("/"));
-        let command = command.run_by(settings.engine.user.as_deref(), None);
-        Ok(Planned { command, text: config.render(), file, beside: Vec::new() })
+        let command = nats_server::command(&binary, &config_path, Path::new("/"));
+        let command = command.run_as(settings.engine.user.as_deref(), None);
+        Ok(LaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
     }
 }

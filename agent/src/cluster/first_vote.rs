@@ -9,20 +9,20 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::jetstream::monitor::dialable;
+use crate::jetstream::monitor::dial_address;
 
 /// Maximum wait for the first server to accept routes.
-const STARTS: Duration = Duration::from_secs(3);
+const ROUTE_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between attempts to connect to the route port.
 const DIAL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Waits briefly for a server to accept routes at `addr`. A timeout is ignored, so a missing server does not block the
 /// start.
-pub async fn until_listens(at: SocketAddr) {
-    let listens = async {
-        while TcpStream::connect(dialable(at)).await.is_err() {
+pub async fn wait_for_route_port(addr: SocketAddr) {
+    let poll = async {
+        while TcpStream::connect(dial_address(addr)).await.is_err() {
             sleep(DIAL_INTERVAL).await;
         }
     };
-    let _ = timeout(STARTS, listens).await;
+    let _ = timeout(ROUTE_PORT_TIMEOUT, poll).await;
 }

@@ -5,66 +5,66 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::id::NodeId;
-use forest_core::secrets::{Record, User};
+use forest_core::secrets::{ClusterRecord, ExternalUser};
 
-use crate::engine::certificate::Tls;
-use crate::engine::nats_config::{Cluster, NatsConfig, Role};
-use crate::engine::planned::Planned;
+use crate::engine::certificate::TlsFiles;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::planned::LaunchSpec;
 use crate::engine::{nats_server, routes};
-use crate::node::Limits;
-use crate::settings::Settings;
+use crate::node::JetStreamLimits;
+use crate::settings::AgentSettings;
 
 /// Name of the ingress server's configuration file in `runtime_dir`.
-const FILE_NAME: &str = "ingress.conf";
+const CONFIG_FILE_NAME: &str = "ingress.conf";
 
 /// Returns the server name of a node's ingress server.
-pub fn name(node: &NodeId) -> String {
+pub fn ingress_server_name(node: &NodeId) -> String {
     format!("f-{node}")
 }
 
 /// Inputs for the ingress server's command line and configuration.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan<'a> {
-    pub settings: &'a Settings,
+pub struct IngressLaunchInputs<'a> {
+    pub settings: &'a AgentSettings,
     pub binary: &'a Path,
-    pub record: &'a Record,
-    pub address: Address,
+    pub record: &'a ClusterRecord,
+    pub address: NodeAddress,
     /// Route addresses of the engines on all nodes.
     pub routes: &'a [SocketAddr],
-    pub users: &'a [User],
-    pub tls: &'a Tls,
+    pub users: &'a [ExternalUser],
+    pub tls: &'a TlsFiles,
 }
 
-impl Plan<'_> {
-    pub fn planned(&self) -> Planned {
+impl IngressLaunchInputs<'_> {
+    pub fn launch_spec(&self) -> LaunchSpec {
         let Self { settings, users, tls, .. } = *self;
-        let (listen, force) = (settings.front_listen(), self.record.in_force());
-        let dial = routes::dials_of_witness(self.record);
-        let name = name(&settings.node);
+        let (listen, credentials) = (settings.ingress_listen(), self.record.active_credentials());
+        let dial = routes::witness_dial_credentials(self.record);
+        let name = ingress_server_name(&settings.node);
         let config = NatsConfig {
             name: &name,
-            role: Role::Front { users, tls },
-            client: listen.client,
+            role: ServerRole::Ingress { users, tls },
+            client_listen: listen.client,
             store_dir: &settings.state_dir,
-            limits: Limits { max_memory: 0, max_file: 0 },
-            cluster: Some(Cluster {
+            limits: JetStreamLimits { max_memory: 0, max_file: 0 },
+            cluster: Some(ClusterConfig {
                 name: settings.forest.as_str(),
                 listen: listen.cluster,
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
                 routes: self.routes,
-                expects: 0,
-                route: Some(force.accept),
-                dial: &dial,
-                sys: force.sys,
+                expected_voters: 0,
+                route_auth: Some(credentials.accept),
+                dial_credentials: &dial,
+                system_user: credentials.sys,
                 tls: Some(tls),
             }),
         };
-        let file = settings.runtime_dir.join(FILE_NAME);
+        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
         // The ingress server has no store and needs no writable directory.
-        let command = nats_server::command(self.binary, &file, Path::new("/"));
-        let command = command.run_by(settings.engine.user.as_deref(), None);
-        Planned { command, text: config.render(), file, beside: tls.files() }
+        let command = nats_server::command(self.binary, &config_path, Path::new("/"));
+        let command = command.run_as(settings.engine.user.as_deref(), None);
+        LaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
     }
 }

@@ -9,7 +9,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::registry::Node;
+use forest_core::registry::PeerNode;
 use forest_core::secrets::Credentials;
 use futures::StreamExt;
 use futures::future::{BoxFuture, join_all};
@@ -18,35 +18,35 @@ use serde::Deserialize;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{timeout, timeout_at};
 
-use crate::health::{Audience, Forest, Told, client, report};
-use crate::jetstream::client::{Api, Link};
-use crate::jetstream::monitor::Unanswered;
-use crate::node::{EventRecord, Seen, Snapshot, SysAt};
-use crate::settings::{EngineKind, Settings};
+use crate::health::{CallerTrust, ForestHealthSource, NodeHealth, client, build_report};
+use crate::jetstream::client::{NatsClient, CachedClient};
+use crate::jetstream::monitor::RequestError;
+use crate::node::{EventRecord, ObservedState, NodeSnapshot, SystemEndpoint};
+use crate::settings::{EngineKind, AgentSettings};
 
 /// Timeout for collecting all responses.
-const GATHER: Duration = Duration::from_secs(1);
-const CONNECT: Duration = Duration::from_secs(1);
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of recent events that each node includes in its response.
-const EVENTS: usize = 30;
-const RETRY: Duration = Duration::from_secs(1);
+const MAX_RECENT_EVENTS: usize = 30;
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// One agent's side of the health fan-out. It both sends and serves requests.
 #[derive(Debug, Clone)]
-pub struct Gatherer {
-    settings: Arc<Settings>,
-    seen: watch::Receiver<Seen>,
-    snapshots: watch::Receiver<Arc<Snapshot>>,
-    link: Arc<Mutex<Link>>,
+pub struct HealthFanout {
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedState>,
+    snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+    cached_client: Arc<Mutex<CachedClient>>,
 }
 
-impl Gatherer {
+impl HealthFanout {
     pub fn new(
-        settings: Arc<Settings>,
-        seen: watch::Receiver<Seen>,
-        snapshots: watch::Receiver<Arc<Snapshot>>,
+        settings: Arc<AgentSettings>,
+        observed: watch::Receiver<ObservedState>,
+        snapshots: watch::Receiver<Arc<NodeSnapshot>>,
     ) -> Self {
-        Self { settings, seen, snapshots, link: Arc::default() }
+        Self { settings, observed, snapshots, cached_client: Arc::default() }
     }
 
     fn subject(&self) -> String {
@@ -54,116 +54,116 @@ impl Gatherer {
     }
 
     /// Serves health requests forever, reconnecting after the server has been down.
-    pub async fn answer(self) {
+    pub async fn serve_requests(self) {
         loop {
-            let user = self.user();
-            if let Ok(api) = self.api().await
-                && let Ok(mut questions) = api.client().subscribe(self.subject()).await
+            let user = self.credentials();
+            if let Ok(nats) = self.system_client().await
+                && let Ok(mut requests) = nats.client().subscribe(self.subject()).await
             {
-                let mut seen = self.seen.clone();
+                let mut observed = self.observed.clone();
                 // Reconnect when the credentials are rotated, because the old ones would be rejected forever.
-                let mut others = pin!(seen.wait_for(|seen| user_of(&self.settings, seen) != user));
-                while let Some(question) = tokio::select! {
-                    question = questions.next() => question,
-                    _ = &mut others => None,
+                let mut credentials_changed = pin!(observed.wait_for(|observed| system_credentials(&self.settings, observed) != user));
+                while let Some(request) = tokio::select! {
+                    request = requests.next() => request,
+                    _ = &mut credentials_changed => None,
                 } {
-                    let Some(reply) = question.reply else { continue };
-                    let body = written(&self.own());
+                    let Some(reply) = request.reply else { continue };
+                    let body = encode_response(&self.local_health());
                     // The requester may have disconnected by now.
-                    let _ = api.client().publish(reply, body.into()).await;
+                    let _ = nats.client().publish(reply, body.into()).await;
                 }
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RECONNECT_DELAY).await;
         }
     }
 
-    fn user(&self) -> Option<Credentials> {
-        user_of(&self.settings, &self.seen.borrow())
+    fn credentials(&self) -> Option<Credentials> {
+        system_credentials(&self.settings, &self.observed.borrow())
     }
 
-    fn own(&self) -> Told {
+    fn local_health(&self) -> NodeHealth {
         let snapshot = Arc::clone(&self.snapshots.borrow());
-        let report = report(&snapshot, Audience::Trusted, Instant::now(), Timestamp::now());
-        let known = snapshot.events.count().saturating_sub(EVENTS);
-        Told { report, events: snapshot.events.after(known) }
+        let report = build_report(&snapshot, CallerTrust::Trusted, Instant::now(), Timestamp::now());
+        let skip_count = snapshot.events.count().saturating_sub(MAX_RECENT_EVENTS);
+        NodeHealth { report, events: snapshot.events.after(skip_count) }
     }
 
-    async fn api(&self) -> Result<Api, Unanswered> {
-        let sys = SysAt::of(&self.settings, &self.seen.borrow());
-        let SysAt { at, sys, .. } = sys.ok_or_else(|| Unanswered {
-            what: "failed to connect to the system account".to_owned(),
-            why: "no local server accepts system requests yet".to_owned(),
+    async fn system_client(&self) -> Result<NatsClient, RequestError> {
+        let sys = SystemEndpoint::select(&self.settings, &self.observed.borrow());
+        let SystemEndpoint { address: addr, credentials, .. } = sys.ok_or_else(|| RequestError {
+            request: "failed to connect to the system account".to_owned(),
+            cause: "no local server accepts system requests yet".to_owned(),
         })?;
-        self.link.lock().await.to(at, Some(&sys), CONNECT).await
+        self.cached_client.lock().await.get_or_connect(addr, Some(&credentials), CONNECT_TIMEOUT).await
     }
 
-    async fn ask(&self, answers: &mut BTreeMap<String, Option<Told>>) -> Option<()> {
-        let api = self.api().await.ok()?;
-        let client = api.client();
+    async fn query_over_nats(&self, responses: &mut BTreeMap<String, Option<NodeHealth>>) -> Option<()> {
+        let nats = self.system_client().await.ok()?;
+        let client = nats.client();
         let inbox = client.new_inbox();
         let mut replies = client.subscribe(inbox.clone()).await.ok()?;
         client.publish_with_reply(self.subject(), inbox, "".into()).await.ok()?;
-        let until = tokio::time::Instant::now() + GATHER;
-        while answers.values().any(Option::is_none) {
-            let reply = timeout_at(until, replies.next()).await.ok()??;
-            if let Some(told) = read(&reply.payload) {
-                answers.insert(told.report.node_id.clone(), Some(told));
+        let deadline = tokio::time::Instant::now() + FANOUT_TIMEOUT;
+        while responses.values().any(Option::is_none) {
+            let reply = timeout_at(deadline, replies.next()).await.ok()??;
+            if let Some(node_health) = decode_response(&reply.payload) {
+                responses.insert(node_health.report.node_id.clone(), Some(node_health));
             }
         }
         Some(())
     }
 
-    async fn gather_all(self) -> BTreeMap<String, Option<Told>> {
-        let others = self.seen.borrow().followed().others.clone().into_iter();
-        let own = self.own();
-        let mut answers: BTreeMap<_, _> = match self.settings.engine.kind {
-            EngineKind::NatsServer => others.map(|node| (node.id.into(), None)).collect(),
-            EngineKind::Nimsforest => join_all(others.map(ask_over_http)).await.into_iter().collect(),
+    async fn collect_all(self) -> BTreeMap<String, Option<NodeHealth>> {
+        let peers = self.observed.borrow().peers().peers.clone().into_iter();
+        let local = self.local_health();
+        let mut responses: BTreeMap<_, _> = match self.settings.engine.kind {
+            EngineKind::NatsServer => peers.map(|node| (node.id.into(), None)).collect(),
+            EngineKind::Nimsforest => join_all(peers.map(query_over_http)).await.into_iter().collect(),
         };
-        answers.insert(own.report.node_id.clone(), Some(own));
+        responses.insert(local.report.node_id.clone(), Some(local));
         if self.settings.engine.kind == EngineKind::NatsServer {
             // If the request fails, the other nodes are reported as unreachable.
-            let _ = self.ask(&mut answers).await;
+            let _ = self.query_over_nats(&mut responses).await;
         }
-        answers
+        responses
     }
 }
 
-fn user_of(settings: &Settings, seen: &Seen) -> Option<Credentials> {
-    SysAt::of(settings, seen).map(|at| at.sys)
+fn system_credentials(settings: &AgentSettings, observed: &ObservedState) -> Option<Credentials> {
+    SystemEndpoint::select(settings, observed).map(|addr| addr.credentials)
 }
 
 /// Serializes the health report with the recent events under the extra key `events`.
-fn written(told: &Told) -> Vec<u8> {
-    let mut body = serde_json::to_value(&told.report).unwrap_or_default();
-    body["events"] = serde_json::to_value(&told.events).unwrap_or_default();
+fn encode_response(node_health: &NodeHealth) -> Vec<u8> {
+    let mut body = serde_json::to_value(&node_health.report).unwrap_or_default();
+    body["events"] = serde_json::to_value(&node_health.events).unwrap_or_default();
     serde_json::to_vec(&body).unwrap_or_default()
 }
 
-fn read(body: &[u8]) -> Option<Told> {
+fn decode_response(body: &[u8]) -> Option<NodeHealth> {
     #[derive(Deserialize)]
-    struct Changed {
+    struct EventsField {
         events: Vec<EventRecord>,
     }
     let report = serde_json::from_slice(body).ok()?;
-    let Changed { events } = serde_json::from_slice(body).ok()?;
-    Some(Told { report, events })
+    let EventsField { events } = serde_json::from_slice(body).ok()?;
+    Some(NodeHealth { report, events })
 }
 
 /// Queries another node's agent over HTTP. A report with a different node id is discarded.
-async fn ask_over_http(node: Node) -> (String, Option<Told>) {
-    let asked = async { tokio::join!(client::health(node.agent()), client::events(node.agent())) };
-    let (report, events) = match timeout(GATHER, asked).await {
+async fn query_over_http(node: PeerNode) -> (String, Option<NodeHealth>) {
+    let requests = async { tokio::join!(client::fetch_health(node.agent_addr()), client::fetch_events(node.agent_addr())) };
+    let (report, events) = match timeout(FANOUT_TIMEOUT, requests).await {
         Ok((report, events)) => (report.ok(), events.unwrap_or_default()),
         Err(_) => (None, Vec::new()),
     };
     let report = report.filter(|report| report.node_id == node.id.as_str());
-    let events = events[events.len().saturating_sub(EVENTS)..].to_vec();
-    (node.id.into(), report.map(|report| Told { report, events }))
+    let events = events[events.len().saturating_sub(MAX_RECENT_EVENTS)..].to_vec();
+    (node.id.into(), report.map(|report| NodeHealth { report, events }))
 }
 
-impl Forest for Gatherer {
-    fn gather(&self) -> BoxFuture<'static, BTreeMap<String, Option<Told>>> {
-        Box::pin(self.clone().gather_all())
+impl ForestHealthSource for HealthFanout {
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+        Box::pin(self.clone().collect_all())
     }
 }

@@ -4,29 +4,29 @@
 
 use std::time::Duration;
 
-use forest_core::secrets::Secrets;
-use forest_core::version::Version;
+use forest_core::secrets::ClusterDocument;
+use forest_core::version::NatsVersion;
 use tokio::time::{Instant, sleep};
 
 use crate::jetstream::api::node_tag;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
 use crate::jetstream::sys;
-use crate::settings::{EngineKind, Settings};
+use crate::settings::{EngineKind, AgentSettings};
 
-const ORDER: Duration = Duration::from_secs(5);
-const ANSWER: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(200);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const META_GROUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout for a newly started server to catch up with the meta leader and become the leader.
-const LIMIT: Duration = Duration::from_secs(20);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The outcome of checking the meta leader's version after an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Lead {
+pub enum LeaderTransferOutcome {
     /// No transfer was needed.
-    New,
+    NotNeeded,
     /// Leadership moved away from the named older server.
-    TakenFrom(String),
+    TransferredFrom(String),
 }
 
 /// Transfers meta leadership to this node's server if the current leader runs an older version.
@@ -34,36 +34,36 @@ pub enum Lead {
 /// # Errors
 /// Fails if an older server is still the leader after the timeout, or if a request fails. The next upgraded node tries
 /// again.
-pub async fn take_over_from_older(
-    settings: &Settings,
-    secrets: Option<&Secrets>,
-) -> Result<Lead, Unanswered> {
+pub async fn transfer_from_older_leader(
+    settings: &AgentSettings,
+    document: Option<&ClusterDocument>,
+) -> Result<LeaderTransferOutcome, RequestError> {
     if settings.engine.kind != EngineKind::NatsServer {
-        return Ok(Lead::New);
+        return Ok(LeaderTransferOutcome::NotNeeded);
     }
-    let Some(record) = secrets.and_then(Secrets::record) else { return Ok(Lead::New) };
-    let api = Api::connect_as(settings.listen.client, Some(record.in_force().sys), ORDER).await?;
-    let me = settings.node.as_str();
-    let mine = version(&api, me).await?;
-    let (until, mut older) = (Instant::now() + LIMIT, None);
-    while Instant::now() < until {
+    let Some(record) = document.and_then(ClusterDocument::record) else { return Ok(LeaderTransferOutcome::NotNeeded) };
+    let nats = NatsClient::connect_as(settings.listen.client, Some(record.active_credentials().sys), REQUEST_TIMEOUT).await?;
+    let local_node = settings.node.as_str();
+    let local_version = server_version(&nats, local_node).await?;
+    let (deadline, mut older_leader) = (Instant::now() + LEADER_TRANSFER_TIMEOUT, None);
+    while Instant::now() < deadline {
         // There is no response during an election.
-        if let Some(group) = sys::group(&api, ANSWER).await? {
-            let leader = version(&api, &group.leader).await?;
-            if group.leader == me || leader >= mine {
-                return Ok(older.map_or(Lead::New, Lead::TakenFrom));
+        if let Some(group) = sys::fetch_meta_group(&nats, META_GROUP_QUERY_TIMEOUT).await? {
+            let leader_version = server_version(&nats, &group.leader).await?;
+            if group.leader == local_node || leader_version >= local_version {
+                return Ok(older_leader.map_or(LeaderTransferOutcome::NotNeeded, LeaderTransferOutcome::TransferredFrom));
             }
-            if group.has_current(me) {
-                sys::step_down_for(&api, &node_tag(me), ORDER).await?;
-                older = Some(group.leader);
+            if group.has_current_member(local_node) {
+                sys::transfer_meta_leader_to_tag(&nats, &node_tag(local_node), REQUEST_TIMEOUT).await?;
+                older_leader = Some(group.leader);
             }
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
-    let why = format!("timed out after {} s", LIMIT.as_secs());
-    Err(Unanswered { what: "meta leadership transfer to this node".to_owned(), why })
+    let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
+    Err(RequestError { request: "meta leadership transfer to this node".to_owned(), cause })
 }
 
-async fn version(api: &Api, name: &str) -> Result<Option<Version>, Unanswered> {
-    Ok(sys::told(api, name, ORDER).await?.ver.parse().ok())
+async fn server_version(nats: &NatsClient, name: &str) -> Result<Option<NatsVersion>, RequestError> {
+    Ok(sys::fetch_server_info(nats, name, REQUEST_TIMEOUT).await?.ver.parse().ok())
 }

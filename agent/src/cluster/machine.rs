@@ -22,162 +22,162 @@
 use std::collections::BTreeSet;
 
 use forest_core::reason::Reason;
-use forest_core::secrets::{Duty, Record, Turn, may_join};
+use forest_core::secrets::{WitnessAssignment, ClusterRecord, JoinSlot, may_join};
 
-use crate::cluster::marker::{Marker, Phase};
-use crate::engine::store::Store;
+use crate::cluster::marker::{JoinMarker, JoinPhase};
+use crate::engine::store::StoreKind;
 use crate::fault::Fault;
-use crate::jetstream::sys::Group;
+use crate::jetstream::sys::MetaGroup;
 
 /// Minimum number of nodes that needs no witness.
-pub const ENOUGH: usize = 3;
+pub const MIN_NODES_WITHOUT_WITNESS: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Inputs<'a> {
-    pub me: &'a str,
+pub struct MembershipPlanInputs<'a> {
+    pub local_node: &'a str,
     /// The nodes of the forest: its registry entries, except those that were deliberately removed.
     pub nodes: &'a BTreeSet<String>,
     /// The cluster record, or `None` if it has never been read and is not cached.
-    pub record: Option<&'a Record>,
+    pub record: Option<&'a ClusterRecord>,
     /// Whether `record` and `nodes` were read from the share recently. Otherwise they come from the cache.
-    pub fresh: bool,
+    pub is_fresh: bool,
     /// This node's join marker.
-    pub marker: Option<&'a Marker>,
-    pub store: Store,
-    pub engine_runs: bool,
-    pub witness: WitnessState,
+    pub marker: Option<&'a JoinMarker>,
+    pub store: StoreKind,
+    pub engine_running: bool,
+    pub witness: LocalWitnessState,
     /// Whether another node reports a meta leader.
-    pub member_reports_leader: bool,
+    pub peer_reports_leader: bool,
     /// Holders of a join slot that have been unreachable for a long time or have held the slot for too long.
-    pub stale: &'a BTreeSet<String>,
+    pub stale_slot_holders: &'a BTreeSet<String>,
     /// Whether the founder's wait for a bootstrap peer has timed out.
-    pub overdue: bool,
+    pub bootstrap_peer_overdue: bool,
     /// Whether this node's server reports a meta leader.
-    pub own_reports_leader: bool,
+    pub local_reports_leader: bool,
     /// The meta group as reported by its leader, or `None` if there is no leader or it could not be queried.
-    pub group: Option<&'a Group>,
+    pub group: Option<&'a MetaGroup>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct WitnessState {
-    pub runs: bool,
+pub struct LocalWitnessState {
+    pub running: bool,
     /// Whether the assigned witness has a store on this node.
-    pub stored: bool,
+    pub has_store: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
+pub struct MembershipPlan {
     pub engine: EnginePlan,
     pub witness: WitnessPlan,
     /// The phase to write to the join marker before anything is started.
-    pub phase: Option<Phase>,
+    pub phase: Option<JoinPhase>,
     /// Whether this node has joined and must release its join slot.
-    pub ends_turn: bool,
+    pub releases_join_slot: bool,
     /// Whether this node is bootstrapping the meta group. Its servers then list no other nodes, except the one in
     /// `bootstrap_founder`.
-    pub alone: bool,
+    pub is_bootstrapping: bool,
     /// The founder, if this node is its bootstrap peer.
-    pub beside: Option<String>,
+    pub bootstrap_founder: Option<String>,
     /// Number of voters that the engine must expect while it joins.
-    pub expects: Option<usize>,
+    pub expected_voters: Option<usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnginePlan {
     Run,
     /// Acquire a join slot before starting, and revoke the slots of the listed nodes.
-    TakeTurn(Vec<String>),
+    AcquireJoinSlot(Vec<String>),
     /// Become the founder's bootstrap peer before starting.
-    Pair,
+    BecomeBootstrapPeer,
     /// Stop the engine and join later, because it has not joined yet and the named node now holds the join slot.
-    Yield(String),
+    YieldJoinSlot(String),
     /// Do not start the engine. A running engine is left alone.
-    Wait(Wait),
+    Wait(MembershipWait),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WitnessPlan {
     /// Change nothing, because it is unknown which node hosts the witness or whether it is still needed.
-    Leave,
+    NoChange,
     /// Stop any witness on this node and delete its store.
     Absent,
-    Run(Duty),
+    Run(WitnessAssignment),
     /// The witness is assigned to this node but cannot be started yet.
-    Wait(Wait),
+    Wait(MembershipWait),
     /// Assign the witness to this node.
-    Take,
+    AssignHere,
     /// Bootstrap with a witness on this node, because no bootstrap peer arrived or the named one is unreachable.
-    FallBack(Option<String>),
+    BootstrapWithWitness(Option<String>),
     /// Peer-remove the named former witness, which is still a voter but has no server. Only the meta leader's node does
     /// this.
-    RemoveGhost(String),
+    PeerRemoveOrphan(String),
     /// Mark the witness as retiring in the cluster record.
-    Retire(Duty),
+    MarkRetiring(WitnessAssignment),
     /// Make the witness step down, because it must not be the leader when it is removed.
-    StepDown(Duty),
+    StepDown(WitnessAssignment),
     /// Peer-remove the witness from the meta group.
-    Remove(Duty),
+    PeerRemove(WitnessAssignment),
     /// Stop the witness, which is no longer in the meta group.
-    Stop(Duty),
+    Stop(WitnessAssignment),
     /// Delete the stopped witness's assignment, and then its store.
-    Discharge(Duty),
+    Unassign(WitnessAssignment),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wait {
+pub enum MembershipWait {
     /// The forest's credentials have never been read.
-    Secrets,
+    CredentialsMissing,
     /// The store was written by a standalone server.
-    Standalone,
+    StandaloneStore,
     /// The store belongs to a previous forest with the same name.
-    OtherFounding,
+    BootstrapIdMismatch,
     /// The store is empty and no member reports a meta leader. Holds the founder's id.
-    Founder(String),
+    NoMetaLeader(String),
     /// This node is the founder, its store is empty and no member reports a meta leader. The forest's data may be lost.
-    FounderLost,
+    FounderStoreLost,
     /// This node is the founder and is waiting for a bootstrap peer.
-    Partner,
+    BootstrapPeer,
     /// The named node must finish joining first.
-    Turn(String),
+    JoinSlotHeld(String),
     /// The named witness has no store, and the meta group has no leader.
-    WitnessLost(String),
+    WitnessStoreLost(String),
 }
 
-impl Wait {
-    pub fn fault(&self) -> Fault {
+impl MembershipWait {
+    pub fn to_fault(&self) -> Fault {
         let (reason, message) = match self {
-            Self::Secrets => (
+            Self::CredentialsMissing => (
                 Reason::SecretsMissing,
                 "the forest's credentials have not been read from the share and are not cached".to_owned(),
             ),
-            Self::Standalone => (
+            Self::StandaloneStore => (
                 Reason::StandaloneStore,
                 "the JetStream store was written by a standalone server; the engine is not started on it, \
                  because joining a cluster would delete its streams"
                     .to_owned(),
             ),
-            Self::OtherFounding => (
-                Reason::OtherFounding,
+            Self::BootstrapIdMismatch => (
+                Reason::BootstrapMismatch,
                 "the JetStream store belongs to a previous forest with the same name".to_owned(),
             ),
-            Self::Founder(founder) => (
+            Self::NoMetaLeader(founder) => (
                 Reason::WaitsForFounder,
                 format!("the store is empty and no node reports a meta leader yet (founder: {founder})"),
             ),
-            Self::FounderLost => (
+            Self::FounderStoreLost => (
                 Reason::FounderLost,
                 "this node is the founder, but its store is empty and no node reports a meta leader".to_owned(),
             ),
-            Self::Partner => {
+            Self::BootstrapPeer => {
                 let message = "waiting for three nodes to register before bootstrapping the meta group";
                 return Fault::new(Reason::WaitsForFounder, message)
-                    .advise("wait; if they do not register in time, this node bootstraps with a witness");
+                    .with_remedy("wait; if they do not register in time, this node bootstraps with a witness");
             }
-            Self::Turn(node) => (
+            Self::JoinSlotHeld(node) => (
                 Reason::WaitsForFounder,
                 format!("waiting for {node} to join the meta group and release its join slot"),
             ),
-            Self::WitnessLost(name) => (
+            Self::WitnessStoreLost(name) => (
                 Reason::QuorumLost,
                 format!("the store of witness {name} is missing and the meta group has no leader"),
             ),
@@ -186,34 +186,34 @@ impl Wait {
     }
 }
 
-pub fn decide(inputs: &Inputs<'_>) -> Plan {
+pub fn plan_membership(inputs: &MembershipPlanInputs<'_>) -> MembershipPlan {
     let Some(record) = inputs.record else {
-        let engine = if inputs.engine_runs { EnginePlan::Run } else { EnginePlan::Wait(Wait::Secrets) };
-        let witness = WitnessPlan::Leave;
-        return Plan {
+        let engine = if inputs.engine_running { EnginePlan::Run } else { EnginePlan::Wait(MembershipWait::CredentialsMissing) };
+        let witness = WitnessPlan::NoChange;
+        return MembershipPlan {
             engine,
             witness,
             phase: None,
-            ends_turn: false,
-            alone: false,
-            beside: None,
-            expects: None,
+            releases_join_slot: false,
+            is_bootstrapping: false,
+            bootstrap_founder: None,
+            expected_voters: None,
         };
     };
-    let engine = engine(inputs, record);
-    let witness = witness(inputs, record, &engine);
-    let phase = phase(inputs, record, &engine);
+    let engine = plan_engine(inputs, record);
+    let witness = plan_witness(inputs, record, &engine);
+    let phase = next_marker_phase(inputs, record, &engine);
     // A NimsForest node cannot always query the meta leader. It is then enough that its server follows one.
-    let follows = inputs.group.map_or(inputs.own_reports_leader, |group| group.has_current(inputs.me));
-    let joined = inputs.engine_runs && follows;
-    let turn = record.joining.iter().find(|turn| turn.node == inputs.me);
-    let ends_turn = joined && inputs.fresh && turn.is_some();
+    let follows_leader = inputs.group.map_or(inputs.local_reports_leader, |group| group.has_current_member(inputs.local_node));
+    let joined = inputs.engine_running && follows_leader;
+    let slot = record.join_slots.iter().find(|slot| slot.node == inputs.local_node);
+    let releases_join_slot = joined && inputs.is_fresh && slot.is_some();
     // A bootstrap marker that is restored later must not cut a member off from its peers.
-    let is_made = inputs.engine_runs && inputs.own_reports_leader;
-    let expects = turn.and_then(|turn| turn.expects).filter(|_| !ends_turn);
-    let beside = (is_partner(inputs, record) && !is_made).then(|| record.founder.clone());
-    let alone = beside.is_some() || (founds(inputs, record) && !is_made);
-    Plan { engine, witness, phase, ends_turn, alone, beside, expects }
+    let is_bootstrapped = inputs.engine_running && inputs.local_reports_leader;
+    let expected_voters = slot.and_then(|slot| slot.expected_voters).filter(|_| !releases_join_slot);
+    let bootstrap_founder = (is_bootstrap_peer(inputs, record) && !is_bootstrapped).then(|| record.founder.clone());
+    let is_bootstrapping = bootstrap_founder.is_some() || (is_bootstrapping_founder(inputs, record) && !is_bootstrapped);
+    MembershipPlan { engine, witness, phase, releases_join_slot, is_bootstrapping, bootstrap_founder, expected_voters }
 }
 
 /// Returns the number of voters that a server expects when it joins a forest of `nodes` nodes. This is more than twice
@@ -222,248 +222,248 @@ pub fn decide(inputs: &Inputs<'_>) -> Plan {
 /// Returns `None` if the store is not new, and the server must then join alone. Such a store keeps the number from its
 /// first start, which is two for a bootstrap peer.
 #[must_use]
-pub fn expected(nodes: usize, is_new: bool) -> Option<usize> {
+pub fn expected_voter_count(nodes: usize, is_new: bool) -> Option<usize> {
     is_new.then_some(2 * (nodes + 4))
 }
 
 /// Returns the phase in the join marker, if the marker has the current bootstrap id.
-fn marked(inputs: &Inputs<'_>, record: &Record) -> Option<Phase> {
-    inputs.marker.filter(|marker| marker.founding == record.founding).map(|marker| marker.phase)
+fn marker_phase(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<JoinPhase> {
+    inputs.marker.filter(|marker| marker.bootstrap_id == record.bootstrap_id).map(|marker| marker.phase)
 }
 
 /// Returns whether this node may start servers on empty stores to bootstrap the meta group.
-fn founds(inputs: &Inputs<'_>, record: &Record) -> bool {
-    record.founder == inputs.me && marked(inputs, record) == Some(Phase::Founding)
+fn is_bootstrapping_founder(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+    record.founder == inputs.local_node && marker_phase(inputs, record) == Some(JoinPhase::Bootstrapping)
 }
 
 /// Returns whether this node is the bootstrap peer and has not been observed as a member yet.
-fn is_partner(inputs: &Inputs<'_>, record: &Record) -> bool {
-    record.partner() == Some(inputs.me) && marked(inputs, record) != Some(Phase::Member)
+fn is_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+    record.bootstrap_peer() == Some(inputs.local_node) && marker_phase(inputs, record) != Some(JoinPhase::Member)
 }
 
 /// Returns whether this node may become the bootstrap peer. That takes three nodes, because two would need a witness
 /// anyway.
-fn may_pair(inputs: &Inputs<'_>, record: &Record) -> bool {
-    let are_there = inputs.nodes.contains(&record.founder) && inputs.nodes.contains(inputs.me);
+fn may_become_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+    let both_registered = inputs.nodes.contains(&record.founder) && inputs.nodes.contains(inputs.local_node);
     let is_new = inputs.marker.is_none();
-    inputs.fresh && record.seeks_partner() && is_new && are_there && inputs.nodes.len() >= ENOUGH
+    inputs.is_fresh && record.needs_bootstrap_peer() && is_new && both_registered && inputs.nodes.len() >= MIN_NODES_WITHOUT_WITNESS
 }
 
 /// Returns whether this founder should give up on a bootstrap peer and start a witness. A peer that has voted is a
 /// member of the meta group, and a witness cannot replace it.
-fn falls_back(inputs: &Inputs<'_>, record: &Record) -> bool {
-    let is_late = record.partner().map_or(inputs.overdue, |partner| inputs.stale.contains(partner));
-    let has_voted = inputs.store == Store::Clustered || inputs.own_reports_leader;
-    record.is_pairing && founds(inputs, record) && is_late && !has_voted
+fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
+    let is_late = record.bootstrap_peer().map_or(inputs.bootstrap_peer_overdue, |peer| inputs.stale_slot_holders.contains(peer));
+    let has_voted = inputs.store == StoreKind::Clustered || inputs.local_reports_leader;
+    record.is_pair_bootstrap && is_bootstrapping_founder(inputs, record) && is_late && !has_voted
 }
 
-fn engine(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
-    let foreign = inputs.marker.is_some_and(|marker| marker.founding != record.founding);
+fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> EnginePlan {
+    let is_previous_forest = inputs.marker.is_some_and(|marker| marker.bootstrap_id != record.bootstrap_id);
     let member = match inputs.store {
-        Store::Clustered => true,
-        Store::Begun => marked(inputs, record) != Some(Phase::Joining),
-        Store::Empty | Store::Standalone => false,
+        StoreKind::Clustered => true,
+        StoreKind::NeverJoined => marker_phase(inputs, record) != Some(JoinPhase::Joining),
+        StoreKind::Empty | StoreKind::Standalone => false,
     };
     match inputs.store {
-        Store::Standalone => EnginePlan::Wait(Wait::Standalone),
-        Store::Clustered | Store::Begun if foreign => EnginePlan::Wait(Wait::OtherFounding),
+        StoreKind::Standalone => EnginePlan::Wait(MembershipWait::StandaloneStore),
+        StoreKind::Clustered | StoreKind::NeverJoined if is_previous_forest => EnginePlan::Wait(MembershipWait::BootstrapIdMismatch),
         // If started alone, the server would hold a failed election, and the next one follows 4 to 9 s later.
-        Store::Empty if founds(inputs, record) && record.seeks_partner() => EnginePlan::Wait(Wait::Partner),
-        _ if member || founds(inputs, record) => EnginePlan::Run,
-        _ if inputs.fresh && is_partner(inputs, record) => EnginePlan::Run,
-        _ if inputs.engine_runs => yields(inputs, record).map_or(EnginePlan::Run, EnginePlan::Yield),
-        _ if inputs.member_reports_leader && inputs.fresh => join(inputs, record),
-        _ if record.founder == inputs.me => EnginePlan::Wait(Wait::FounderLost),
-        _ if may_pair(inputs, record) => EnginePlan::Pair,
-        _ => EnginePlan::Wait(Wait::Founder(record.founder.clone())),
+        StoreKind::Empty if is_bootstrapping_founder(inputs, record) && record.needs_bootstrap_peer() => EnginePlan::Wait(MembershipWait::BootstrapPeer),
+        _ if member || is_bootstrapping_founder(inputs, record) => EnginePlan::Run,
+        _ if inputs.is_fresh && is_bootstrap_peer(inputs, record) => EnginePlan::Run,
+        _ if inputs.engine_running => competing_slot_holder(inputs, record).map_or(EnginePlan::Run, EnginePlan::YieldJoinSlot),
+        _ if inputs.peer_reports_leader && inputs.is_fresh => plan_join(inputs, record),
+        _ if record.founder == inputs.local_node => EnginePlan::Wait(MembershipWait::FounderStoreLost),
+        _ if may_become_bootstrap_peer(inputs, record) => EnginePlan::BecomeBootstrapPeer,
+        _ => EnginePlan::Wait(MembershipWait::NoMetaLeader(record.founder.clone())),
     }
 }
 
 /// Returns the node that holds the join slot if this node's server is still trying to join without one. Two such
 /// servers could form a meta group of their own.
-fn yields(inputs: &Inputs<'_>, record: &Record) -> Option<String> {
-    let joining = marked(inputs, record) == Some(Phase::Joining) && !inputs.own_reports_leader;
-    let mine = record.joining.iter().any(|turn| turn.node == inputs.me);
-    let other = record.joining.first().filter(|_| inputs.fresh && joining && !mine);
-    other.map(|turn| turn.node.clone())
+fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<String> {
+    let joining = marker_phase(inputs, record) == Some(JoinPhase::Joining) && !inputs.local_reports_leader;
+    let holds_slot = record.join_slots.iter().any(|slot| slot.node == inputs.local_node);
+    let other = record.join_slots.first().filter(|_| inputs.is_fresh && joining && !holds_slot);
+    other.map(|slot| slot.node.clone())
 }
 
 /// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot.
-fn join(inputs: &Inputs<'_>, record: &Record) -> EnginePlan {
-    let is_over = |turn: &Turn| inputs.stale.contains(&turn.node) || !inputs.nodes.contains(&turn.node);
-    if record.joining.iter().any(|turn| turn.node == inputs.me) {
+fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> EnginePlan {
+    let is_expired = |slot: &JoinSlot| inputs.stale_slot_holders.contains(&slot.node) || !inputs.nodes.contains(&slot.node);
+    if record.join_slots.iter().any(|slot| slot.node == inputs.local_node) {
         return EnginePlan::Run;
     }
-    let (over, at_it): (Vec<_>, Vec<_>) = record.joining.iter().cloned().partition(is_over);
-    match at_it.first() {
-        Some(turn) if !may_join(expected(inputs.nodes.len(), inputs.store == Store::Empty), &at_it) => {
-            EnginePlan::Wait(Wait::Turn(turn.node.clone()))
+    let (expired, active): (Vec<_>, Vec<_>) = record.join_slots.iter().cloned().partition(is_expired);
+    match active.first() {
+        Some(slot) if !may_join(expected_voter_count(inputs.nodes.len(), inputs.store == StoreKind::Empty), &active) => {
+            EnginePlan::Wait(MembershipWait::JoinSlotHeld(slot.node.clone()))
         }
-        _ => EnginePlan::TakeTurn(over.into_iter().map(|turn| turn.node).collect()),
+        _ => EnginePlan::AcquireJoinSlot(expired.into_iter().map(|slot| slot.node).collect()),
     }
 }
 
-fn phase(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> Option<Phase> {
-    let before = marked(inputs, record);
+fn next_marker_phase(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord, engine: &EnginePlan) -> Option<JoinPhase> {
+    let previous = marker_phase(inputs, record);
     if *engine != EnginePlan::Run {
         return None;
     }
-    let due = if inputs.engine_runs && inputs.own_reports_leader {
-        Phase::Member
-    } else if inputs.store == Store::Empty && !inputs.engine_runs && !founds(inputs, record) {
-        Phase::Joining
+    let desired = if inputs.engine_running && inputs.local_reports_leader {
+        JoinPhase::Member
+    } else if inputs.store == StoreKind::Empty && !inputs.engine_running && !is_bootstrapping_founder(inputs, record) {
+        JoinPhase::Joining
     } else {
         return None;
     };
-    (before != Some(due)).then_some(due)
+    (previous != Some(desired)).then_some(desired)
 }
 
-fn witness(inputs: &Inputs<'_>, record: &Record, engine: &EnginePlan) -> WitnessPlan {
-    if let Some(ghost) = ghost(inputs, record) {
-        return WitnessPlan::RemoveGhost(ghost);
+fn plan_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord, engine: &EnginePlan) -> WitnessPlan {
+    if let Some(orphan) = orphaned_witness(inputs, record) {
+        return WitnessPlan::PeerRemoveOrphan(orphan);
     }
-    let staying = staying(inputs.nodes, record);
-    let few = staying.len() < ENOUGH && staying.contains(inputs.me);
-    if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node == inputs.me)
-        && let Some(duty) = &leaving.witness
+    let remaining = remaining_nodes(inputs.nodes, record);
+    let needs_witness = remaining.len() < MIN_NODES_WITHOUT_WITNESS && remaining.contains(inputs.local_node);
+    if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node == inputs.local_node)
+        && let Some(assignment) = &leaving.witness
     {
-        return hand_over(inputs, record, duty.clone(), &staying);
+        return plan_leaving_witness(inputs, record, assignment.clone(), &remaining);
     }
-    let Some(duty) = record.witness.clone() else {
-        return match inputs.fresh {
-            true if falls_back(inputs, record) => WitnessPlan::FallBack(record.partner().map(str::to_owned)),
-            true if few && inputs.group.is_some() => WitnessPlan::Take,
+    let Some(assignment) = record.witness.clone() else {
+        return match inputs.is_fresh {
+            true if should_fall_back_to_witness(inputs, record) => WitnessPlan::BootstrapWithWitness(record.bootstrap_peer().map(str::to_owned)),
+            true if needs_witness && inputs.group.is_some() => WitnessPlan::AssignHere,
             true => WitnessPlan::Absent,
-            false => WitnessPlan::Leave,
+            false => WitnessPlan::NoChange,
         };
     };
-    let handed_on =
-        record.leaving.as_ref().is_some_and(|leaving| leaving.node == duty.node && leaving.witness.is_none());
-    if few && handed_on && inputs.fresh && inputs.group.is_some() {
-        return WitnessPlan::Take;
+    let host_is_leaving =
+        record.leaving.as_ref().is_some_and(|leaving| leaving.node == assignment.node && leaving.witness.is_none());
+    if needs_witness && host_is_leaving && inputs.is_fresh && inputs.group.is_some() {
+        return WitnessPlan::AssignHere;
     }
-    if duty.node != inputs.me {
-        return if inputs.fresh { WitnessPlan::Absent } else { WitnessPlan::Leave };
+    if assignment.node != inputs.local_node {
+        return if inputs.is_fresh { WitnessPlan::Absent } else { WitnessPlan::NoChange };
     }
-    if let Some(group) = inputs.group.filter(|_| inputs.fresh) {
-        let out = duty.retiring && !group.has(&duty.name);
-        match enough(&staying, group) {
-            true if !duty.retiring => return WitnessPlan::Retire(duty),
+    if let Some(group) = inputs.group.filter(|_| inputs.is_fresh) {
+        let is_peer_removed = assignment.retiring && !group.has_member(&assignment.name);
+        match has_enough_current_nodes(&remaining, group) {
+            true if !assignment.retiring => return WitnessPlan::MarkRetiring(assignment),
             // A witness that is already peer-removed is useless even if the forest has shrunk again. A new one replaces
             // it.
-            enough if enough || out => return retire(duty, group, inputs.witness),
+            has_enough if has_enough || is_peer_removed => return plan_witness_retirement(assignment, group, inputs.witness),
             _ => {}
         }
     }
-    if inputs.witness.runs {
-        return WitnessPlan::Run(duty);
+    if inputs.witness.running {
+        return WitnessPlan::Run(assignment);
     }
-    let leader = inputs.member_reports_leader || inputs.own_reports_leader;
-    let at_it = record.joining.iter().find(|turn| !inputs.stale.contains(&turn.node));
+    let has_leader = inputs.peer_reports_leader || inputs.local_reports_leader;
+    let active = record.join_slots.iter().find(|slot| !inputs.stale_slot_holders.contains(&slot.node));
     match engine {
-        EnginePlan::Wait(wait @ (Wait::Standalone | Wait::OtherFounding)) => WitnessPlan::Wait(wait.clone()),
-        _ if inputs.witness.stored
-            || founds(inputs, record)
-            || (inputs.fresh && leader && at_it.is_none()) =>
+        EnginePlan::Wait(wait @ (MembershipWait::StandaloneStore | MembershipWait::BootstrapIdMismatch)) => WitnessPlan::Wait(wait.clone()),
+        _ if inputs.witness.has_store
+            || is_bootstrapping_founder(inputs, record)
+            || (inputs.is_fresh && has_leader && active.is_none()) =>
         {
-            WitnessPlan::Run(duty)
+            WitnessPlan::Run(assignment)
         }
         // The meta group works without the witness, which may have been removed since the record was last read.
-        _ if leader && !inputs.fresh => WitnessPlan::Leave,
-        _ => match at_it.filter(|_| leader) {
-            Some(turn) => WitnessPlan::Wait(Wait::Turn(turn.node.clone())),
-            None => WitnessPlan::Wait(Wait::WitnessLost(duty.name)),
+        _ if has_leader && !inputs.is_fresh => WitnessPlan::NoChange,
+        _ => match active.filter(|_| has_leader) {
+            Some(slot) => WitnessPlan::Wait(MembershipWait::JoinSlotHeld(slot.node.clone())),
+            None => WitnessPlan::Wait(MembershipWait::WitnessStoreLost(assignment.name)),
         },
     }
 }
 
 /// Returns a previous witness that the meta group still counts as a voter.
-fn ghost(inputs: &Inputs<'_>, record: &Record) -> Option<String> {
-    let group = inputs.group.filter(|group| inputs.fresh && group.leader == inputs.me)?;
-    let recorded = |name: &str| record.witness.as_ref().is_some_and(|duty| duty.name == name);
-    let left_over = |name: &str| name.starts_with("w-") && !recorded(name) && !inputs.nodes.contains(name);
-    let ghost = group.members.iter().find(|member| left_over(&member.name) && !member.current)?;
-    enough(&staying(inputs.nodes, record), group).then(|| ghost.name.clone())
+fn orphaned_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<String> {
+    let group = inputs.group.filter(|group| inputs.is_fresh && group.leader == inputs.local_node)?;
+    let recorded = |name: &str| record.witness.as_ref().is_some_and(|assignment| assignment.name == name);
+    let is_leftover = |name: &str| name.starts_with("w-") && !recorded(name) && !inputs.nodes.contains(name);
+    let orphan = group.members.iter().find(|member| is_leftover(&member.name) && !member.current)?;
+    has_enough_current_nodes(&remaining_nodes(inputs.nodes, record), group).then(|| orphan.name.clone())
 }
 
-pub fn staying(nodes: &BTreeSet<String>, record: &Record) -> BTreeSet<String> {
-    let leaves = |node: &&String| record.leaving.as_ref().is_some_and(|leaving| leaving.node == **node);
-    nodes.iter().filter(|node| !leaves(node)).cloned().collect()
+pub fn remaining_nodes(nodes: &BTreeSet<String>, record: &ClusterRecord) -> BTreeSet<String> {
+    let is_leaving = |node: &&String| record.leaving.as_ref().is_some_and(|leaving| leaving.node == **node);
+    nodes.iter().filter(|node| !is_leaving(node)).cloned().collect()
 }
 
 /// Returns the witness assignment that concerns `local_node`: its previous one while it is leaving, and otherwise the
 /// current one.
-pub fn kept_duty<'a>(record: &'a Record, me: &str) -> Option<&'a Duty> {
-    let leaving = record.leaving.as_ref().filter(|leaving| leaving.node == me);
+pub fn witness_assignment_for<'a>(record: &'a ClusterRecord, local_node: &str) -> Option<&'a WitnessAssignment> {
+    let leaving = record.leaving.as_ref().filter(|leaving| leaving.node == local_node);
     leaving.and_then(|leaving| leaving.witness.as_ref()).or(record.witness.as_ref())
 }
 
 /// Returns whether the witness `name` can be removed, because enough nodes remain or another witness has replaced it.
-pub fn spares(staying: &BTreeSet<String>, record: &Record, group: &Group, name: &str) -> bool {
-    let heir = record.witness.as_ref().filter(|heir| heir.name != name);
-    enough(staying, group)
-        || (heir.is_some_and(|heir| group.has_current(&heir.name)) && survives(group, name))
+pub fn can_remove_witness(remaining: &BTreeSet<String>, record: &ClusterRecord, group: &MetaGroup, name: &str) -> bool {
+    let successor = record.witness.as_ref().filter(|successor| successor.name != name);
+    has_enough_current_nodes(remaining, group)
+        || (successor.is_some_and(|successor| group.has_current_member(&successor.name)) && keeps_quorum_without(group, name))
 }
 
 /// Returns whether the meta group keeps its quorum without `name`. If another voter is down, `name` may be needed.
-fn survives(group: &Group, name: &str) -> bool {
-    let rest = group.members.iter().filter(|member| member.name != name);
+fn keeps_quorum_without(group: &MetaGroup, name: &str) -> bool {
+    let other_members = group.members.iter().filter(|member| member.name != name);
     let (current, all) =
-        rest.fold((0, 0), |(current, all), member| (current + usize::from(member.current), all + 1));
+        other_members.fold((0, 0), |(current, all), member| (current + usize::from(member.current), all + 1));
     current * 2 > all
 }
 
 /// Plans the witness of a leaving node after it was reassigned. It keeps running until its successor is in the meta
 /// group.
-fn hand_over(inputs: &Inputs<'_>, record: &Record, duty: Duty, staying: &BTreeSet<String>) -> WitnessPlan {
-    let Some(group) = inputs.group.filter(|_| inputs.fresh) else {
-        let there = inputs.witness.runs || inputs.witness.stored;
-        return if there { WitnessPlan::Run(duty) } else { WitnessPlan::Leave };
+fn plan_leaving_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord, assignment: WitnessAssignment, remaining: &BTreeSet<String>) -> WitnessPlan {
+    let Some(group) = inputs.group.filter(|_| inputs.is_fresh) else {
+        let exists = inputs.witness.running || inputs.witness.has_store;
+        return if exists { WitnessPlan::Run(assignment) } else { WitnessPlan::NoChange };
     };
-    if spares(staying, record, group, &duty.name) {
-        return retire(duty, group, inputs.witness);
+    if can_remove_witness(remaining, record, group, &assignment.name) {
+        return plan_witness_retirement(assignment, group, inputs.witness);
     }
-    if inputs.witness.runs || inputs.witness.stored { WitnessPlan::Run(duty) } else { WitnessPlan::Leave }
+    if inputs.witness.running || inputs.witness.has_store { WitnessPlan::Run(assignment) } else { WitnessPlan::NoChange }
 }
 
 /// Returns whether there are enough nodes to need no witness, and all of them are current.
-pub fn enough(nodes: &BTreeSet<String>, group: &Group) -> bool {
-    nodes.len() >= ENOUGH && nodes.iter().all(|node| group.has_current(node))
+pub fn has_enough_current_nodes(nodes: &BTreeSet<String>, group: &MetaGroup) -> bool {
+    nodes.len() >= MIN_NODES_WITHOUT_WITNESS && nodes.iter().all(|node| group.has_current_member(node))
 }
 
-fn retire(duty: Duty, group: &Group, witness: WitnessState) -> WitnessPlan {
-    if group.leader == duty.name {
-        WitnessPlan::StepDown(duty)
-    } else if group.has(&duty.name) {
-        WitnessPlan::Remove(duty)
-    } else if witness.runs {
-        WitnessPlan::Stop(duty)
+fn plan_witness_retirement(assignment: WitnessAssignment, group: &MetaGroup, witness: LocalWitnessState) -> WitnessPlan {
+    if group.leader == assignment.name {
+        WitnessPlan::StepDown(assignment)
+    } else if group.has_member(&assignment.name) {
+        WitnessPlan::PeerRemove(assignment)
+    } else if witness.running {
+        WitnessPlan::Stop(assignment)
     } else {
-        WitnessPlan::Discharge(duty)
+        WitnessPlan::Unassign(assignment)
     }
 }
 
 /// The action to take on the cluster record on the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SecretsDue {
+pub enum ClusterRecordAction {
     /// Do nothing, because the record exists.
     Nothing,
     /// Restore the record from the local cache.
-    PutBack,
+    RestoreFromCache,
     /// Bootstrap the forest by creating the record.
-    Found,
+    Bootstrap,
     /// Refuse, because the record is lost but other nodes use its credentials. New credentials would split the forest.
     Refuse,
 }
 
 /// Decides what to do about the cluster record. `on_share` and `in_cache` say whether the share and the local cache
 /// have one. `has_other_nodes` says whether other nodes are registered.
-pub fn secrets_due(shared: bool, kept: bool, others: bool) -> SecretsDue {
-    match (shared, kept, others) {
-        (true, _, _) => SecretsDue::Nothing,
-        (false, true, _) => SecretsDue::PutBack,
-        (false, false, false) => SecretsDue::Found,
-        (false, false, true) => SecretsDue::Refuse,
+pub fn plan_cluster_record(on_share: bool, in_cache: bool, has_other_nodes: bool) -> ClusterRecordAction {
+    match (on_share, in_cache, has_other_nodes) {
+        (true, _, _) => ClusterRecordAction::Nothing,
+        (false, true, _) => ClusterRecordAction::RestoreFromCache,
+        (false, false, false) => ClusterRecordAction::Bootstrap,
+        (false, false, true) => ClusterRecordAction::Refuse,
     }
 }
 

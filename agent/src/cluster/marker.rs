@@ -10,35 +10,35 @@
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::state::{File, Kept, StateFile};
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 /// This node's progress towards meta group membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum JoinPhase {
     /// The node is bootstrapping the meta group, or is about to.
-    Founding,
+    Bootstrapping,
     /// The server was started to join an existing meta group.
     Joining,
     Member,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Marker {
+pub struct JoinMarker {
     /// The bootstrap id from the cluster record.
-    pub founding: String,
-    pub phase: Phase,
+    pub bootstrap_id: String,
+    pub phase: JoinPhase,
 }
 
-impl Kept for Marker {
-    const FILE: File = File::Cluster;
+impl Persisted for JoinMarker {
+    const KIND: StateFileKind = StateFileKind::JoinMarker;
 }
 
-pub type MarkerFile = StateFile<Marker>;
+pub type JoinMarkerFile = StateFile<JoinMarker>;
 
-impl MarkerFile {
+impl JoinMarkerFile {
     /// Writes the phase. It is durable when this returns.
-    pub fn note(&self, founding: &str, phase: Phase) -> Result<(), Fault> {
-        self.write(&Marker { founding: founding.to_owned(), phase })
+    pub fn write_phase(&self, bootstrap_id: &str, phase: JoinPhase) -> Result<(), Fault> {
+        self.write(&JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase })
     }
 }

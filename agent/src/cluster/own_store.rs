@@ -19,37 +19,37 @@ use jiff::Timestamp;
 use rustix::fs::OFlags;
 use serde::{Deserialize, Serialize};
 
-use crate::child::Gate;
-use crate::cluster::door::Door;
-use crate::cluster::marker::{MarkerFile, Phase};
+use crate::child::PreStartHook;
+use crate::cluster::door::ClientGate;
+use crate::cluster::marker::{JoinMarkerFile, JoinPhase};
 use crate::engine::nats_server;
-use crate::engine::plain::Inside;
-use crate::engine::program::Versions;
-use crate::engine::store::{self, Store};
-use crate::engine::writer::Written;
-use crate::fault::{Fault, chain};
+use crate::engine::plain::EmbeddedVersion;
+use crate::engine::program::VersionCache;
+use crate::engine::store::{self, StoreKind};
+use crate::engine::writer::DowngradeGuard;
+use crate::fault::{Fault, format_chain};
 use crate::files;
 use crate::jetstream::sys::peer_id;
-use crate::jetstream::version::needs_door;
-use crate::settings::{EngineKind, Settings};
+use crate::jetstream::version::needs_client_gate;
+use crate::settings::{EngineKind, AgentSettings};
 use crate::share::mountinfo;
-use crate::state::{self, Kept, StateFile};
+use crate::state::{self, Persisted, StateFile};
 
 mod judge;
 
-pub use judge::Wrong;
-use judge::{Found, judge};
+pub use judge::StoreMismatch;
+use judge::{StoreEvidence, verify_store};
 
 /// Name of the store marker in `engine.data_dir`.
-const MARK: &str = "forest-store.json";
+const STORE_MARKER_FILE: &str = "forest-store.json";
 /// Path of the meta group's peer list, relative to a `store_dir`.
-const PEERS: &str = "jetstream/$SYS/_js_/_meta_/peers.idx";
+const META_PEERS_PATH: &str = "jetstream/$SYS/_js_/_meta_/peers.idx";
 /// Maximum size of the store marker in bytes.
-const MOST: u64 = 64 << 10;
+const MAX_MARKER_BYTES: u64 = 64 << 10;
 
 /// The identity marker inside a store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Mark {
+struct StoreMarker {
     id: String,
     forest_id: String,
     node_id: String,
@@ -58,36 +58,36 @@ struct Mark {
 
 /// The node's record of its store, kept in `state_dir`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Twin {
+pub(crate) struct StoreRecord {
     id: String,
     /// Number of engine starts. It is 0 after the operator has accepted an empty store and before the next start.
     starts: u64,
     data_dir: PathBuf,
     /// The store's file system, if it was not the root file system.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    volume: Option<Volume>,
+    volume: Option<StoreVolume>,
     /// Time at which the operator accepted the loss of the previous store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    accepted: Option<Timestamp>,
+    loss_accepted_at: Option<Timestamp>,
 }
 
-impl Kept for Twin {
-    const FILE: state::File = state::File::Store;
+impl Persisted for StoreRecord {
+    const KIND: state::StateFileKind = state::StateFileKind::StoreIdentity;
 }
 
 /// A file system other than the root file system, as described by `mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Volume {
+struct StoreVolume {
     mountpoint: PathBuf,
     source: String,
 }
 
 /// The store of this node's engine.
 #[derive(Debug, Clone)]
-pub struct OwnStore {
+pub struct StoreIdentity {
     data_dir: PathBuf,
-    twin: StateFile<Twin>,
-    marker: MarkerFile,
+    record_file: StateFile<StoreRecord>,
+    join_marker: JoinMarkerFile,
     forest: ForestId,
     node: NodeId,
     kind: EngineKind,
@@ -97,32 +97,32 @@ pub struct OwnStore {
 ///
 /// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
 /// standby server. It then closes the client gate if the version needs that, and counts the start.
-pub fn engine_gate(settings: &Settings, versions: &Versions) -> Gate {
-    let (own, written) = (OwnStore::new(settings), Written::by_engine(settings, versions));
-    let inside = (settings.engine.kind == EngineKind::Nimsforest).then(|| Inside::new(settings, versions));
-    let (config, door) = (settings.runtime_dir.join(nats_server::FILE_NAME), Door::new(settings));
+pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &VersionCache) -> PreStartHook {
+    let (identity, downgrade_guard) = (StoreIdentity::new(settings), DowngradeGuard::for_engine(settings, versions));
+    let embedded_version = (settings.engine.kind == EngineKind::Nimsforest).then(|| EmbeddedVersion::new(settings, versions));
+    let (config, gate) = (settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME), ClientGate::new(settings));
     let versions = versions.clone();
-    Gate::new(move |command| {
-        own.check()?;
-        let by_server = command.args.iter().any(|arg| *arg == *config);
-        if let Some(inside) = inside.as_ref().filter(|_| by_server) {
-            inside.admits(&command.program)?;
+    PreStartHook::new(move |command| {
+        identity.check()?;
+        let is_nats_server = command.args.iter().any(|arg| *arg == *config);
+        if let Some(embedded_version) = embedded_version.as_ref().filter(|_| is_nats_server) {
+            embedded_version.check_standby(&command.binary)?;
         }
-        let written = if by_server { written.by_server() } else { written.clone() };
-        written.begins(&command.program)?;
-        if by_server && versions.of(&command.program, EngineKind::NatsServer)?.is_some_and(needs_door) {
-            door.shut()?;
+        let downgrade_guard = if is_nats_server { downgrade_guard.for_standby() } else { downgrade_guard.clone() };
+        downgrade_guard.check_and_record(&command.binary)?;
+        if is_nats_server && versions.version_of(&command.binary, EngineKind::NatsServer)?.is_some_and(needs_client_gate) {
+            gate.close()?;
         }
-        own.begins()
+        identity.record_start()
     })
 }
 
-impl OwnStore {
-    pub fn new(settings: &Settings) -> Self {
+impl StoreIdentity {
+    pub fn new(settings: &AgentSettings) -> Self {
         Self {
             data_dir: settings.engine.data_dir.clone(),
-            twin: StateFile::new(settings),
-            marker: MarkerFile::new(settings),
+            record_file: StateFile::new(settings),
+            join_marker: JoinMarkerFile::new(settings),
             forest: settings.forest.clone(),
             node: settings.node.clone(),
             kind: settings.engine.kind,
@@ -135,25 +135,25 @@ impl OwnStore {
     /// # Errors
     /// Fails with `store_missing` or `store_mismatch` for the wrong store, and with `data_dir` if it cannot be inspected.
     pub fn check(&self) -> Result<bool, Fault> {
-        let twin = self.twin.read();
-        let wrong = match self.judge(twin.as_ref())? {
-            Ok(marked) => return Ok(marked),
-            Err(wrong) => wrong,
+        let record = self.record_file.read();
+        let mismatch = match self.verify(record.as_ref())? {
+            Ok(is_recorded) => return Ok(is_recorded),
+            Err(mismatch) => mismatch,
         };
-        Err(self.fault(&wrong, twin.as_ref()))
+        Err(self.mismatch_fault(&mismatch, record.as_ref()))
     }
 
-    fn judge(&self, twin: Option<&Twin>) -> Result<Result<bool, Wrong>, Fault> {
-        let mark = self.mark()?;
-        let store = store::look(&self.data_dir)?;
-        Ok(judge(&Found {
-            twin,
-            mark: mark.as_ref(),
+    fn verify(&self, record: Option<&StoreRecord>) -> Result<Result<bool, StoreMismatch>, Fault> {
+        let store_marker = self.read_marker()?;
+        let store = store::classify(&self.data_dir)?;
+        Ok(verify_store(&StoreEvidence {
+            record,
+            marker: store_marker.as_ref(),
             store,
-            me: (self.forest.as_str(), self.node.as_str()),
-            was_member: self.marker.read().is_some_and(|marker| marker.phase == Phase::Member),
-            counted: store == Store::Empty || self.is_counted(),
-            apart: volume(&self.data_dir).is_some(),
+            local_ids: (self.forest.as_str(), self.node.as_str()),
+            was_member: self.join_marker.read().is_some_and(|marker| marker.phase == JoinPhase::Member),
+            listed_in_meta_group: store == StoreKind::Empty || self.is_listed_in_meta_group(),
+            on_separate_volume: separate_volume(&self.data_dir).is_some(),
         }))
     }
 
@@ -161,85 +161,85 @@ impl OwnStore {
     ///
     /// # Errors
     /// Fails with `data_dir` or `state_dir` if a file cannot be written.
-    pub fn begins(&self) -> Result<(), Fault> {
-        self.write(1)
+    pub fn record_start(&self) -> Result<(), Fault> {
+        self.write_identity_files(1)
     }
 
     /// Restores a lost store marker or `store.json` while the server runs, without counting a start.
-    pub fn runs(&self) -> Result<(), Fault> {
-        self.write(0)
+    pub fn restore_identity_files(&self) -> Result<(), Fault> {
+        self.write_identity_files(0)
     }
 
-    fn write(&self, more: u64) -> Result<(), Fault> {
-        let (mark, twin) = (self.mark()?, self.twin.read());
-        let mine = mark.filter(|mark| self.is_mine(mark));
-        let known = twin.as_ref().map(|twin| (twin.id.clone(), twin.starts));
-        let known = known.into_iter().chain(mine.map(|mark| (mark.id, mark.starts)));
+    fn write_identity_files(&self, new_starts: u64) -> Result<(), Fault> {
+        let (marker, record) = (self.read_marker()?, self.record_file.read());
+        let own_marker = marker.filter(|marker| self.is_own_marker(marker));
+        let candidates = record.as_ref().map(|record| (record.id.clone(), record.starts));
+        let candidates = candidates.into_iter().chain(own_marker.map(|marker| (marker.id, marker.starts)));
         // If the old store returns after an empty one was accepted in its place, it keeps its own id.
-        let (id, starts) = known.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (fresh_id(), 0));
-        let starts = starts.saturating_add(more).max(1);
-        let mark = Mark {
+        let (id, starts) = candidates.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (new_store_id(), 0));
+        let starts = starts.saturating_add(new_starts).max(1);
+        let marker = StoreMarker {
             id: id.clone(),
             forest_id: self.forest.to_string(),
             node_id: self.node.to_string(),
             starts,
         };
-        let twin = Twin {
+        let record = StoreRecord {
             id,
             starts,
             data_dir: self.data_dir.clone(),
-            volume: volume(&self.data_dir),
-            accepted: twin.and_then(|twin| twin.accepted),
+            volume: separate_volume(&self.data_dir),
+            loss_accepted_at: record.and_then(|record| record.loss_accepted_at),
         };
         // Write the marker first, because `store.json` without it would indicate a missing store.
-        put(&self.data_dir.join(MARK), &mark)?;
-        self.twin.write(&twin)
+        write_marker_file(&self.data_dir.join(STORE_MARKER_FILE), &marker)?;
+        self.record_file.write(&record)
     }
 
     /// Records that the operator has accepted the permanent loss of the store. The node then joins like a new one.
     pub fn accept_loss(&self) -> Result<(), Fault> {
-        let twin = Twin {
-            id: fresh_id(),
+        let record = StoreRecord {
+            id: new_store_id(),
             starts: 0,
             data_dir: self.data_dir.clone(),
             volume: None,
-            accepted: Some(Timestamp::now()),
+            loss_accepted_at: Some(Timestamp::now()),
         };
         // Remove the join marker last, so that the store still counts as missing if the process is killed in between.
-        self.twin.write(&twin)?;
-        self.marker.remove()
+        self.record_file.write(&record)?;
+        self.join_marker.remove()
     }
 
     /// Returns when the operator accepted the loss of the previous store, as long as the losses have not been reported
     /// yet.
-    pub fn accepted(&self) -> Option<Timestamp> {
-        self.twin.read()?.accepted
+    pub fn loss_accepted_at(&self) -> Option<Timestamp> {
+        self.record_file.read()?.loss_accepted_at
     }
 
     /// Records that the losses have been reported to the operator.
-    pub fn settle(&self) -> Result<(), Fault> {
-        let Some(twin) = self.twin.read() else { return Ok(()) };
-        self.twin.write(&Twin { accepted: None, ..twin })
+    pub fn mark_loss_reported(&self) -> Result<(), Fault> {
+        let Some(record) = self.record_file.read() else { return Ok(()) };
+        self.record_file.write(&StoreRecord { loss_accepted_at: None, ..record })
     }
 
     /// Deletes the record of the store after the store was removed on purpose.
-    pub fn forget(&self) -> Result<(), Fault> {
-        self.twin.remove()
+    pub fn delete_record(&self) -> Result<(), Fault> {
+        self.record_file.remove()
     }
 
-    fn mark(&self) -> Result<Option<Mark>, Fault> {
-        let path = self.data_dir.join(MARK);
-        read(&path)
+    fn read_marker(&self) -> Result<Option<StoreMarker>, Fault> {
+        let path = self.data_dir.join(STORE_MARKER_FILE);
+        read_marker_file(&path)
             .map_err(|err| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display())))
     }
 
-    fn is_mine(&self, mark: &Mark) -> bool {
-        (mark.forest_id.as_str(), mark.node_id.as_str()) == (self.forest.as_str(), self.node.as_str())
+    fn is_own_marker(&self, marker: &StoreMarker) -> bool {
+        (marker.forest_id.as_str(), marker.node_id.as_str()) == (self.forest.as_str(), self.node.as_str())
     }
 
     /// Returns whether the store's meta group lists this node. Returns `true` if that cannot be determined.
-    fn is_counted(&self) -> bool {
-        let Ok(peers) = fs::read(self.data_dir.join(PEERS)) else { return true };
+    fn is_listed_in_meta_group(&self) -> bool {
+        let Ok(peers) = fs::read(self.data_dir.join(META_PEERS_PATH)) else { return true };
         // The file has the expected and actual peer counts, 4 bytes each, followed by the peer ids.
         let ids = peers.get(8..).unwrap_or_default().chunks_exact(8);
         self.kind == EngineKind::Nimsforest
@@ -247,67 +247,67 @@ impl OwnStore {
             || ids.into_iter().any(|id| id == peer_id(self.node.as_str()).as_bytes())
     }
 
-    fn fault(&self, wrong: &Wrong, twin: Option<&Twin>) -> Fault {
+    fn mismatch_fault(&self, mismatch: &StoreMismatch, record: Option<&StoreRecord>) -> Fault {
         let dir = self.data_dir.display();
-        let moved = twin.filter(|twin| twin.data_dir != self.data_dir);
-        let lay = twin.and_then(|twin| twin.volume.as_ref()).map_or(String::new(), |volume| {
+        let moved_record = record.filter(|record| record.data_dir != self.data_dir);
+        let volume_note = record.and_then(|record| record.volume.as_ref()).map_or(String::new(), |volume| {
             format!("; this node's store was on {}, mounted at {}", volume.source, volume.mountpoint.display())
         });
-        let by_hand = format!(
+        let remedy = format!(
             "mount the correct volume and the agent continues automatically; if this is the correct store \
              (for example, restored from a backup), delete {}",
-            self.twin.path().display()
+            self.record_file.path().display()
         );
-        match (wrong, moved) {
-            (Wrong::Gone | Wrong::Emptied, Some(twin)) => {
-                let old = twin.data_dir.display();
+        match (mismatch, moved_record) {
+            (StoreMismatch::Missing | StoreMismatch::Emptied, Some(record)) => {
+                let old = record.data_dir.display();
                 let message = format!(
                     "no store in {dir}, which agent.yaml now specifies; this node's store was in {old}"
                 );
                 Fault::new(Reason::StoreMissing, message)
-                    .advise(format!("move the contents of {old} to {dir}; {LOST}"))
+                    .with_remedy(format!("move the contents of {old} to {dir}; {LOST_STORE_REMEDY}"))
             }
-            (Wrong::Gone, None) => {
-                let message = format!("this node's store is missing from {dir}{lay}");
+            (StoreMismatch::Missing, None) => {
+                let message = format!("this node's store is missing from {dir}{volume_note}");
                 Fault::new(Reason::StoreMissing, message)
             }
-            (Wrong::Emptied, None) => {
+            (StoreMismatch::Emptied, None) => {
                 let message = format!("this node's store in {dir} was emptied: only its marker file remains");
                 Fault::new(Reason::StoreMissing, message)
-                    .advise(format!("restore the jetstream/ directory in {dir}; {LOST}"))
+                    .with_remedy(format!("restore the jetstream/ directory in {dir}; {LOST_STORE_REMEDY}"))
             }
-            (Wrong::Of { node, forest }, _) => {
-                let message = format!("the store in {dir} belongs to node {node} of forest {forest}{lay}");
-                Fault::new(Reason::StoreOther, message)
+            (StoreMismatch::OtherNode { node, forest }, _) => {
+                let message = format!("the store in {dir} belongs to node {node} of forest {forest}{volume_note}");
+                Fault::new(Reason::StoreMismatch, message)
             }
-            (Wrong::Older, _) => {
-                let message = format!("the store in {dir} is an outdated copy of this node's store{lay}");
-                Fault::new(Reason::StoreOther, message).advise(by_hand)
+            (StoreMismatch::OutdatedCopy, _) => {
+                let message = format!("the store in {dir} is an outdated copy of this node's store{volume_note}");
+                Fault::new(Reason::StoreMismatch, message).with_remedy(remedy)
             }
-            (Wrong::Stranger, _) => {
-                let message = format!("the store in {dir} is not the one this node used before{lay}");
-                Fault::new(Reason::StoreOther, message).advise(by_hand)
+            (StoreMismatch::Unrecognized, _) => {
+                let message = format!("the store in {dir} is not the one this node used before{volume_note}");
+                Fault::new(Reason::StoreMismatch, message).with_remedy(remedy)
             }
         }
     }
 }
 
 /// Remedy for a disk that is really lost.
-const LOST: &str = "if the store is permanently lost, run: forest-agent restart --accept-empty-store";
+const LOST_STORE_REMEDY: &str = "if the store is permanently lost, run: forest-agent restart --accept-empty-store";
 
-fn fresh_id() -> String {
+fn new_store_id() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-fn put(path: &Path, mark: &Mark) -> Result<(), Fault> {
-    let fault = |err: &dyn std::error::Error| Fault::new(Reason::DataDir, chain(err));
-    let text = serde_json::to_string(mark).map_err(|err| fault(&err))?;
-    files::put(path, text.as_bytes(), 0o600).map_err(|err| fault(&err))
+fn write_marker_file(path: &Path, marker: &StoreMarker) -> Result<(), Fault> {
+    let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::DataDir, format_chain(err));
+    let text = serde_json::to_string(marker).map_err(|err| to_fault(&err))?;
+    files::write_atomic(path, text.as_bytes(), 0o600).map_err(|err| to_fault(&err))
 }
 
 /// Reads the store marker, or returns `None` if it is missing or damaged. The engine's user can write to the directory,
 /// so this neither follows symlinks nor blocks on special files.
-fn read(path: &Path) -> io::Result<Option<Mark>> {
+fn read_marker_file(path: &Path) -> io::Result<Option<StoreMarker>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
         Ok(file) => file,
@@ -321,22 +321,22 @@ fn read(path: &Path) -> io::Result<Option<Mark>> {
         return Ok(None);
     }
     let mut text = Vec::new();
-    file.take(MOST).read_to_end(&mut text)?;
+    file.take(MAX_MARKER_BYTES).read_to_end(&mut text)?;
     Ok(serde_json::from_slice(&text).ok())
 }
 
 /// Returns the file system that contains or would contain `dir`, unless it is the root file system.
-fn volume(dir: &Path) -> Option<Volume> {
-    let there = dir.ancestors().find_map(|path| path.canonicalize().ok())?;
+fn separate_volume(dir: &Path) -> Option<StoreVolume> {
+    let existing_ancestor = dir.ancestors().find_map(|path| path.canonicalize().ok())?;
     let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
-    if device(&there) == device(Path::new("/")) {
+    if device(&existing_ancestor) == device(Path::new("/")) {
         return None;
     }
     let mounts = mountinfo::parse(&fs::read("/proc/self/mountinfo").unwrap_or_default());
-    let mount = there.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
+    let mount = existing_ancestor.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
     Some(mount.map_or_else(
-        || Volume { mountpoint: there.clone(), source: "a separate file system".to_owned() },
-        |mount| Volume { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
+        || StoreVolume { mountpoint: existing_ancestor.clone(), source: "a separate file system".to_owned() },
+        |mount| StoreVolume { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
     ))
 }
 

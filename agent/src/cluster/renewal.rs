@@ -7,90 +7,90 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use forest_core::secrets::Turn;
+use forest_core::secrets::JoinSlot;
 
-use crate::jetstream::sys::Group;
+use crate::jetstream::sys::MetaGroup;
 
 /// Maximum wait for missing members, or for the share, which is needed to acquire a join slot.
-const LONGEST: Duration = Duration::from_secs(600);
+const RESTART_WAIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Extra wait for each node that precedes this one by name. It covers one restart and the following election.
-const APART: Duration = Duration::from_secs(120);
+const PER_NODE_STAGGER_DELAY: Duration = Duration::from_secs(120);
 /// Length of each node's time slot in seconds. While the registry is unavailable, nodes whose JetStream API is
 /// unreachable restart in turn by wall-clock time.
-const SLOT: u64 = 30;
+const TIME_SLOT_SECS: u64 = 30;
 /// Number of seconds at the start of a time slot during which a restart may begin.
-const OPEN: u64 = 10;
+const RESTART_WINDOW_SECS: u64 = 10;
 
 #[derive(Debug, Clone, Copy)]
-pub struct Inputs<'a> {
-    pub me: &'a str,
+pub struct RestartOrderInputs<'a> {
+    pub local_node: &'a str,
     pub nodes: &'a BTreeSet<String>,
     /// The join slots that are held, whether for joining or for restarting.
-    pub turns: &'a [Turn],
+    pub join_slots: &'a [JoinSlot],
     /// Nodes that have held their join slot for too long.
-    pub stale: &'a BTreeSet<String>,
+    pub stale_slot_holders: &'a BTreeSet<String>,
     /// Whether `join_slots` and `nodes` were read from the share recently.
-    pub fresh: bool,
+    pub is_fresh: bool,
     /// Whether this node's server follows a meta leader.
-    pub follows: bool,
+    pub follows_leader: bool,
     /// The meta group, as reported by its leader.
-    pub group: Option<&'a Group>,
+    pub group: Option<&'a MetaGroup>,
     /// Whether the restart is needed because JetStream API requests do not reach the meta leader.
-    pub deaf: bool,
+    pub api_unreachable: bool,
     /// Whether this node's server has a route to every other node.
-    pub routed: bool,
+    pub fully_routed: bool,
     /// Time for which the restart has been pending.
     pub waited: Duration,
     /// Unix time in seconds, which all nodes are assumed to agree on.
-    pub clock: u64,
+    pub unix_time: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum RestartOrderAction {
     /// Restart now.
-    Go,
+    Restart,
     /// Acquire a join slot before restarting, and revoke the slots of the listed nodes.
-    Take(Vec<String>),
+    AcquireSlot(Vec<String>),
     /// Wait. The text describes what is being waited for.
     Wait(String),
 }
 
-pub fn next(inputs: &Inputs<'_>) -> Next {
-    let Inputs { me, nodes, turns, fresh, .. } = *inputs;
-    if turns.iter().any(|turn| turn.node == me) || nodes.iter().all(|node| node == me) {
-        return Next::Go;
+pub fn next_restart_action(inputs: &RestartOrderInputs<'_>) -> RestartOrderAction {
+    let RestartOrderInputs { local_node, nodes, join_slots, is_fresh, .. } = *inputs;
+    if join_slots.iter().any(|slot| slot.node == local_node) || nodes.iter().all(|node| node == local_node) {
+        return RestartOrderAction::Restart;
     }
-    let before = nodes.iter().take_while(|node| node.as_str() < me).count();
-    let late = inputs.waited >= LONGEST + APART * u32::try_from(before).unwrap_or(u32::MAX);
-    let is_over = |turn: &&Turn| inputs.stale.contains(&turn.node) || !nodes.contains(&turn.node);
-    match turns.iter().find(|turn| !is_over(turn)) {
-        _ if !fresh && late => Next::Go,
-        None if !fresh && inputs.deaf && is_spared(inputs) && has_slot(before, nodes.len(), inputs.clock) => {
-            Next::Go
+    let node_index = nodes.iter().take_while(|node| node.as_str() < local_node).count();
+    let timed_out = inputs.waited >= RESTART_WAIT_TIMEOUT + PER_NODE_STAGGER_DELAY * u32::try_from(node_index).unwrap_or(u32::MAX);
+    let is_expired = |slot: &&JoinSlot| inputs.stale_slot_holders.contains(&slot.node) || !nodes.contains(&slot.node);
+    match join_slots.iter().find(|slot| !is_expired(slot)) {
+        _ if !is_fresh && timed_out => RestartOrderAction::Restart,
+        None if !is_fresh && inputs.api_unreachable && can_restart_safely(inputs) && is_in_time_slot(node_index, nodes.len(), inputs.unix_time) => {
+            RestartOrderAction::Restart
         }
-        _ if !fresh => Next::Wait("the registry, which coordinates restarts".to_owned()),
-        Some(turn) => Next::Wait(format!("{} to finish joining or restarting", turn.node)),
-        _ if !late && !is_spared(inputs) => {
-            Next::Wait("missing meta group members to return".to_owned())
+        _ if !is_fresh => RestartOrderAction::Wait("the registry, which coordinates restarts".to_owned()),
+        Some(slot) => RestartOrderAction::Wait(format!("{} to finish joining or restarting", slot.node)),
+        _ if !timed_out && !can_restart_safely(inputs) => {
+            RestartOrderAction::Wait("missing meta group members to return".to_owned())
         }
-        None => Next::Take(turns.iter().map(|turn| turn.node.clone()).collect()),
+        None => RestartOrderAction::AcquireSlot(join_slots.iter().map(|slot| slot.node.clone()).collect()),
     }
 }
 
 /// Returns whether the node at index `node_index` may begin a restart at the time `unix_time`.
-fn has_slot(before: usize, nodes: usize, clock: u64) -> bool {
-    clock % SLOT < OPEN && usize::try_from(clock / SLOT).is_ok_and(|slot| slot % nodes == before)
+fn is_in_time_slot(node_index: usize, nodes: usize, unix_time: u64) -> bool {
+    unix_time % TIME_SLOT_SECS < RESTART_WINDOW_SECS && usize::try_from(unix_time / TIME_SLOT_SECS).is_ok_and(|time_slot| time_slot % nodes == node_index)
 }
 
 /// Returns whether the other members keep a quorum without this node, or there is no quorum to break.
-fn is_spared(inputs: &Inputs<'_>) -> bool {
-    if !inputs.follows {
+fn can_restart_safely(inputs: &RestartOrderInputs<'_>) -> bool {
+    if !inputs.follows_leader {
         return true;
     }
     // A node that cannot reach the leader cannot ask which members are missing, so it relies on its routes.
-    let Some(group) = inputs.group else { return inputs.deaf && inputs.routed };
-    let others = group.members.iter().filter(|member| member.current && member.name != inputs.me).count();
-    !group.has_current(inputs.me) || others * 2 > group.members.len()
+    let Some(group) = inputs.group else { return inputs.api_unreachable && inputs.fully_routed };
+    let current_others = group.members.iter().filter(|member| member.current && member.name != inputs.local_node).count();
+    !group.has_current_member(inputs.local_node) || current_others * 2 > group.members.len()
 }
 
 #[cfg(test)]

@@ -6,34 +6,34 @@
 use std::time::Duration;
 
 use forest_core::reason::Reason;
-use forest_core::secrets::Record;
+use forest_core::secrets::ClusterRecord;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::fault::{Fault, chain};
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::{Monitor, Unanswered};
+use crate::fault::{Fault, format_chain};
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::{MonitoringClient, RequestError};
 use crate::jetstream::sys;
-use crate::settings::{EngineKind, Settings};
+use crate::settings::{EngineKind, AgentSettings};
 
-const ASK: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the election after a rescue, which normally takes seconds.
-const ELECTION: Duration = Duration::from_secs(30);
+const RESCUE_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a normal election. A server starts one 4 to 9 s after its last contact with the leader, and later
 /// on a busy machine.
-const VACANCY: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(300);
+const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The error code with which nats-server 2.12 answers a JetStream request that it does not know, if the system account sent
 /// it. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
 const NOT_ENABLED_FOR_ACCOUNT: u64 = 10039;
 
-async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
+async fn system_client(settings: &AgentSettings, record: &ClusterRecord) -> Result<NatsClient, Fault> {
     if settings.engine.kind == EngineKind::Nimsforest {
         let message = "cannot restore the quorum: NimsForest's server has no system account user";
         return Err(Fault::new(Reason::NotSupported, message));
     }
-    let at = settings.listen.client;
-    Api::connect_as(at, Some(record.in_force().sys), ASK).await.map_err(|err| fault(&err))
+    let addr = settings.listen.client;
+    NatsClient::connect_as(addr, Some(record.active_credentials().sys), REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))
 }
 
 /// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. The node
@@ -41,40 +41,40 @@ async fn api(settings: &Settings, record: &Record) -> Result<Api, Fault> {
 ///
 /// # Errors
 /// Fails if the local server does not respond.
-pub async fn leader(settings: &Settings, record: &Record, dead: &str) -> Result<Option<String>, Fault> {
-    awaited(async || {
+pub async fn wait_for_meta_leader(settings: &AgentSettings, record: &ClusterRecord, dead_node: &str) -> Result<Option<String>, Fault> {
+    poll_for_leader(async || {
         let leader = match settings.engine.kind {
             EngineKind::NatsServer => {
-                let api = api(settings, record).await?;
-                sys::group(&api, ASK).await.map_err(|err| fault(&err))?.map(|group| group.leader)
+                let nats = system_client(settings, record).await?;
+                sys::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?.map(|group| group.leader)
             }
-            EngineKind::Nimsforest => reported(settings).await?,
+            EngineKind::Nimsforest => leader_from_jsz(settings).await?,
         };
-        Ok(leader.filter(|leader| leader != dead))
+        Ok(leader.filter(|leader| leader != dead_node))
     })
     .await
 }
 
 /// Polls until there is a leader or the timeout expires. The local server may be restarting, as it does when NimsForest
 /// fails over after a node has died. That downtime does not count as time without a leader.
-async fn awaited(ask: impl AsyncFn() -> Result<Option<String>, Fault>) -> Result<Option<String>, Fault> {
-    let begun = Instant::now();
-    let mut vacant = begun;
+async fn poll_for_leader(query: impl AsyncFn() -> Result<Option<String>, Fault>) -> Result<Option<String>, Fault> {
+    let started_at = Instant::now();
+    let mut leaderless_since = started_at;
     loop {
-        match ask().await {
-            Err(_) if begun.elapsed() < VACANCY => vacant = Instant::now(),
-            Ok(None) if vacant.elapsed() < VACANCY => {}
-            told => return told,
+        match query().await {
+            Err(_) if started_at.elapsed() < NORMAL_ELECTION_TIMEOUT => leaderless_since = Instant::now(),
+            Ok(None) if leaderless_since.elapsed() < NORMAL_ELECTION_TIMEOUT => {}
+            result => return result,
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the meta leader reported by the local server's monitoring port.
-async fn reported(settings: &Settings) -> Result<Option<String>, Fault> {
-    let failed = |err: reqwest::Error| Fault::new(Reason::NatsUnreachable, chain(&err));
-    let monitor = Monitor::new(ASK).map_err(failed)?;
-    let jsz = monitor.jsz(settings.listen.monitor).await.map_err(|err| fault(&err))?;
+async fn leader_from_jsz(settings: &AgentSettings) -> Result<Option<String>, Fault> {
+    let to_fault = |err: reqwest::Error| Fault::new(Reason::NatsUnreachable, format_chain(&err));
+    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_fault)?;
+    let jsz = monitor.jsz(settings.listen.monitor).await.map_err(|err| unreachable_fault(&err))?;
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
@@ -82,37 +82,37 @@ async fn reported(settings: &Settings) -> Result<Option<String>, Fault> {
 ///
 /// # Errors
 /// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.
-pub async fn restore_quorum(settings: &Settings, record: &Record) -> Result<(), Fault> {
-    let api = api(settings, record).await?;
+pub async fn restore_quorum(settings: &AgentSettings, record: &ClusterRecord) -> Result<(), Fault> {
+    let nats = system_client(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
-    let failed = |why: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {why}"));
-    let asked = api.heard(subject, json!({"quorum_needed": 1}).to_string().into(), ASK).await;
+    let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));
+    let response = nats.try_request(subject, json!({"quorum_needed": 1}).to_string().into(), REQUEST_TIMEOUT).await;
     let unsupported = || {
         let message =
             "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";
-        Fault::new(Reason::QuorumLost, message).advise("bring one of the other nodes back")
+        Fault::new(Reason::QuorumLost, message).with_remedy("bring one of the other nodes back")
     };
-    let Some(reply) = asked.map_err(|err| failed(err.why))? else { return Err(unsupported()) };
+    let Some(reply) = response.map_err(|err| to_fault(err.cause))? else { return Err(unsupported()) };
     if let Some(error) = reply.get("error").filter(|error| !error.is_null()) {
         if error["err_code"] == NOT_ENABLED_FOR_ACCOUNT {
             return Err(unsupported());
         }
-        return Err(failed(error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned()));
+        return Err(to_fault(error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned()));
     }
-    let until = Instant::now() + ELECTION;
-    while Instant::now() < until {
-        if sys::group(&api, ASK).await.map_err(|err| fault(&err))?.is_some() {
+    let deadline = Instant::now() + RESCUE_ELECTION_TIMEOUT;
+    while Instant::now() < deadline {
+        if sys::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?.is_some() {
             return Ok(());
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
     let advice = "bring one of the other nodes back; a server that has had no route since it started \
                   does not hold an election";
-    Err(failed(format!("no meta leader elected within {} s", ELECTION.as_secs())).advise(advice))
+    Err(to_fault(format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs())).with_remedy(advice))
 }
 
-fn fault(err: &Unanswered) -> Fault {
+fn unreachable_fault(err: &RequestError) -> Fault {
     Fault::new(Reason::NatsUnreachable, err.to_string())
 }
 
@@ -122,19 +122,19 @@ mod tests {
 
     /// Waits for a leader on a fake server that is down for `down_secs` seconds and reports a leader after
     /// `leader_after_secs` seconds.
-    async fn told(away: u64, led: u64) -> Result<bool, Reason> {
-        let begun = Instant::now();
-        let ask = async || match begun.elapsed().as_secs() {
-            now if now < away => Err(Fault::new(Reason::NatsUnreachable, "refused")),
-            now => Ok((now >= led).then(|| "n1".to_owned())),
+    async fn wait_on_fake_server(down_secs: u64, leader_after_secs: u64) -> Result<bool, Reason> {
+        let started_at = Instant::now();
+        let query = async || match started_at.elapsed().as_secs() {
+            now if now < down_secs => Err(Fault::new(Reason::NatsUnreachable, "refused")),
+            now => Ok((now >= leader_after_secs).then(|| "n1".to_owned())),
         };
-        awaited(ask).await.map(|leader| leader.is_some()).map_err(|fault| fault.reason)
+        poll_for_leader(query).await.map(|leader| leader.is_some()).map_err(|fault| fault.reason)
     }
 
     #[tokio::test(start_paused = true)]
     async fn server_downtime_does_not_count_towards_the_election_timeout() {
-        assert_eq!(told(15, 30).await, Ok(true));
-        assert_eq!(told(0, 30).await, Ok(false));
-        assert_eq!(told(30, 30).await, Err(Reason::NatsUnreachable));
+        assert_eq!(wait_on_fake_server(15, 30).await, Ok(true));
+        assert_eq!(wait_on_fake_server(0, 30).await, Ok(false));
+        assert_eq!(wait_on_fake_server(30, 30).await, Err(Reason::NatsUnreachable));
     }
 }

@@ -3,46 +3,46 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
-use forest_core::secrets::{Credentials, Record};
+use forest_core::secrets::{Credentials, ClusterRecord};
 
-use crate::engine::certificate::Tls;
-use crate::engine::nats_config::{Cluster, Dial, NatsConfig, Role};
-use crate::engine::planned::Planned;
-use crate::engine::writer::witnesses;
+use crate::engine::certificate::TlsFiles;
+use crate::engine::nats_config::{ClusterConfig, RouteDialCredentials, NatsConfig, ServerRole};
+use crate::engine::planned::LaunchSpec;
+use crate::engine::writer::witness_stores_dir;
 use crate::engine::{nats_server, routes};
-use crate::fault::{Fault, chain};
-use crate::files::{FileError, open_passage};
-use crate::node::Limits;
-use crate::settings::{EngineKind, Program, Settings};
+use crate::fault::{Fault, format_chain};
+use crate::files::{FileError, allow_traversal};
+use crate::node::JetStreamLimits;
+use crate::settings::{EngineKind, BinarySettings, AgentSettings};
 
 pub mod note;
 
 /// The smallest JetStream limits that both the oldest and the newest supported version accept.
-const LIMITS: Limits = Limits { max_memory: 1 << 20, max_file: 1 << 20 };
+const WITNESS_JETSTREAM_LIMITS: JetStreamLimits = JetStreamLimits { max_memory: 1 << 20, max_file: 1 << 20 };
 
 /// Returns the path of the witness's configuration file.
-pub fn file(settings: &Settings) -> PathBuf {
+pub fn config_path(settings: &AgentSettings) -> PathBuf {
     settings.runtime_dir.join("witness.conf")
 }
 
 /// Returns the store directory of the witness `name`.
-pub fn store_dir(settings: &Settings, name: &str) -> PathBuf {
-    witnesses(settings).join(name)
+pub fn store_dir(settings: &AgentSettings, name: &str) -> PathBuf {
+    witness_stores_dir(settings).join(name)
 }
 
 /// Returns whether this node has a witness store, or a witness configuration, which contains the forest's credentials.
-pub fn is_stored(settings: &Settings) -> bool {
-    witnesses(settings).exists() || file(settings).exists()
+pub fn has_local_files(settings: &AgentSettings) -> bool {
+    witness_stores_dir(settings).exists() || config_path(settings).exists()
 }
 
 /// Deletes all witness stores on this node. It also deletes the configuration, whose passwords would no longer be
 /// rotated. No witness may be running.
-pub fn delete_stores(settings: &Settings) -> Result<(), Fault> {
-    let (root, file) = (witnesses(settings), file(settings));
-    for (path, deleted) in [(&root, std::fs::remove_dir_all(&root)), (&file, std::fs::remove_file(&file))] {
-        if let Err(err) = deleted
+pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
+    let (root, file) = (witness_stores_dir(settings), config_path(settings));
+    for (path, result) in [(&root, std::fs::remove_dir_all(&root)), (&file, std::fs::remove_file(&file))] {
+        if let Err(err) = result
             && err.kind() != std::io::ErrorKind::NotFound
         {
             return Err(Fault::new(Reason::StateDir, format!("failed to delete {}: {err}", path.display())));
@@ -52,15 +52,15 @@ pub fn delete_stores(settings: &Settings) -> Result<(), Fault> {
 }
 
 /// Creates the store directory of the witness `name` before its first start.
-pub fn make_store(settings: &Settings, name: &str) -> Result<(), Fault> {
-    let made = crate::files::private_dir(&store_dir(settings, name)).and_then(|()| open(settings));
-    made.map_err(|err| Fault::new(Reason::StateDir, chain(&err)))
+pub fn create_store(settings: &AgentSettings, name: &str) -> Result<(), Fault> {
+    let result = crate::files::create_private_dir(&store_dir(settings, name)).and_then(|()| allow_store_traversal(settings));
+    result.map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))
 }
 
 /// Lets the service user traverse the parent directory of the witness stores, if it exists.
-pub fn open(settings: &Settings) -> Result<(), FileError> {
-    let root = witnesses(settings);
-    if settings.engine.user.is_some() && root.exists() { open_passage(&root) } else { Ok(()) }
+pub fn allow_store_traversal(settings: &AgentSettings) -> Result<(), FileError> {
+    let root = witness_stores_dir(settings);
+    if settings.engine.user.is_some() && root.exists() { allow_traversal(&root) } else { Ok(()) }
 }
 
 /// Returns the witness's binary. In order of preference, this is the configured one, the engine's if that is a
@@ -68,13 +68,13 @@ pub fn open(settings: &Settings) -> Result<(), FileError> {
 ///
 /// # Errors
 /// Fails with `no_witness` if there is none.
-pub fn program(settings: &Settings, path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
+pub fn witness_binary(settings: &AgentSettings, path: Option<&std::ffi::OsStr>) -> Result<BinarySettings, Fault> {
     if settings.engine.kind == EngineKind::NatsServer {
         let binary = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
-        return Ok(Program { path: binary, download: settings.witness.download.clone() });
+        return Ok(BinarySettings { path: binary, download: settings.witness.download.clone() });
     }
-    let given = settings.witness.program().or_else(|| settings.engine.server.clone());
-    given.map_or_else(|| in_path(path), Ok)
+    let configured = settings.witness.configured_binary().or_else(|| settings.engine.server.clone());
+    configured.map_or_else(|| find_nats_server_in_path(path), Ok)
 }
 
 /// Returns the binary of NimsForest's standby server. In order of preference, this is the configured one, the
@@ -82,16 +82,16 @@ pub fn program(settings: &Settings, path: Option<&std::ffi::OsStr>) -> Result<Pr
 ///
 /// # Errors
 /// Fails with `no_witness` if there is none.
-pub fn stand_in(settings: &Settings, path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
-    let given = settings.engine.server.clone().or_else(|| settings.witness.program());
-    given.map_or_else(|| in_path(path), Ok)
+pub fn standby_binary(settings: &AgentSettings, path: Option<&std::ffi::OsStr>) -> Result<BinarySettings, Fault> {
+    let configured = settings.engine.server.clone().or_else(|| settings.witness.configured_binary());
+    configured.map_or_else(|| find_nats_server_in_path(path), Ok)
 }
 
-fn in_path(path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
+fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<BinarySettings, Fault> {
     let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
-    let found = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
-    found.map(|path| Program { path, download: None }).ok_or_else(|| {
-        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness").advise(
+    let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
+    binary.map(|path| BinarySettings { path, download: None }).ok_or_else(|| {
+        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness").with_remedy(
             "install nats-server in PATH or set witness.binary; it must have the same minor version as \
              NimsForest's embedded server (see /health)",
         )
@@ -100,54 +100,54 @@ fn in_path(path: Option<&std::ffi::OsStr>) -> Result<Program, Fault> {
 
 /// Inputs for the witness's command line and configuration.
 #[derive(Debug, Clone, Copy)]
-pub struct Plan<'a> {
-    pub settings: &'a Settings,
+pub struct WitnessLaunchInputs<'a> {
+    pub settings: &'a AgentSettings,
     pub binary: &'a Path,
     pub name: &'a str,
-    pub record: &'a Record,
-    pub address: Address,
+    pub record: &'a ClusterRecord,
+    pub address: NodeAddress,
     /// TLS material for encrypting the routes.
-    pub tls: Option<&'a Tls>,
+    pub tls: Option<&'a TlsFiles>,
 }
 
-impl Plan<'_> {
+impl WitnessLaunchInputs<'_> {
     /// Returns the launch spec for a nats-server cluster, where routes require the forest's password.
-    pub fn beside_nats_server(&self, routes: &[SocketAddr]) -> Planned {
-        let dial = routes::dials_of_witness(self.record);
-        self.planned(routes, Some((self.record.in_force().accept, &dial)))
+    pub fn launch_spec_for_nats_server(&self, routes: &[SocketAddr]) -> LaunchSpec {
+        let dial = routes::witness_dial_credentials(self.record);
+        self.launch_spec(routes, Some((self.record.active_credentials().accept, &dial)))
     }
 
     /// Returns the launch spec for a NimsForest cluster, which is also named after the forest but has no route
     /// password.
-    pub fn beside_nimsforest(&self, routes: &[SocketAddr]) -> Planned {
-        self.planned(routes, None)
+    pub fn launch_spec_for_nimsforest(&self, routes: &[SocketAddr]) -> LaunchSpec {
+        self.launch_spec(routes, None)
     }
 
-    fn planned(&self, routes: &[SocketAddr], route: Option<(&Credentials, &[Dial<'_>])>) -> Planned {
+    fn launch_spec(&self, routes: &[SocketAddr], route: Option<(&Credentials, &[RouteDialCredentials<'_>])>) -> LaunchSpec {
         let listen = self.settings.witness_listen();
         let store_dir = store_dir(self.settings, self.name);
         let config = NatsConfig {
             name: self.name,
-            role: Role::Witness,
-            client: listen.client,
+            role: ServerRole::Witness,
+            client_listen: listen.client,
             store_dir: &store_dir,
-            limits: LIMITS,
-            cluster: Some(Cluster {
+            limits: WITNESS_JETSTREAM_LIMITS,
+            cluster: Some(ClusterConfig {
                 name: self.settings.forest.as_str(),
                 listen: listen.cluster,
                 advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
                 routes,
-                expects: 0,
-                route: route.map(|(accept, _)| accept),
-                dial: route.map_or(&[], |(_, dial)| dial),
-                sys: self.record.in_force().sys,
+                expected_voters: 0,
+                route_auth: route.map(|(accept, _)| accept),
+                dial_credentials: route.map_or(&[], |(_, dial)| dial),
+                system_user: self.record.active_credentials().sys,
                 tls: self.tls,
             }),
         };
-        let file = file(self.settings);
-        let command = nats_server::command(self.binary, &file, &store_dir)
-            .run_by(self.settings.engine.user.as_deref(), Some(&store_dir));
-        let beside = self.tls.map(Tls::files).unwrap_or_default();
-        Planned { command, text: config.render(), file, beside }
+        let config_path = config_path(self.settings);
+        let command = nats_server::command(self.binary, &config_path, &store_dir)
+            .run_as(self.settings.engine.user.as_deref(), Some(&store_dir));
+        let extra_files = self.tls.map(TlsFiles::files).unwrap_or_default();
+        LaunchSpec { command, config: config.render(), config_path, extra_files }
     }
 }

@@ -5,30 +5,30 @@ use std::sync::Arc;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, Color, Table};
-use forest_core::health::{Check, CheckName, HealthReport, Status};
+use forest_core::health::{HealthCheck, CheckName, HealthReport, HealthStatus};
 use forest_core::reason::{Reason, ReasonCode};
 use serde::Serialize;
 use serde_json::json;
 
-use super::output::{is_coloured, print, print_json};
+use super::output::{should_use_colour, print, print_json};
 use super::preflight;
-use super::{CommandResult, Environment, block_on, status};
-use crate::child::Command;
-use crate::cli::Common;
-use crate::engine::nats_config::{NatsConfig, Role};
+use super::{CommandResult, ProcessEnv, block_on, status};
+use crate::child::ChildCommand;
+use crate::cli::CommonArgs;
+use crate::engine::nats_config::{NatsConfig, ServerRole};
 use crate::engine::nats_server;
-use crate::engine::planned::Planned;
-use crate::engine::program::Versions;
-use crate::engine::writer::Written;
-use crate::fault::{Fault, chain};
-use crate::node::{LastRead, Limits, Seen};
-use crate::settings::{EngineKind, Settings};
-use crate::steps::{self, Kept, Look, Step, StepName};
+use crate::engine::planned::LaunchSpec;
+use crate::engine::program::VersionCache;
+use crate::engine::writer::DowngradeGuard;
+use crate::fault::{Fault, format_chain};
+use crate::node::{RegistrySnapshot, JetStreamLimits, ObservedState};
+use crate::settings::{EngineKind, AgentSettings};
+use crate::steps::{self, RegistryCache, StepCheck, Step, StepName};
 
 /// Predicted outcome of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum Outlook {
+enum PredictedOutcome {
     Ok,
     WouldChange,
     WouldFail,
@@ -36,38 +36,38 @@ enum Outlook {
 
 /// One line of the output.
 #[derive(Debug, Serialize)]
-struct Line {
+struct StepPrediction {
     name: &'static str,
-    status: Outlook,
+    status: PredictedOutcome,
     detail: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<ReasonCode>,
 }
 
-impl Line {
-    fn new(name: &'static str, result: Result<Look, Fault>) -> Self {
+impl StepPrediction {
+    fn new(name: &'static str, result: Result<StepCheck, Fault>) -> Self {
         match result {
-            Ok(Look::Stands(detail)) => Self { name, status: Outlook::Ok, detail, reason: None },
-            Ok(Look::Differs(fault)) => {
+            Ok(StepCheck::InSync(detail)) => Self { name, status: PredictedOutcome::Ok, detail, reason: None },
+            Ok(StepCheck::Drifted(fault)) => {
                 let reason = Some(fault.reason.into());
-                Self { name, status: Outlook::WouldChange, detail: fault.message, reason }
+                Self { name, status: PredictedOutcome::WouldChange, detail: fault.message, reason }
             }
             Err(fault) => {
                 let detail = format!("{}; {}", fault.message, fault.remedy());
-                Self { name, status: Outlook::WouldFail, detail, reason: Some(fault.reason.into()) }
+                Self { name, status: PredictedOutcome::WouldFail, detail, reason: Some(fault.reason.into()) }
             }
         }
     }
 }
 
-impl Line {
+impl StepPrediction {
     /// Downgrades a failure to "would change" if an earlier pending step would provide what is missing.
-    fn in_turn(self, before: &[Self]) -> Self {
-        let brings = |line: &&Self| line.status == Outlook::WouldChange && line.reason == self.reason;
-        match before.iter().find(brings).filter(|_| self.reason.is_some()) {
-            Some(line) if self.status == Outlook::WouldFail => {
+    fn account_for_pending_steps(self, earlier: &[Self]) -> Self {
+        let provides_it = |line: &&Self| line.status == PredictedOutcome::WouldChange && line.reason == self.reason;
+        match earlier.iter().find(provides_it).filter(|_| self.reason.is_some()) {
+            Some(line) if self.status == PredictedOutcome::WouldFail => {
                 let detail = format!("can be checked only after step `{}` is applied", line.name);
-                Self { status: Outlook::WouldChange, detail, reason: None, ..self }
+                Self { status: PredictedOutcome::WouldChange, detail, reason: None, ..self }
             }
             _ => self,
         }
@@ -75,15 +75,15 @@ impl Line {
 
     /// Turns "would change" into a failure if the running agent has already tried the step and its health check reports
     /// an error. A dry run cannot detect, for example, that a server rejects the password.
-    fn unless_tried(self, told: Option<&Check>) -> Self {
-        let said = told.filter(|check| check.status != Status::Pass).and_then(|check| {
-            let waits = check.is(Reason::Starting) || check.is(Reason::Stale);
-            (!waits && self.reason != check.reason).then_some(check)
+    fn account_for_agent_report(self, agent_check: Option<&HealthCheck>) -> Self {
+        let failing_check = agent_check.filter(|check| check.status != HealthStatus::Pass).and_then(|check| {
+            let is_inconclusive = check.has_reason(Reason::Starting) || check.has_reason(Reason::Stale);
+            (!is_inconclusive && self.reason != check.reason).then_some(check)
         });
-        match said {
-            Some(check) if self.status == Outlook::WouldChange => Self {
+        match failing_check {
+            Some(check) if self.status == PredictedOutcome::WouldChange => Self {
                 name: self.name,
-                status: Outlook::WouldFail,
+                status: PredictedOutcome::WouldFail,
                 detail: format!("the running agent reports: {}", check.output),
                 reason: check.reason.clone(),
             },
@@ -93,170 +93,170 @@ impl Line {
 }
 
 /// Returns the health report of the local agent, if one is running.
-async fn running(settings: &Settings) -> Option<HealthReport> {
-    status::look(settings).await.ok()
+async fn fetch_agent_report(settings: &AgentSettings) -> Option<HealthReport> {
+    status::fetch_report_once(settings).await.ok()
 }
 
 /// Returns whether an engine health check reports a problem with the engine's binary.
-fn of_binary(check: &Check) -> bool {
+fn is_binary_problem(check: &HealthCheck) -> bool {
     let reasons = [Reason::DownloadFailed, Reason::DownloadSha256, Reason::EngineNotExecutable];
-    reasons.iter().any(|reason| check.is(*reason))
+    reasons.iter().any(|reason| check.has_reason(*reason))
 }
 
-pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> CommandResult {
-    let lines = block_on(look(settings, common, environment))?;
+pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+    let lines = block_on(predict_steps(settings, common, environment))?;
     let worst =
-        lines.iter().map(|line| line.status).max_by_key(|status| *status as u8).unwrap_or(Outlook::Ok);
+        lines.iter().map(|line| line.status).max_by_key(|status| *status as u8).unwrap_or(PredictedOutcome::Ok);
     if common.json {
         let value = json!({"status": worst, "steps": lines});
         print_json(&value);
     } else {
-        print(&render(&lines, is_coloured(environment)));
+        print(&render(&lines, should_use_colour(environment)));
     }
-    Ok(if worst == Outlook::WouldFail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if worst == PredictedOutcome::WouldFail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-async fn look(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> Vec<Line> {
-    let (kept, versions) = (Kept::new(settings), Versions::default());
+async fn predict_steps(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> Vec<StepPrediction> {
+    let (cache, versions) = (RegistryCache::new(settings), VersionCache::default());
     // Like `run`, fall back to the cached registry if the registry cannot be read.
-    let registry = kept.registry().map(|read| Arc::new(LastRead::new(settings, (*read).clone(), None)));
-    let mut seen = Seen { registry, ..Seen::default() };
-    let running = running(settings).await;
+    let registry = cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
+    let mut observed = ObservedState { registry, ..ObservedState::default() };
+    let agent_report = fetch_agent_report(settings).await;
     let mut lines = vec![
-        Line::new("config", Ok(Look::Stands(common.config.display().to_string()))),
-        Line::new("state_dir", preflight::own_dirs(settings)),
+        StepPrediction::new("config", Ok(StepCheck::InSync(common.config.display().to_string()))),
+        StepPrediction::new("state_dir", preflight::check_agent_dirs(settings)),
     ];
-    for (name, step) in steps::to_look_at(settings, environment.means(kept, &versions)) {
-        let line = match (name, &running) {
-            (StepName::Engine, running) => engine(settings, environment, running.as_ref(), &lines).await,
-            (StepName::Leave | StepName::TakeOver | StepName::Witness, Some(_)) => {
-                Line::new(name.as_str(), Ok(Look::Stands("handled by the running agent".to_owned())))
+    for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
+        let line = match (name, &agent_report) {
+            (StepName::Engine, agent_report) => predict_engine(settings, environment, agent_report.as_ref(), &lines).await,
+            (StepName::Leave | StepName::StoreImport | StepName::Witness, Some(_)) => {
+                StepPrediction::new(name.as_str(), Ok(StepCheck::InSync("handled by the running agent".to_owned())))
             }
-            _ => match held(name, &lines) {
+            _ => match blocked_prediction(name, &lines) {
                 Some(line) => line,
-                None => ask(name, &*step, &mut seen).await.in_turn(&lines),
+                None => predict_step(name, &*step, &mut observed).await.account_for_pending_steps(&lines),
             },
         };
-        lines.push(line.unless_tried(running.as_ref().and_then(|report| told(name, report))));
+        lines.push(line.account_for_agent_report(agent_report.as_ref().and_then(|report| health_check_for_step(name, report))));
     }
     lines
 }
 
 /// Returns the predicted outcome of `step` from the lines so far.
-fn outlook(step: StepName, lines: &[Line]) -> Outlook {
-    lines.iter().find(|line| line.name == step.as_str()).map_or(Outlook::Ok, |line| line.status)
+fn outcome_of_step(step: StepName, lines: &[StepPrediction]) -> PredictedOutcome {
+    lines.iter().find(|line| line.name == step.as_str()).map_or(PredictedOutcome::Ok, |line| line.status)
 }
 
 /// Returns the line for a step that cannot be checked because one of its dependencies is not in sync, or `None` if it
 /// can be checked.
-fn held(name: StepName, lines: &[Line]) -> Option<Line> {
-    let needed = name.needs().iter().max_by_key(|needed| outlook(**needed, lines) as u8)?;
-    match outlook(*needed, lines) {
-        Outlook::Ok => None,
-        Outlook::WouldChange => Some(waits(name, &format!("can be checked only after step `{}` is applied", needed.as_str()))),
-        Outlook::WouldFail => Some(fails(name, &format!("blocked because step `{}` would fail", needed.as_str()))),
+fn blocked_prediction(name: StepName, lines: &[StepPrediction]) -> Option<StepPrediction> {
+    let dependency = name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines) as u8)?;
+    match outcome_of_step(*dependency, lines) {
+        PredictedOutcome::Ok => None,
+        PredictedOutcome::WouldChange => Some(would_change(name, &format!("can be checked only after step `{}` is applied", dependency.as_str()))),
+        PredictedOutcome::WouldFail => Some(would_fail(name, &format!("blocked because step `{}` would fail", dependency.as_str()))),
     }
 }
 
 /// Returns the running agent's health check that corresponds to a step, if there is one.
-fn told(name: StepName, report: &HealthReport) -> Option<&Check> {
+fn health_check_for_step(name: StepName, report: &HealthReport) -> Option<&HealthCheck> {
     let checks = &report.checks;
     match name {
         StepName::Share => Some(&checks[CheckName::ShareMounted]),
         StepName::Registry => Some(&checks[CheckName::RegistryEntry]),
         StepName::Firewall => Some(&checks[CheckName::FirewallRules]),
-        StepName::Binaries => Some(&checks[CheckName::EngineProcess]).filter(|check| of_binary(check)),
+        StepName::Binaries => Some(&checks[CheckName::EngineProcess]).filter(|check| is_binary_problem(check)),
         _ => None,
     }
 }
 
-async fn ask(name: StepName, step: &dyn Step, seen: &mut Seen) -> Line {
-    let looked = step.look(seen.clone()).await;
-    for fact in looked.facts {
-        seen.learn(fact);
+async fn predict_step(name: StepName, step: &dyn Step, observed: &mut ObservedState) -> StepPrediction {
+    let outcome = step.check(observed.clone()).await;
+    for fact in outcome.facts {
+        observed.apply_update(fact);
     }
-    let due = matches!(looked.result, Ok(Look::Differs(_)));
-    let result = match looked.result {
-        Ok(look) => step.foresee(seen.clone(), due).await.map(|()| look),
+    let is_drifted = matches!(outcome.result, Ok(StepCheck::Drifted(_)));
+    let result = match outcome.result {
+        Ok(step_check) => step.preflight(observed.clone(), is_drifted).await.map(|()| step_check),
         Err(fault) => Err(fault),
     };
-    Line::new(name.as_str(), result)
+    StepPrediction::new(name.as_str(), result)
 }
 
-fn waits(name: StepName, detail: &str) -> Line {
-    Line { name: name.as_str(), status: Outlook::WouldChange, detail: detail.to_owned(), reason: None }
+fn would_change(name: StepName, detail: &str) -> StepPrediction {
+    StepPrediction { name: name.as_str(), status: PredictedOutcome::WouldChange, detail: detail.to_owned(), reason: None }
 }
 
-fn fails(name: StepName, detail: &str) -> Line {
-    Line { name: name.as_str(), status: Outlook::WouldFail, detail: detail.to_owned(), reason: None }
+fn would_fail(name: StepName, detail: &str) -> StepPrediction {
+    StepPrediction { name: name.as_str(), status: PredictedOutcome::WouldFail, detail: detail.to_owned(), reason: None }
 }
 
 /// Checks the engine step. Uses the running agent's report if there is one, and otherwise tests whether the engine
 /// could start.
-async fn engine(
-    settings: &Settings,
-    environment: &Environment,
-    running: Option<&HealthReport>,
-    lines: &[Line],
-) -> Line {
+async fn predict_engine(
+    settings: &AgentSettings,
+    environment: &ProcessEnv,
+    agent_report: Option<&HealthReport>,
+    lines: &[StepPrediction],
+) -> StepPrediction {
     let name = StepName::Engine;
-    let written = Written::by_engine(settings, &Versions::default());
-    if let Err(fault) = preflight::supported_binaries(settings, environment.path())
+    let downgrade_guard = DowngradeGuard::for_engine(settings, &VersionCache::default());
+    if let Err(fault) = preflight::check_binary_versions(settings, environment.search_path())
         && fault.reason == Reason::EngineUnsupported
     {
-        return Line::new(name.as_str(), Err(fault));
+        return StepPrediction::new(name.as_str(), Err(fault));
     }
     // An old binary that a pending download will replace is not a failure.
-    let is_final = outlook(StepName::Binaries, lines) == Outlook::Ok;
-    if let Err(fault) = written.admits(&settings.engine.binary)
+    let is_final = outcome_of_step(StepName::Binaries, lines) == PredictedOutcome::Ok;
+    if let Err(fault) = downgrade_guard.check_binary(&settings.engine.binary)
         && (fault.reason == Reason::EngineDowngrade
             || (fault.reason == Reason::EngineUnsupported && is_final))
     {
-        return Line::new(name.as_str(), Err(fault));
+        return StepPrediction::new(name.as_str(), Err(fault));
     }
-    if let Some(report) = running {
+    if let Some(report) = agent_report {
         let fatal = [CheckName::EngineProcess, CheckName::NatsServer].map(|name| &report.checks[name]);
         let worst = if fatal[1].status > fatal[0].status { fatal[1] } else { fatal[0] };
-        let status = if worst.status == Status::Fail { Outlook::WouldFail } else { Outlook::Ok };
+        let status = if worst.status == HealthStatus::Fail { PredictedOutcome::WouldFail } else { PredictedOutcome::Ok };
         let detail = format!("the running agent reports: {}", worst.output);
-        return Line { name: name.as_str(), status, detail, reason: worst.reason.clone() };
+        return StepPrediction { name: name.as_str(), status, detail, reason: worst.reason.clone() };
     }
-    if let Err(fault) = preflight::ports(settings) {
-        return Line::new(name.as_str(), Err(fault));
+    if let Err(fault) = preflight::check_ports(settings) {
+        return StepPrediction::new(name.as_str(), Err(fault));
     }
-    match outlook(StepName::Binaries, lines) {
-        Outlook::WouldFail => return fails(name, "cannot start without the engine binary"),
-        Outlook::WouldChange => return waits(name, "would start after the engine binary is downloaded"),
-        Outlook::Ok => {}
+    match outcome_of_step(StepName::Binaries, lines) {
+        PredictedOutcome::WouldFail => return would_fail(name, "cannot start without the engine binary"),
+        PredictedOutcome::WouldChange => return would_change(name, "would start after the engine binary is downloaded"),
+        PredictedOutcome::Ok => {}
     }
     let binary = settings.engine.binary.display();
     if settings.engine.kind == EngineKind::NatsServer
-        && let Err(fault) = test_config(settings).await
+        && let Err(fault) = validate_server_config(settings).await
     {
-        return Line::new(name.as_str(), Err(fault));
+        return StepPrediction::new(name.as_str(), Err(fault));
     }
-    waits(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
+    would_change(name, &format!("no agent is running; `forest-agent run` would start {binary}"))
 }
 
 /// Validates a generated configuration with nats-server, in a temporary directory.
-async fn test_config(settings: &Settings) -> Result<(), Fault> {
-    let failed = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, chain(err));
-    let dir = tempfile::tempdir().map_err(|err| failed(&err))?;
+async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
+    let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
+    let dir = tempfile::tempdir().map_err(|err| to_fault(&err))?;
     let config = NatsConfig {
         name: settings.node.as_str(),
-        role: Role::Engine { monitor: settings.listen.monitor, takes_streams: true, has_door: false },
-        client: settings.listen.client,
+        role: ServerRole::Engine { monitor: settings.listen.monitor, accepts_streams: true, has_client_gate: false },
+        client_listen: settings.listen.client,
         store_dir: dir.path(),
-        limits: Limits::derive(0, 0),
+        limits: JetStreamLimits::derive(0, 0),
         cluster: None,
     };
-    let (command, file) = (Command::new(&settings.engine.binary), dir.path().join(nats_server::FILE_NAME));
-    let planned = Planned { command, file, text: config.render(), beside: Vec::new() };
-    planned.write()?;
-    nats_server::check_config(&planned.command, &planned.file).await
+    let (command, config_path) = (ChildCommand::new(&settings.engine.binary), dir.path().join(nats_server::CONFIG_FILE_NAME));
+    let launch_spec = LaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
+    launch_spec.write()?;
+    nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await
 }
 
-fn render(lines: &[Line], colour: bool) -> String {
+fn render(lines: &[StepPrediction], colour: bool) -> String {
     let mut table = Table::new();
     table.load_preset(NOTHING);
     if colour {
@@ -265,14 +265,14 @@ fn render(lines: &[Line], colour: bool) -> String {
         table.force_no_tty();
     }
     for line in lines {
-        let (word, shade) = match line.status {
-            Outlook::Ok => ("ok", Color::Green),
-            Outlook::WouldChange => ("would change", Color::Yellow),
-            Outlook::WouldFail => ("WOULD FAIL", Color::Red),
+        let (label, status_colour) = match line.status {
+            PredictedOutcome::Ok => ("ok", Color::Green),
+            PredictedOutcome::WouldChange => ("would change", Color::Yellow),
+            PredictedOutcome::WouldFail => ("WOULD FAIL", Color::Red),
         };
         let reason = line.reason.as_ref().map(|reason| format!("[{reason}] ")).unwrap_or_default();
         table.add_row([
-            Cell::new(word).fg(shade),
+            Cell::new(label).fg(status_colour),
             Cell::new(line.name),
             Cell::new(format!("{reason}{}", line.detail)),
         ]);
@@ -286,14 +286,14 @@ mod tests {
 
     #[test]
     fn outcomes_are_ordered_by_severity() {
-        assert!((Outlook::Ok as u8) < (Outlook::WouldChange as u8));
-        assert!((Outlook::WouldChange as u8) < (Outlook::WouldFail as u8));
+        assert!((PredictedOutcome::Ok as u8) < (PredictedOutcome::WouldChange as u8));
+        assert!((PredictedOutcome::WouldChange as u8) < (PredictedOutcome::WouldFail as u8));
     }
 
     #[test]
     fn step_would_fail_if_the_running_agent_reports_a_failure() {
-        let check = |reason: Option<Reason>| Check {
-            status: if reason.is_some() { Status::Warn } else { Status::Pass },
+        let check = |reason: Option<Reason>| HealthCheck {
+            status: if reason.is_some() { HealthStatus::Warn } else { HealthStatus::Pass },
             time: String::new(),
             observed_value: serde_json::Value::Null,
             observed_unit: String::new(),
@@ -302,34 +302,34 @@ mod tests {
             peers: None,
             not_current: Vec::new(),
         };
-        let due =
-            || Line::new("share", Ok(Look::Differs(Fault::new(Reason::ShareNotMounted, "not mounted"))));
-        let line = due().unless_tried(Some(&check(Some(Reason::ShareWrongPassword))));
-        assert_eq!((line.status, line.reason), (Outlook::WouldFail, Some(Reason::ShareWrongPassword.into())));
+        let drifted =
+            || StepPrediction::new("share", Ok(StepCheck::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))));
+        let line = drifted().account_for_agent_report(Some(&check(Some(Reason::ShareWrongPassword))));
+        assert_eq!((line.status, line.reason), (PredictedOutcome::WouldFail, Some(Reason::ShareWrongPassword.into())));
         assert_eq!(line.detail, "the running agent reports: the server rejected the password");
-        for told in [None, Some(Reason::ShareNotMounted), Some(Reason::Starting), Some(Reason::Stale)] {
-            assert_eq!(due().unless_tried(Some(&check(told))).status, Outlook::WouldChange, "{told:?}");
+        for reason in [None, Some(Reason::ShareNotMounted), Some(Reason::Starting), Some(Reason::Stale)] {
+            assert_eq!(drifted().account_for_agent_report(Some(&check(reason))).status, PredictedOutcome::WouldChange, "{reason:?}");
         }
-        assert_eq!(due().unless_tried(None).status, Outlook::WouldChange);
-        let stands = Line::new("share", Ok(Look::Stands(String::new())));
-        assert_eq!(stands.unless_tried(Some(&check(Some(Reason::ShareDead)))).status, Outlook::Ok);
+        assert_eq!(drifted().account_for_agent_report(None).status, PredictedOutcome::WouldChange);
+        let in_sync = StepPrediction::new("share", Ok(StepCheck::InSync(String::new())));
+        assert_eq!(in_sync.account_for_agent_report(Some(&check(Some(Reason::ShareDead)))).status, PredictedOutcome::Ok);
     }
 
     #[test]
     fn step_does_not_fail_if_an_earlier_step_provides_what_is_missing() {
-        let due = |reason| Line::new("secrets", Ok(Look::Differs(Fault::new(reason, "not created yet"))));
-        let waits =
-            || Line::new("registry", Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")));
-        let line = waits().in_turn(&[due(Reason::SecretsMissing)]);
-        assert_eq!((line.status, line.reason), (Outlook::WouldChange, None));
-        assert_eq!(waits().in_turn(&[due(Reason::DataDir)]).status, Outlook::WouldFail);
-        assert_eq!(waits().in_turn(&[waits()]).status, Outlook::WouldFail, "no earlier step provides the secrets");
+        let drifted = |reason| StepPrediction::new("secrets", Ok(StepCheck::Drifted(Fault::new(reason, "not created yet"))));
+        let blocked =
+            || StepPrediction::new("registry", Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")));
+        let line = blocked().account_for_pending_steps(&[drifted(Reason::SecretsMissing)]);
+        assert_eq!((line.status, line.reason), (PredictedOutcome::WouldChange, None));
+        assert_eq!(blocked().account_for_pending_steps(&[drifted(Reason::DataDir)]).status, PredictedOutcome::WouldFail);
+        assert_eq!(blocked().account_for_pending_steps(&[blocked()]).status, PredictedOutcome::WouldFail, "no earlier step provides the secrets");
     }
 
     #[test]
     fn failure_line_includes_the_remedy() {
         let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
-        let text = render(&[Line::new("binaries", Err(fault))], false);
+        let text = render(&[StepPrediction::new("binaries", Err(fault))], false);
         assert!(
             text.contains("WOULD FAIL") && text.contains("[engine_missing] /opt/x does not exist; install the binary")
         );

@@ -10,91 +10,91 @@ use std::time::Duration;
 use anyhow::anyhow;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
-use forest_core::registry::{Entry, Registry};
-use forest_core::secrets::{Record, Stage};
+use forest_core::registry::{NodeEntry, Registry};
+use forest_core::secrets::{ClusterRecord, LeaveStage};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{CommandResult, Environment, Failure, block_on, register, status};
-use crate::cli::Common;
+use super::{CommandResult, ProcessEnv, CommandError, block_on, register, status};
+use crate::cli::CommonArgs;
 use crate::cluster::rescue;
 use crate::fault::Fault;
-use crate::files::own_dir;
+use crate::files::create_trusted_dir;
 use crate::health::client;
-use crate::jetstream::api::Listed;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::{Monitor, Unanswered};
-use crate::jetstream::streams::{Order, Stream};
-use crate::nimsforest::streams::KEPT;
-use crate::settings::{EngineKind, Settings};
+use crate::jetstream::api::StreamListing;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::{MonitoringClient, RequestError};
+use crate::jetstream::streams::{EvacuationStep, StreamStatus};
+use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
+use crate::settings::{EngineKind, AgentSettings};
 use crate::share::ShareDir;
-use crate::share::lane::Lane;
-use crate::steps::{self, Registrar, SecretsKeeper};
+use crate::share::lane::IoWorker;
+use crate::steps::{self, NodeRegistrar, SecretsStore};
 
 /// Interval between progress polls.
-const PAUSE: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Timeout for the removal, longer than it normally takes. After it, the agents continue without this command.
-const PATIENCE: Duration = Duration::from_secs(300);
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum wait for the streams after the node is removed. A stream whose only replica was on that node never gets a
 /// leader.
-const STREAMS: Duration = Duration::from_secs(20);
-const ASK: Duration = Duration::from_secs(3);
+const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn run(
-    settings: &Arc<Settings>,
-    common: &Common,
-    environment: &Environment,
+    settings: &Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
     node: &NodeId,
     rescue: bool,
 ) -> CommandResult {
-    own_dir(&settings.runtime_dir)?;
-    let lane = Arc::new(Lane::new("registry-read"));
-    let registrar = Registrar::new(Arc::clone(settings), environment.limits.clone(), Arc::clone(&lane));
-    let keeper = SecretsKeeper::new(registrar.clone());
-    let command = Forget { settings, registrar, keeper, node, rescue };
-    let told = block_on(command.run(lane))??;
+    create_trusted_dir(&settings.runtime_dir)?;
+    let io_worker = Arc::new(IoWorker::new("registry-read"));
+    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone(), Arc::clone(&io_worker));
+    let cluster_records = SecretsStore::new(registrar.clone());
+    let command = ForgetCommand { settings, registrar, cluster_records, node, rescue };
+    let output = block_on(command.run(io_worker))??;
     if common.json {
-        print_json(&told.json(settings, node));
+        print_json(&output.to_json(settings, node));
     } else {
-        print(&told.text(settings, node));
+        print(&output.to_text(settings, node));
     }
     Ok(ExitCode::SUCCESS)
 }
 
-struct Forget<'a> {
-    settings: &'a Arc<Settings>,
-    registrar: Registrar,
-    keeper: SecretsKeeper,
+struct ForgetCommand<'a> {
+    settings: &'a Arc<AgentSettings>,
+    registrar: NodeRegistrar,
+    cluster_records: SecretsStore,
     node: &'a NodeId,
     rescue: bool,
 }
 
 /// Result of the command.
 #[derive(Default)]
-struct Told {
-    already: bool,
+struct ForgetOutput {
+    already_removed: bool,
     rescued: bool,
-    lowered: BTreeSet<String>,
-    leaderless: Vec<String>,
+    scaled_down: BTreeSet<String>,
+    leaderless_streams: Vec<String>,
 }
 
-impl Told {
-    fn json(&self, settings: &Settings, node: &NodeId) -> Value {
+impl ForgetOutput {
+    fn to_json(&self, settings: &AgentSettings, node: &NodeId) -> Value {
         json!({
             "forest_id": settings.forest.as_str(), "node_id": node.as_str(), "status": "forgotten",
-            "rescued": self.rescued, "scaled_down": self.lowered, "leaderless": self.leaderless, "error": null,
+            "rescued": self.rescued, "scaled_down": self.scaled_down, "leaderless": self.leaderless_streams, "error": null,
         })
     }
 
-    fn text(&self, settings: &Settings, node: &NodeId) -> String {
+    fn to_text(&self, settings: &AgentSettings, node: &NodeId) -> String {
         let forest = &settings.forest;
-        if self.already {
+        if self.already_removed {
             return format!("{node} has already been removed from forest {forest}");
         }
         let rescued = if self.rescued { "restored the quorum; " } else { "" };
-        let leaderless = match &self.leaderless[..] {
+        let leaderless = match &self.leaderless_streams[..] {
             [] => String::new(),
             streams => format!(
                 "\nstreams without a leader: {}. Their only replica was on that node, or too few replicas remain to elect a \
@@ -102,29 +102,29 @@ impl Told {
                 streams.join(", ")
             ),
         };
-        let lowered = match self.lowered.len() {
+        let scaled_down = match self.scaled_down.len() {
             0 => String::new(),
             _ => {
-                let streams = self.lowered.iter().cloned().collect::<Vec<_>>().join(", ");
+                let streams = self.scaled_down.iter().cloned().collect::<Vec<_>>().join(", ");
                 format!("\nstreams scaled down to fit the remaining nodes: {streams}")
             }
         };
-        format!("{rescued}removed {node} from the meta group and from forest {forest}{lowered}{leaderless}")
+        format!("{rescued}removed {node} from the meta group and from forest {forest}{scaled_down}{leaderless}")
     }
 }
 
-impl Forget<'_> {
-    async fn run(self, lane: Arc<Lane>) -> Result<Told, Failure> {
-        let dir = register::open(self.settings, lane, false).await?;
+impl ForgetCommand<'_> {
+    async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetOutput, CommandError> {
+        let dir = register::open_registry_dir(self.settings, io_worker, false).await?;
         let dir =
             dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
-        let (registry, record) = self.read(&dir).await?;
-        if self.is_out(&registry, &record) {
-            return Ok(Told { already: true, ..Told::default() });
+        let (registry, record) = self.read_cluster_state(&dir).await?;
+        if self.is_removed(&registry, &record) {
+            return Ok(ForgetOutput { already_removed: true, ..ForgetOutput::default() });
         }
-        self.judge(&registry, &record).await?;
-        status::ask(self.settings).await?;
-        let leader = rescue::leader(self.settings, &record, self.node.as_str()).await?;
+        self.check_removable(&registry, &record).await?;
+        status::fetch_report(self.settings).await?;
+        let leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
         if leader.is_none() && !self.rescue {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
             let advice = match self.settings.engine.kind {
@@ -133,7 +133,7 @@ impl Forget<'_> {
                 }
                 EngineKind::Nimsforest => "restart the dead node; --rescue is not supported with NimsForest".to_owned(),
             };
-            return Err(Fault::new(Reason::QuorumLost, message).advise(advice).into());
+            return Err(Fault::new(Reason::QuorumLost, message).with_remedy(advice).into());
         }
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();
@@ -141,133 +141,133 @@ impl Forget<'_> {
             rescue::restore_quorum(self.settings, &record).await?;
         }
         let node = self.node.clone();
-        self.keeper.update(&dir, move |secrets| Ok(secrets.forget(&node, Timestamp::now()))).await?;
-        let lowered = self.follow(&dir).await?;
-        Ok(Told { already: false, rescued, lowered, leaderless: self.leaderless().await })
+        self.cluster_records.update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now()))).await?;
+        let scaled_down = self.wait_for_removal(&dir).await?;
+        Ok(ForgetOutput { already_removed: false, rescued, scaled_down, leaderless_streams: self.list_leaderless_streams().await })
     }
 
-    async fn read(&self, dir: &ShareDir) -> Result<(Registry, Record), Failure> {
+    async fn read_cluster_state(&self, dir: &ShareDir) -> Result<(Registry, ClusterRecord), CommandError> {
         let snapshot = self.registrar.read(dir).await?.0;
         let registry = snapshot.map_err(|err| steps::read_fault(self.settings, &err))?.doc;
-        let secrets = self.keeper.current(dir).await?;
+        let secrets = self.cluster_records.read_current(dir).await?;
         let record = secrets.record().cloned().ok_or_else(|| {
             Fault::new(Reason::SecretsMissing, format!("forest {} has not been bootstrapped", self.settings.forest))
         })?;
         Ok((registry, record))
     }
 
-    fn entry(&self, registry: &Registry) -> Option<Entry> {
+    fn registry_entry(&self, registry: &Registry) -> Option<NodeEntry> {
         registry.entries(&self.settings.forest).into_iter().find(|entry| entry.id == self.node.as_str())
     }
 
-    fn is_out(&self, registry: &Registry, record: &Record) -> bool {
-        let leaves = record.leaving.as_ref().is_some_and(|leaving| leaving.node == self.node.as_str());
-        let buried = registry.tombstone(&self.settings.forest, self.node).is_some();
-        buried && !leaves && self.entry(registry).is_none()
+    fn is_removed(&self, registry: &Registry, record: &ClusterRecord) -> bool {
+        let is_leaving = record.leaving.as_ref().is_some_and(|leaving| leaving.node == self.node.as_str());
+        let has_tombstone = registry.tombstone(&self.settings.forest, self.node).is_some();
+        has_tombstone && !is_leaving && self.registry_entry(registry).is_none()
     }
 
     /// Fails if the node must not be removed now.
-    async fn judge(&self, registry: &Registry, record: &Record) -> Result<(), Failure> {
+    async fn check_removable(&self, registry: &Registry, record: &ClusterRecord) -> Result<(), CommandError> {
         let Self { settings, node, .. } = self;
         if **node == settings.node {
             let message = format!("cannot forget {node}: it is the node that this command is running on");
-            return Err(Fault::new(Reason::NodeLives, message).into());
+            return Err(Fault::new(Reason::NodeAlive, message).into());
         }
         if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node != node.as_str()) {
-            let stage = if leaving.stage == Stage::Stopped { "is being removed" } else { "is leaving" };
+            let stage = if leaving.stage == LeaveStage::Stopped { "is being removed" } else { "is leaving" };
             let error =
                 anyhow!("{} {stage}, and only one node can be removed at a time; retry when it has finished", leaving.node);
-            return Err(Failure::new(Reason::Busy.code(), error));
+            return Err(CommandError::new(Reason::Busy.code(), error));
         }
-        let Some(entry) = self.entry(registry) else {
+        let Some(entry) = self.registry_entry(registry) else {
             if record.leaving.is_some() {
                 return Ok(());
             }
-            let known: Vec<_> =
+            let known_nodes: Vec<_> =
                 registry.entries(&settings.forest).into_iter().map(|entry| entry.id).collect();
             let message =
-                format!("forest {} has no node {node} (known nodes: {})", settings.forest, known.join(", "));
+                format!("forest {} has no node {node} (known nodes: {})", settings.forest, known_nodes.join(", "));
             return Err(Fault::new(Reason::NodeUnknown, message).into());
         };
-        match self.answers(&entry).await {
-            Some(what) => {
-                Err(Fault::new(Reason::NodeLives, format!("{node} is not dead: its {what} responds at {}", entry.ip)).into())
+        match self.find_live_process(&entry).await {
+            Some(process) => {
+                Err(Fault::new(Reason::NodeAlive, format!("{node} is not dead: its {process} responds at {}", entry.ip)).into())
             }
             None => Ok(()),
         }
     }
 
     /// Returns which of the node's processes still responds, if any: its agent or its server.
-    async fn answers(&self, entry: &Entry) -> Option<&'static str> {
+    async fn find_live_process(&self, entry: &NodeEntry) -> Option<&'static str> {
         let ip = entry.address()?.ip();
-        let agent = client::identity((ip, entry.health_port()).into()).await;
+        let agent = client::fetch_identity((ip, entry.health_port()).into()).await;
         if agent
-            .is_ok_and(|found| found.node_id == entry.id && found.forest_id == self.settings.forest.as_str())
+            .is_ok_and(|identity| identity.node_id == entry.id && identity.forest_id == self.settings.forest.as_str())
         {
             return Some("agent");
         }
-        let varz = Monitor::new(ASK).ok()?.varz((ip, entry.monitor_port()).into()).await;
+        let varz = MonitoringClient::new(REQUEST_TIMEOUT).ok()?.varz((ip, entry.monitor_port()).into()).await;
         varz.is_ok_and(|varz| varz.server_name == entry.id).then_some("NATS server")
     }
 
     /// Waits until the agents have removed the node and no stream is configured with more replicas than there are
     /// nodes. Returns the streams that were scaled down.
-    async fn follow(&self, dir: &ShareDir) -> Result<BTreeSet<String>, Failure> {
-        let until = Instant::now() + PATIENCE;
-        let (mut lowered, mut open, mut asked) = (BTreeSet::new(), true, Instant::now());
-        while Instant::now() < until {
-            let (registry, record) = self.read(dir).await?;
-            if !open && self.is_out(&registry, &record) {
-                return Ok(lowered);
+    async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, CommandError> {
+        let deadline = Instant::now() + REMOVAL_TIMEOUT;
+        let (mut scaled_down, mut has_pending_streams, mut last_leaving_at) = (BTreeSet::new(), true, Instant::now());
+        while Instant::now() < deadline {
+            let (registry, record) = self.read_cluster_state(dir).await?;
+            if !has_pending_streams && self.is_removed(&registry, &record) {
+                return Ok(scaled_down);
             }
-            let others = registry
+            let remaining_nodes = registry
                 .entries(&self.settings.forest)
                 .into_iter()
                 .filter(|entry| entry.id != self.node.as_str());
-            open = match self.lower(others.count().max(1), &mut lowered).await {
-                Ok(open) => open && asked.elapsed() < STREAMS,
+            has_pending_streams = match self.scale_down_streams(remaining_nodes.count().max(1), &mut scaled_down).await {
+                Ok(has_pending_streams) => has_pending_streams && last_leaving_at.elapsed() < STREAM_SCALE_DOWN_TIMEOUT,
                 Err(_) => true,
             };
             if record.leaving.is_some() {
-                asked = Instant::now();
+                last_leaving_at = Instant::now();
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         let message = format!("timed out waiting for {} to be removed; the removal continues in the background", self.node);
         Err(Fault::new(Reason::Leaving, message).into())
     }
 
-    async fn leaderless(&self) -> Vec<String> {
-        let Ok(api) = Api::connect(self.settings.listen.client, ASK).await else { return Vec::new() };
-        let Listed { streams, mut missing } = api.list().await.unwrap_or_default();
-        missing
+    async fn list_leaderless_streams(&self) -> Vec<String> {
+        let Ok(nats) = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await else { return Vec::new() };
+        let StreamListing { streams, mut leaderless } = nats.list_streams().await.unwrap_or_default();
+        leaderless
             .extend(streams.into_iter().filter(|stream| stream.leader.is_none()).map(|stream| stream.name));
-        missing
+        leaderless
     }
 
     /// Scales down the streams that have more than `max_replicas` replicas. Returns `true` if any such stream was found
     /// or a stream was missing from the listing. Leaderless streams are not updated, because the server could recreate
     /// them empty.
-    async fn lower(&self, count: usize, lowered: &mut BTreeSet<String>) -> Result<bool, Unanswered> {
-        let api = Api::connect(self.settings.listen.client, ASK).await?;
-        let listed = api.list().await?;
-        let mut open = !listed.missing.is_empty();
+    async fn scale_down_streams(&self, max_replicas: usize, scaled_down: &mut BTreeSet<String>) -> Result<bool, RequestError> {
+        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
+        let listing = nats.list_streams().await?;
+        let mut has_pending_streams = !listing.leaderless.is_empty();
         // The node that runs NimsForest scales down these streams, and stops NimsForest to do so.
-        let is_kept = |stream: &Stream| {
-            self.settings.engine.kind == EngineKind::Nimsforest && KEPT.contains(&stream.name.as_str())
+        let is_nimsforest_stream = |stream: &StreamStatus| {
+            self.settings.engine.kind == EngineKind::Nimsforest && HOLDER_MANAGED_STREAMS.contains(&stream.name.as_str())
         };
-        for stream in listed.streams.iter().filter(|stream| stream.replicas > count) {
-            open = true;
-            if stream.leader.is_none() || is_kept(stream) {
+        for stream in listing.streams.iter().filter(|stream| stream.replicas > max_replicas) {
+            has_pending_streams = true;
+            if stream.leader.is_none() || is_nimsforest_stream(stream) {
                 continue;
             }
-            let leads = stream.leader.as_deref() == Some(self.node.as_str());
-            let order = if leads { Order::StepDown } else { Order::Lower(count) };
+            let is_led_by_node = stream.leader.as_deref() == Some(self.node.as_str());
+            let step = if is_led_by_node { EvacuationStep::StepDown } else { EvacuationStep::ScaleDown(max_replicas) };
             // An old server may return an error and still apply the change. The next listing shows the real state.
-            if api.order(stream, &order, self.node.as_str(), &Value::Null).await.is_ok() && !leads {
-                lowered.insert(stream.name.clone());
+            if nats.apply_evacuation_step(stream, &step, self.node.as_str(), &Value::Null).await.is_ok() && !is_led_by_node {
+                scaled_down.insert(stream.name.clone());
             }
         }
-        Ok(open)
+        Ok(has_pending_streams)
     }
 }

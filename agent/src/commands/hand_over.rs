@@ -4,113 +4,113 @@
 
 use std::time::Duration;
 
-use forest_core::health::Role;
+use forest_core::health::NimsforestRole;
 use tokio::time::{Instant, sleep};
 
-use super::output::explain;
-use super::promote::works;
+use super::output::print_diagnostic;
+use super::promote::is_nimsforest_active;
 use super::status;
 use crate::health::client;
-use crate::jetstream::client::Api;
-use crate::nimsforest::claim::ledger::{Ledger, Wish};
-use crate::nimsforest::streams::{self, Contents, KEPT};
-use crate::settings::Settings;
+use crate::jetstream::client::NatsClient;
+use crate::nimsforest::claim::ledger::{LeaseStream, PromoteRequest};
+use crate::nimsforest::streams::{self, NimsforestStreams, HOLDER_MANAGED_STREAMS};
+use crate::settings::AgentSettings;
 
-const PAUSE: Duration = Duration::from_millis(250);
-const CONNECT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the switchover, which normally takes five to six seconds. If it fails, NimsForest is restarted on this
 /// node.
-const PATIENCE: Duration = Duration::from_secs(45);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum wait for a successor. A replica is briefly not current after it has moved or its server was busy.
-const CATCHES_UP: Duration = Duration::from_secs(10);
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Moves NimsForest to another node. Returns `true` if it has left this node, and `false` if no other node took it
 /// over.
-pub(super) async fn hand_over(settings: &Settings, limit: Duration) -> bool {
-    let asked = Instant::now();
-    let (ledger, heir) = loop {
-        match heir(settings).await {
-            Heir::Ready(ledger, heir) => break (ledger, heir),
-            Heir::NotNow if asked.elapsed() < limit.min(CATCHES_UP) => sleep(PAUSE).await,
-            Heir::NotNow | Heir::Nobody => return false,
+pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> bool {
+    let search_start = Instant::now();
+    let (lease_stream, successor) = loop {
+        match find_successor(settings).await {
+            SuccessorSearch::Ready(lease_stream, successor) => break (lease_stream, successor),
+            SuccessorSearch::NotReady if search_start.elapsed() < timeout.min(SUCCESSOR_TIMEOUT) => sleep(POLL_INTERVAL).await,
+            SuccessorSearch::NotReady | SuccessorSearch::NotApplicable => return false,
         }
     };
-    explain(&format!("moving NimsForest to {heir} first; it will be unavailable for a few seconds"));
-    let (begun, mut wish) = (Instant::now(), Wish::of(&ledger, &heir));
-    while begun.elapsed() < limit.min(PATIENCE) {
-        let is_away = status::ask(settings).await.is_ok_and(|report| report.role != Role::Active);
-        if !is_away {
-            wish.keep_up().await;
-        } else if works_at(settings, &heir).await {
+    print_diagnostic(&format!("moving NimsForest to {successor} first; it will be unavailable for a few seconds"));
+    let (switchover_start, mut request) = (Instant::now(), PromoteRequest::new(&lease_stream, &successor));
+    while switchover_start.elapsed() < timeout.min(SWITCHOVER_TIMEOUT) {
+        let has_moved = status::fetch_report(settings).await.is_ok_and(|report| report.role != NimsforestRole::Active);
+        if !has_moved {
+            request.refresh().await;
+        } else if is_active_on(settings, &successor).await {
             return true;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
-    wish.take_back().await;
-    let is_here = status::ask(settings).await.is_ok_and(|report| report.role == Role::Active);
-    if is_here {
-        explain(&format!("switchover to {heir} failed; restarting NimsForest on this node"));
+    request.withdraw().await;
+    let is_still_active = status::fetch_report(settings).await.is_ok_and(|report| report.role == NimsforestRole::Active);
+    if is_still_active {
+        print_diagnostic(&format!("switchover to {successor} failed; restarting NimsForest on this node"));
     }
-    !is_here
+    !is_still_active
 }
 
-enum Heir {
+enum SuccessorSearch {
     /// The named node can take over.
-    Ready(Box<Ledger>, String),
+    Ready(Box<LeaseStream>, String),
     /// No node has a current replica of every NimsForest stream, or the streams do not respond.
-    NotNow,
+    NotReady,
     /// NimsForest does not run on this node, or this is the only node.
-    Nobody,
+    NotApplicable,
 }
 
-async fn heir(settings: &Settings) -> Heir {
-    let Ok(api) = Api::connect(settings.listen.client, CONNECT).await else { return Heir::NotNow };
-    let ledger = Ledger::of(api.clone());
-    match ledger.read().await {
-        Err(_) => return Heir::NotNow,
-        Ok(Some(known)) if known.claim.holder == settings.node.as_str() && !known.claim.alone => {}
-        Ok(_) => return Heir::Nobody,
+async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
+    let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else { return SuccessorSearch::NotReady };
+    let lease_stream = LeaseStream::new(nats.clone());
+    match lease_stream.read_lease().await {
+        Err(_) => return SuccessorSearch::NotReady,
+        Ok(Some(current)) if current.lease.holder == settings.node.as_str() && !current.lease.failover_disabled => {}
+        Ok(_) => return SuccessorSearch::NotApplicable,
     }
-    let contents = streams::look(&api, &KEPT).await;
-    let heir = contents.ok().and_then(|contents| heir_in(&contents, settings.node.as_str()));
-    heir.map_or(Heir::NotNow, |heir| Heir::Ready(Box::new(ledger), heir))
+    let contents = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
+    let successor = contents.ok().and_then(|contents| select_successor(&contents, settings.node.as_str()));
+    successor.map_or(SuccessorSearch::NotReady, |successor| SuccessorSearch::Ready(Box::new(lease_stream), successor))
 }
 
 /// Returns the first other node that has a current replica of every NimsForest stream.
-fn heir_in(contents: &Contents, me: &str) -> Option<String> {
-    let has_all = |node: &String| {
-        let has = |stream: &&_| streams::is_current_on(stream, node);
-        contents.streams.len() == KEPT.len() && contents.streams.iter().filter(has).count() == KEPT.len()
+fn select_successor(contents: &NimsforestStreams, local_node: &str) -> Option<String> {
+    let has_all_replicas = |node: &String| {
+        let has_current_replica = |stream: &&_| streams::has_current_replica_on(stream, node);
+        contents.streams.len() == HOLDER_MANAGED_STREAMS.len() && contents.streams.iter().filter(has_current_replica).count() == HOLDER_MANAGED_STREAMS.len()
     };
     let first = contents.streams.first()?;
-    let nodes = first.leader.iter().chain(first.others.iter().map(|(node, _)| node));
-    nodes.filter(|node| *node != me).find(|node| has_all(node)).cloned()
+    let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));
+    nodes.filter(|node| *node != local_node).find(|node| has_all_replicas(node)).cloned()
 }
 
-async fn works_at(settings: &Settings, node: &str) -> bool {
-    let all = client::forest(client::local(settings.listen.health)).await.unwrap_or_default();
-    all.iter().any(|report| report.node_id == node && works(report))
+async fn is_active_on(settings: &AgentSettings, node: &str) -> bool {
+    let reports = client::fetch_forest_health(client::local_address(settings.listen.health)).await.unwrap_or_default();
+    reports.iter().any(|report| report.node_id == node && is_nimsforest_active(report))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::jetstream::streams::Stream;
+    use crate::jetstream::streams::StreamStatus;
 
     #[test]
     fn successor_is_the_first_node_with_current_replicas_of_all_streams() {
-        let contents = |others: [(&str, bool); 2]| {
-            let stream = |name: &str| Stream {
+        let contents = |replicas: [(&str, bool); 2]| {
+            let stream = |name: &str| StreamStatus {
                 name: name.to_owned(),
                 leader: Some("n1".to_owned()),
-                others: others.iter().map(|(node, current)| ((*node).to_owned(), *current)).collect(),
-                ..Stream::default()
+                followers: replicas.iter().map(|(node, current)| ((*node).to_owned(), *current)).collect(),
+                ..StreamStatus::default()
             };
-            Contents { streams: KEPT.map(stream).to_vec(), ..Contents::default() }
+            NimsforestStreams { streams: HOLDER_MANAGED_STREAMS.map(stream).to_vec(), ..NimsforestStreams::default() }
         };
-        assert_eq!(heir_in(&contents([("n2", true), ("n3", true)]), "n1").as_deref(), Some("n2"));
-        assert_eq!(heir_in(&contents([("n2", false), ("n3", true)]), "n1").as_deref(), Some("n3"));
-        assert_eq!(heir_in(&contents([("n2", false), ("n3", false)]), "n1"), None);
-        assert_eq!(heir_in(&Contents::default(), "n1"), None);
+        assert_eq!(select_successor(&contents([("n2", true), ("n3", true)]), "n1").as_deref(), Some("n2"));
+        assert_eq!(select_successor(&contents([("n2", false), ("n3", true)]), "n1").as_deref(), Some("n3"));
+        assert_eq!(select_successor(&contents([("n2", false), ("n3", false)]), "n1"), None);
+        assert_eq!(select_successor(&NimsforestStreams::default(), "n1"), None);
     }
 }

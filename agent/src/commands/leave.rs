@@ -10,123 +10,123 @@ use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::output::{explain, print, print_json};
-use super::{CommandResult, Failure, block_on, status};
-use crate::cli::Common;
-use crate::cluster::leave::intent::{Intent, IntentFile, State};
-use crate::engine::store::{self, Store};
+use super::output::{print_diagnostic, print, print_json};
+use super::{CommandResult, CommandError, block_on, status};
+use crate::cli::CommonArgs;
+use crate::cluster::leave::intent::{LeaveRequest, LeaveRequestFile, LeaveStatus};
+use crate::engine::store::{self, StoreKind};
 use crate::removal::RemovalMarker;
-use crate::settings::Settings;
+use crate::settings::AgentSettings;
 
 /// Interval between progress polls.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which an unresponsive agent is considered dead. An agent that is being replaced is briefly unresponsive.
-const SILENT: Duration = Duration::from_secs(30);
+const AGENT_UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(super) fn run(settings: &Settings, common: &Common, force: bool) -> CommandResult {
-    let file = IntentFile::new(settings);
-    let Some(request) = ask(settings, &file, force)? else {
-        return Ok(done(settings, common, &already(settings, &file)));
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, force: bool) -> CommandResult {
+    let file = LeaveRequestFile::new(settings);
+    let Some(request_id) = submit_request(settings, &file, force)? else {
+        return Ok(report_success(settings, common, &already_left_result(settings, &file)));
     };
-    let intent = block_on(follow(settings, &file, &request))??;
-    if intent.state == State::Refused {
-        return Ok(refused(common, &intent));
+    let request = block_on(wait_for_completion(settings, &file, &request_id))??;
+    if request.state == LeaveStatus::Refused {
+        return Ok(report_refusal(common, &request));
     }
-    Ok(done(settings, common, &intent))
+    Ok(report_success(settings, common, &request))
 }
 
 /// Writes a leave request or joins the one in progress, and returns its id. Returns `None` if the node has already
 /// left.
-fn ask(settings: &Settings, file: &IntentFile, force: bool) -> Result<Option<String>, Failure> {
-    let known = file.read();
-    let under_way = known.filter(|intent| intent.state == State::Wanted);
-    if RemovalMarker::new(settings).read().is_some() && under_way.is_none() {
+fn submit_request(settings: &AgentSettings, file: &LeaveRequestFile, force: bool) -> Result<Option<String>, CommandError> {
+    let existing = file.read();
+    let in_progress = existing.filter(|request| request.state == LeaveStatus::Requested);
+    if RemovalMarker::new(settings).read().is_some() && in_progress.is_none() {
         return Ok(None);
     }
-    block_on(status::ask(settings))??;
-    let intent = match under_way {
-        Some(intent) if intent.force || !force => return Ok(Some(intent.request)),
-        Some(intent) => Intent { force, ..intent },
-        None => file.request(force),
+    block_on(status::fetch_report(settings))??;
+    let request = match in_progress {
+        Some(request) if request.force || !force => return Ok(Some(request.request)),
+        Some(request) => LeaveRequest { force, ..request },
+        None => file.new_request(force),
     };
-    file.write(&intent)?;
-    Ok(Some(intent.request))
+    file.write(&request)?;
+    Ok(Some(request.request))
 }
 
-fn already(settings: &Settings, file: &IntentFile) -> Intent {
+fn already_left_result(settings: &AgentSettings, file: &LeaveRequestFile) -> LeaveRequest {
     let mut message = format!("{} has already left forest {}", settings.node, settings.forest);
-    let intent = file.read().unwrap_or_else(|| file.request(false));
-    if store::look(&settings.engine.data_dir) != Ok(Store::Empty) {
+    let request = file.read().unwrap_or_else(|| file.new_request(false));
+    if store::classify(&settings.engine.data_dir) != Ok(StoreKind::Empty) {
         let dir = settings.engine.data_dir.display();
         message.push_str(&format!("; it was removed by other nodes, so the data in {dir} was not evacuated"));
     }
-    Intent { message, state: State::Left, ..intent }
+    LeaveRequest { message, state: LeaveStatus::Left, ..request }
 }
 
 /// Returns whether the node was evacuated and its store is still empty. If so, deleting the machine loses no data.
-fn is_emptied(settings: &Settings, intent: &Intent) -> bool {
-    intent.emptied && store::look(&settings.engine.data_dir) == Ok(Store::Empty)
+fn is_evacuated(settings: &AgentSettings, request: &LeaveRequest) -> bool {
+    request.evacuated && store::classify(&settings.engine.data_dir) == Ok(StoreKind::Empty)
 }
 
 /// Waits until the request has completed or been refused, and prints progress to stderr.
-async fn follow(settings: &Settings, file: &IntentFile, request: &str) -> Result<Intent, Failure> {
-    let mut heard = Instant::now();
-    let mut said = String::new();
+async fn wait_for_completion(settings: &AgentSettings, file: &LeaveRequestFile, request_id: &str) -> Result<LeaveRequest, CommandError> {
+    let mut last_response_at = Instant::now();
+    let mut last_progress = String::new();
     loop {
         match file.read() {
-            Some(intent) if intent.request != request => {
+            Some(request) if request.request != request_id => {
                 let error = anyhow!("the leave request in {} was replaced by another one", file.path().display());
-                return Err(Failure::new(Reason::Busy.code(), error));
+                return Err(CommandError::new(Reason::Busy.code(), error));
             }
-            Some(intent) if intent.state != State::Wanted => return Ok(intent),
+            Some(request) if request.state != LeaveStatus::Requested => return Ok(request),
             _ => {}
         }
-        match status::look(settings).await {
+        match status::fetch_report_once(settings).await {
             Ok(report) => {
-                heard = Instant::now();
+                last_response_at = Instant::now();
                 let check = &report.checks[CheckName::NatsJetstream];
-                if check.is(Reason::Leaving) && check.output != said {
-                    said.clone_from(&check.output);
-                    explain(&said);
+                if check.has_reason(Reason::Leaving) && check.output != last_progress {
+                    last_progress.clone_from(&check.output);
+                    print_diagnostic(&last_progress);
                 }
             }
-            Err(failure) if heard.elapsed() > SILENT => return Err(failure),
+            Err(failure) if last_response_at.elapsed() > AGENT_UNRESPONSIVE_TIMEOUT => return Err(failure),
             Err(_) => {}
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn shape(intent: &Intent, status: &str, emptied: bool, error: &Value) -> Value {
+fn to_json(request: &LeaveRequest, status: &str, evacuated: bool, error: &Value) -> Value {
     json!({
-        "forest_id": intent.forest_id, "node_id": intent.node_id, "status": status,
-        "moved": intent.moved, "scaled_down": intent.lowered, "lost": intent.lost, "evacuated": emptied, "error": error,
+        "forest_id": request.forest_id, "node_id": request.node_id, "status": status,
+        "moved": request.moved, "scaled_down": request.scaled_down, "lost": request.lost, "evacuated": evacuated, "error": error,
     })
 }
 
-fn refused(common: &Common, intent: &Intent) -> ExitCode {
-    let code = intent.reason.clone().unwrap_or_default();
-    let remedy = Reason::of_code(&code).map_or("", Reason::remedy);
+fn report_refusal(common: &CommonArgs, request: &LeaveRequest) -> ExitCode {
+    let code = request.reason.clone().unwrap_or_default();
+    let remedy = Reason::from_code(&code).map_or("", Reason::remedy);
     if common.json {
-        print_json(&shape(intent, "refused", false, &json!({"reason": code, "message": intent.message})));
+        print_json(&to_json(request, "refused", false, &json!({"reason": code, "message": request.message})));
     }
-    explain(&format!("{} cannot leave: {}; {remedy}", intent.node_id, intent.message));
+    print_diagnostic(&format!("{} cannot leave: {}; {remedy}", request.node_id, request.message));
     ExitCode::FAILURE
 }
 
-fn done(settings: &Settings, common: &Common, intent: &Intent) -> ExitCode {
+fn report_success(settings: &AgentSettings, common: &CommonArgs, request: &LeaveRequest) -> ExitCode {
     if common.json {
-        print_json(&shape(intent, "left", is_emptied(settings, intent), &Value::Null));
+        print_json(&to_json(request, "left", is_evacuated(settings, request), &Value::Null));
         return ExitCode::SUCCESS;
     }
-    let mut text = intent.message.clone();
-    for (what, streams) in [
-        ("streams moved to the remaining nodes", &intent.moved),
-        ("streams scaled down to fit the remaining nodes", &intent.lowered),
-        ("streams lost because of --force", &intent.lost),
+    let mut text = request.message.clone();
+    for (label, streams) in [
+        ("streams moved to the remaining nodes", &request.moved),
+        ("streams scaled down to fit the remaining nodes", &request.scaled_down),
+        ("streams lost because of --force", &request.lost),
     ] {
         if !streams.is_empty() {
-            text.push_str(&format!("\n{what}: {}", streams.join(", ")));
+            text.push_str(&format!("\n{label}: {}", streams.join(", ")));
         }
     }
     print(&text);

@@ -30,18 +30,18 @@ use std::sync::Arc;
 
 use clap_complete::Shell;
 use forest_core::reason::Reason;
-use forest_core::registry::Limits;
+use forest_core::registry::RegistryTimeouts;
 use serde_json::json;
 
-use crate::cli::{Cli, Command};
+use crate::cli::{AgentCli, AgentCommand};
 use crate::completion;
-use crate::engine::program::Versions;
-use crate::fault::{Fault, SUDO, chain};
+use crate::engine::program::VersionCache;
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::logging::LogEnv;
-use crate::settings::{ConfigError, Settings};
+use crate::settings::{ConfigError, AgentSettings};
 use crate::state::format;
-use crate::steps::{Kept, Means};
-use output::{explain, print_json};
+use crate::steps::{RegistryCache, StepDeps};
+use output::{print_diagnostic, print_json};
 
 /// `EX_CONFIG` from sysexits: the configuration is invalid. The systemd unit does not restart the agent after this
 /// code.
@@ -49,7 +49,7 @@ const EXIT_CONFIG: u8 = 78;
 
 /// The values that the agent takes from its process environment. They are read once, in `main`.
 #[derive(Debug, Clone)]
-pub struct Environment {
+pub struct ProcessEnv {
     /// Path by which this executable was started. A newer binary may be installed there later.
     pub executable: Option<PathBuf>,
     /// Logging settings.
@@ -57,7 +57,7 @@ pub struct Environment {
     /// Whether `NO_COLOR` disables coloured output.
     pub no_colour: bool,
     /// Variables that child processes inherit.
-    pub for_children: Vec<(OsString, OsString)>,
+    pub child_env: Vec<(OsString, OsString)>,
     /// `FOREST_AGENT_ENGINE_USER`, set by the unit: the user that the servers run as if `agent.yaml` names none.
     pub engine_user: Option<String>,
     /// `FOREST_AGENT_SHARE_SOCKET`, set by the unit: the socket of the mount helper. With `None`, the agent mounts the
@@ -65,143 +65,143 @@ pub struct Environment {
     pub share_socket: Option<PathBuf>,
     /// Timeouts of the registry's update algorithm. All agents of a forest must use the same values, or they break each
     /// other's leases.
-    pub limits: Limits,
+    pub registry_timeouts: RegistryTimeouts,
 }
 
-impl Environment {
+impl ProcessEnv {
     /// Reads the environment of this process.
     #[must_use]
-    pub fn of_process() -> Self {
+    pub fn from_process() -> Self {
         Self {
-            executable: executable(std::env::args_os().next(), std::env::current_exe().ok()),
+            executable: resolve_executable(std::env::args_os().next(), std::env::current_exe().ok()),
             log: LogEnv {
                 filter: std::env::var("FOREST_AGENT_LOG").ok(),
                 journal_stream: std::env::var("JOURNAL_STREAM").ok(),
             },
             no_colour: std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()),
-            for_children: crate::child::inherited(std::env::vars_os()),
+            child_env: crate::child::inherited_env(std::env::vars_os()),
             engine_user: std::env::var("FOREST_AGENT_ENGINE_USER").ok().filter(|user| !user.is_empty()),
             share_socket: std::env::var_os("FOREST_AGENT_SHARE_SOCKET").map(PathBuf::from),
-            limits: Limits::default(),
+            registry_timeouts: RegistryTimeouts::default(),
         }
     }
 }
 
 /// Returns the path by which this program was started if it still resolves to the running binary, and otherwise the
 /// binary's own path. The former is preferred because a symlink may point to a newer binary later.
-fn executable(started_as: Option<OsString>, file: Option<PathBuf>) -> Option<PathBuf> {
-    let named = started_as.map(PathBuf::from).filter(|path| path.components().count() > 1);
-    let named = named.and_then(|path| std::path::absolute(path).ok());
-    let leads_here =
-        |path: &PathBuf| path.canonicalize().ok() == file.as_ref().and_then(|file| file.canonicalize().ok());
-    named.filter(leads_here).or(file)
+fn resolve_executable(argv0: Option<OsString>, current_exe: Option<PathBuf>) -> Option<PathBuf> {
+    let invoked_path = argv0.map(PathBuf::from).filter(|path| path.components().count() > 1);
+    let invoked_path = invoked_path.and_then(|path| std::path::absolute(path).ok());
+    let is_current_exe =
+        |path: &PathBuf| path.canonicalize().ok() == current_exe.as_ref().and_then(|current_exe| current_exe.canonicalize().ok());
+    invoked_path.filter(is_current_exe).or(current_exe)
 }
 
-impl Environment {
+impl ProcessEnv {
     /// Returns the `PATH` used to find programs.
-    fn path(&self) -> Option<&OsStr> {
-        let path = self.for_children.iter().find(|(name, _)| name == "PATH");
+    fn search_path(&self) -> Option<&OsStr> {
+        let path = self.child_env.iter().find(|(name, _)| name == "PATH");
         path.map(|(_, value)| value.as_os_str())
     }
 
     /// Returns the dependencies needed to construct the steps.
-    fn means<'a>(&'a self, kept: Kept, versions: &'a Versions) -> Means<'a> {
-        let (limits, path, share_socket) = (self.limits.clone(), self.path(), self.share_socket.as_deref());
-        Means { limits, kept, path, versions, share_socket }
+    fn step_deps<'a>(&'a self, cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
+        let (timeouts, search_path, share_socket) = (self.registry_timeouts.clone(), self.search_path(), self.share_socket.as_deref());
+        StepDeps { timeouts, registry_cache: cache, search_path, versions, share_socket }
     }
 }
 
 /// Runs a command and returns its exit code.
 #[must_use]
-pub fn run(cli: &Cli, environment: &Environment) -> ExitCode {
+pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
     let common = cli.command.common();
-    if let Command::Completions { shell, .. } = &cli.command {
-        return output::delivered(completions(*shell, common.json));
+    if let AgentCommand::Completions { shell, .. } = &cli.command {
+        return output::final_exit_code(print_completions(*shell, common.json));
     }
-    if let Command::Mount(common) = &cli.command {
-        return conclude(mount::run(common, environment), common.json);
+    if let AgentCommand::Mount(common) = &cli.command {
+        return report_result(mount::run(common, environment), common.json);
     }
     // A new binary is checked before it is installed, when agent.yaml may not suit it yet.
-    if let Command::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
-        return conclude(check_state::run(state_dir, common.json), common.json);
+    if let AgentCommand::CheckState { state_dir: Some(state_dir), .. } = &cli.command {
+        return report_result(check_state::run(state_dir, common.json), common.json);
     }
-    let mut settings = match Settings::load(&common.config) {
+    let mut settings = match AgentSettings::load(&common.config) {
         Ok(settings) => settings,
-        Err(err) => return refuse(&err, common.json),
+        Err(err) => return report_config_error(&err, common.json),
     };
     settings.engine.user = settings.engine.user.or_else(|| environment.engine_user.clone());
     if cli.command.needs_readable_state()
         && let Err(failure) = require_readable_state(&settings.state_dir)
     {
-        return conclude(Err(failure), common.json);
+        return report_result(Err(failure), common.json);
     }
     let settings = Arc::new(settings);
     let result = match &cli.command {
-        Command::Run(common) => run::run(&settings, common, environment),
-        Command::Install(common) => install::run(&settings, common, environment),
-        Command::Uninstall { data, common } => uninstall::run(&settings, common, environment, *data),
-        Command::Rejoin(common) => rejoin::run(&settings, common, environment),
+        AgentCommand::Run(common) => run::run(&settings, common, environment),
+        AgentCommand::Install(common) => install::run(&settings, common, environment),
+        AgentCommand::Uninstall { data, common } => uninstall::run(&settings, common, environment, *data),
+        AgentCommand::Rejoin(common) => rejoin::run(&settings, common, environment),
         // These commands were handled above, before the settings were loaded.
-        Command::Completions { .. } | Command::Mount(_) => Ok(ExitCode::SUCCESS),
-        Command::Register { dry_run, common } => register::run(&settings, common, environment, *dry_run),
-        Command::Check(common) => check::run(&settings, common, environment),
-        Command::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
-        Command::Forget { node, rescue, common } => {
+        AgentCommand::Completions { .. } | AgentCommand::Mount(_) => Ok(ExitCode::SUCCESS),
+        AgentCommand::Register { dry_run, common } => register::run(&settings, common, environment, *dry_run),
+        AgentCommand::Check(common) => check::run(&settings, common, environment),
+        AgentCommand::CheckState { common, .. } => check_state::run(&settings.state_dir, common.json),
+        AgentCommand::Forget { node, rescue, common } => {
             forget::run(&settings, common, environment, node, *rescue)
         }
-        Command::Restart { wait, accept_empty_store: true, common, .. } => {
+        AgentCommand::Restart { wait, accept_empty_store: true, common, .. } => {
             anew::run(&settings, common, *wait)
         }
-        Command::Restart { wait, downgrade, common, .. } => {
+        AgentCommand::Restart { wait, downgrade, common, .. } => {
             restart::run(&settings, common, *wait, *downgrade)
         }
-        Command::Promote { wait, common } => promote::run(&settings, common, *wait),
-        Command::Remount(common) => remount::run(&settings, common),
-        Command::Leave { force, common } => leave::run(&settings, common, *force),
-        Command::TakeOver { leave_behind, common } => take_over::run(&settings, common, leave_behind),
-        Command::Upgrade { newer, common } => upgrade::run(&settings, common, environment, newer),
-        Command::Status { wait, common } => status::run(&settings, common, environment, *wait),
+        AgentCommand::Promote { wait, common } => promote::run(&settings, common, *wait),
+        AgentCommand::Remount(common) => remount::run(&settings, common),
+        AgentCommand::Leave { force, common } => leave::run(&settings, common, *force),
+        AgentCommand::ImportStore { leave_behind, common } => take_over::run(&settings, common, leave_behind),
+        AgentCommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
+        AgentCommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };
-    conclude(result, common.json)
+    report_result(result, common.json)
 }
 
 /// Fails unless this build can read the state in `state_dir`.
 ///
 /// An unknown format exits with [`EXIT_CONFIG`], so that systemd does not restart the agent every second. The message
 /// includes the reason code because there is no /health to report it.
-fn require_readable_state(state_dir: &Path) -> Result<(), Failure> {
+fn require_readable_state(state_dir: &Path) -> Result<(), CommandError> {
     format::check(state_dir).map_err(|mut fault| {
         if fault.reason != Reason::StateFormat {
             return fault.into();
         }
         fault.message = format!("{}: {}", fault.reason, fault.message);
-        Failure::from(fault).exiting(EXIT_CONFIG)
+        CommandError::from(fault).with_exit_code(EXIT_CONFIG)
     })
 }
 
 /// Prints the error of a failed command, and returns the exit code.
-fn conclude(result: CommandResult, json: bool) -> ExitCode {
+fn report_result(result: CommandResult, json: bool) -> ExitCode {
     let code = result.unwrap_or_else(|failure| {
         if json {
             print_json(
                 &json!({"error": {"reason": failure.reason, "message": format!("{:#}", failure.error)}}),
             );
         }
-        explain(&format!("{:#}", failure.error));
-        ExitCode::from(failure.exit)
+        print_diagnostic(&format!("{:#}", failure.error));
+        ExitCode::from(failure.exit_code)
     });
-    output::delivered(code)
+    output::final_exit_code(code)
 }
 
 /// Prints clap's output for a command line that runs no command: help, the version or a usage error.
 #[must_use]
-pub fn help(refusal: &clap::Error) -> ExitCode {
-    output::printed(refusal.print());
-    let code = u8::try_from(refusal.exit_code()).unwrap_or(1);
-    if refusal.use_stderr() { ExitCode::from(code) } else { output::delivered(ExitCode::from(code)) }
+pub fn print_clap_output(clap_error: &clap::Error) -> ExitCode {
+    output::record_write_result(clap_error.print());
+    let code = u8::try_from(clap_error.exit_code()).unwrap_or(1);
+    if clap_error.use_stderr() { ExitCode::from(code) } else { output::final_exit_code(ExitCode::from(code)) }
 }
 
-fn completions(shell: Shell, json: bool) -> ExitCode {
+fn print_completions(shell: Shell, json: bool) -> ExitCode {
     let script = completion::script(shell);
     match json {
         true => print_json(&json!({"shell": shell.to_string(), "script": script})),
@@ -210,56 +210,56 @@ fn completions(shell: Shell, json: bool) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-fn refuse(err: &ConfigError, json: bool) -> ExitCode {
+fn report_config_error(err: &ConfigError, json: bool) -> ExitCode {
     if json {
         print_json(&json!({"error": {"reason": err.reason().code(), "message": err.to_string()}}));
     }
-    explain(&err.to_string());
+    print_diagnostic(&err.to_string());
     ExitCode::from(EXIT_CONFIG)
 }
 
 /// A command's error, with its exit code and a stable reason code.
 #[derive(Debug)]
-struct Failure {
+struct CommandError {
     error: anyhow::Error,
     reason: String,
-    exit: u8,
+    exit_code: u8,
 }
 
-impl Failure {
+impl CommandError {
     fn new(reason: &str, error: impl Into<anyhow::Error>) -> Self {
-        Self { error: error.into(), reason: reason.to_owned(), exit: 1 }
+        Self { error: error.into(), reason: reason.to_owned(), exit_code: 1 }
     }
 
-    fn exiting(mut self, exit: u8) -> Self {
-        self.exit = exit;
+    fn with_exit_code(mut self, exit: u8) -> Self {
+        self.exit_code = exit;
         self
     }
 }
 
-impl From<Fault> for Failure {
+impl From<Fault> for CommandError {
     fn from(fault: Fault) -> Self {
         let error = anyhow::anyhow!("{}; {}", fault.message, fault.remedy());
         Self::new(fault.reason.code(), error)
     }
 }
 
-impl From<crate::files::FileError> for Failure {
+impl From<crate::files::FileError> for CommandError {
     /// Converts an error on a file in `state_dir` or `runtime_dir`.
     fn from(err: crate::files::FileError) -> Self {
-        let denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
-        let fault = Fault::new(Reason::StateDir, chain(&err));
-        if denied { fault.advise(SUDO).into() } else { fault.into() }
+        let is_denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
+        let fault = Fault::new(Reason::StateDir, format_chain(&err));
+        if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }
     }
 }
 
 /// Runs a future to completion on a new single-threaded runtime. Used by the short-lived commands.
-fn block_on<T>(future: impl Future<Output = T>) -> Result<T, Failure> {
+fn block_on<T>(future: impl Future<Output = T>) -> Result<T, CommandError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    Ok(runtime.map_err(|err| Failure::new("no_runtime", err))?.block_on(future))
+    Ok(runtime.map_err(|err| CommandError::new("no_runtime", err))?.block_on(future))
 }
 
-type CommandResult = Result<ExitCode, Failure>;
+type CommandResult = Result<ExitCode, CommandError>;
 
 #[cfg(test)]
 mod tests {
@@ -271,10 +271,10 @@ mod tests {
         let (file, link) = (dir.path().join("agent-1"), dir.path().join("agent"));
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
-        let found = |started_as: &Path| executable(Some(started_as.into()), Some(file.clone()));
-        assert_eq!(found(&link), Some(link.clone()));
+        let resolve = |argv0: &Path| resolve_executable(Some(argv0.into()), Some(file.clone()));
+        assert_eq!(resolve(&link), Some(link.clone()));
         // A bare name from `PATH`, or another program's path, falls back to the binary's own path.
-        assert_eq!(found("agent".as_ref()), Some(file.clone()));
-        assert_eq!(found("/bin/true".as_ref()), Some(file.clone()));
+        assert_eq!(resolve("agent".as_ref()), Some(file.clone()));
+        assert_eq!(resolve("/bin/true".as_ref()), Some(file.clone()));
     }
 }

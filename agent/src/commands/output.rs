@@ -7,31 +7,31 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use serde_json::Value;
 
-use super::Environment;
+use super::ProcessEnv;
 
 /// Set if writing a result to stdout has failed.
-static UNWRITTEN: AtomicBool = AtomicBool::new(false);
+static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
 
 /// Prints a result as text, followed by a newline.
 pub(super) fn print(text: &str) {
     let mut out = io::stdout().lock();
-    printed(writeln!(out, "{text}").and_then(|()| out.flush()));
+    record_write_result(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
 
 /// Records and reports a failure to write a result, for example on a full disk.
-pub(super) fn printed(result: io::Result<()>) {
+pub(super) fn record_write_result(result: io::Result<()>) {
     match result {
         Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
-            UNWRITTEN.store(true, Ordering::Relaxed);
-            explain(&format!("failed to write to standard output: {err}"));
+            STDOUT_FAILED.store(true, Ordering::Relaxed);
+            print_diagnostic(&format!("failed to write to standard output: {err}"));
         }
         _ => {}
     }
 }
 
 /// Returns `code`, or a failure code if any result could not be written.
-pub(super) fn delivered(code: ExitCode) -> ExitCode {
-    if UNWRITTEN.load(Ordering::Relaxed) { ExitCode::FAILURE } else { code }
+pub(super) fn final_exit_code(code: ExitCode) -> ExitCode {
+    if STDOUT_FAILED.load(Ordering::Relaxed) { ExitCode::FAILURE } else { code }
 }
 
 /// Prints a result as pretty-printed JSON.
@@ -39,11 +39,11 @@ pub(super) fn print_json(value: &Value) {
     print(&format!("{value:#}"));
 }
 
-pub(super) fn explain(text: &str) {
+pub(super) fn print_diagnostic(text: &str) {
     let _ = writeln!(io::stderr().lock(), "forest-agent: {text}");
 }
 
 /// Returns whether to use colours: stdout is a terminal and `NO_COLOR` is not set.
-pub(super) fn is_coloured(environment: &Environment) -> bool {
+pub(super) fn should_use_colour(environment: &ProcessEnv) -> bool {
     io::stdout().is_terminal() && !environment.no_colour
 }

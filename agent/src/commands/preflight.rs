@@ -8,23 +8,23 @@ use std::net::SocketAddr;
 use forest_core::reason::Reason;
 
 use crate::cluster::witness;
-use crate::engine::ports::{Holder, holder};
-use crate::engine::program::Versions;
-use crate::fault::{Fault, chain};
+use crate::engine::ports::{PortOwner, find_owner};
+use crate::engine::program::VersionCache;
+use crate::fault::{Fault, format_chain};
 use crate::files;
-use crate::settings::{EngineKind, Settings};
+use crate::settings::{EngineKind, AgentSettings};
 use crate::state::format;
-use crate::steps::{Look, can_make};
+use crate::steps::{StepCheck, ensure_dir_creatable};
 
 /// Checks that `state_dir` and `runtime_dir` can be created or belong to this user, and that the state format is
 /// readable.
-pub(super) fn own_dirs(settings: &Settings) -> Result<Look, Fault> {
+pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<StepCheck, Fault> {
     for dir in [&settings.state_dir, &settings.runtime_dir] {
-        can_make(dir, Reason::StateDir)?;
-        files::check_own(dir).map_err(|err| Fault::new(Reason::StateDir, chain(&err)))?;
+        ensure_dir_creatable(dir, Reason::StateDir)?;
+        files::check_trusted_dir(dir).map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))?;
     }
     format::check(&settings.state_dir)?;
-    Ok(Look::Stands(settings.state_dir.display().to_string()))
+    Ok(StepCheck::InSync(settings.state_dir.display().to_string()))
 }
 
 /// Checks the versions of the engine, the witness and NimsForest's standby server. `path` is the value of PATH.
@@ -33,46 +33,46 @@ pub(super) fn own_dirs(settings: &Settings) -> Result<Look, Fault> {
 ///
 /// # Errors
 /// `engine_unsupported` if a binary is too old, and `engine_not_executable` if it does not answer `--version`.
-pub(super) fn supported_binaries(settings: &Settings, path: Option<&OsStr>) -> Result<(), Fault> {
-    let versions = Versions::default();
+pub(super) fn check_binary_versions(settings: &AgentSettings, path: Option<&OsStr>) -> Result<(), Fault> {
+    let versions = VersionCache::default();
     let engine = &settings.engine;
     if engine.download.is_none() {
-        versions.supported(&engine.binary, engine.kind)?;
+        versions.require_supported(&engine.binary, engine.kind)?;
     }
-    let standby = (engine.kind == EngineKind::Nimsforest).then(|| witness::stand_in(settings, path));
-    for server in std::iter::once(witness::program(settings, path)).chain(standby).flatten() {
+    let standby = (engine.kind == EngineKind::Nimsforest).then(|| witness::standby_binary(settings, path));
+    for server in std::iter::once(witness::witness_binary(settings, path)).chain(standby).flatten() {
         if server.download.is_none() && server.path != engine.binary {
-            versions.supported(&server.path, EngineKind::NatsServer)?;
+            versions.require_supported(&server.path, EngineKind::NatsServer)?;
         }
     }
     Ok(())
 }
 
 /// Checks that each port in `listen` is free or held by a child of a previous agent.
-pub(super) fn ports(settings: &Settings) -> Result<(), Fault> {
+pub(super) fn check_ports(settings: &AgentSettings) -> Result<(), Fault> {
     let listen = settings.listen;
-    let ours = children(settings);
-    for (key, at) in [
+    let child_pids = recorded_child_pids(settings);
+    for (key, address) in [
         ("client", listen.client),
         ("cluster", listen.cluster),
         ("monitor", listen.monitor),
         ("health", listen.health),
     ] {
-        match holder(Some(at.ip()), at.port()) {
-            Some(Holder::Process { pid, .. }) if ours.contains(&pid) => {}
-            Some(holder) => return Err(taken(key, at, &holder)),
+        match find_owner(Some(address.ip()), address.port()) {
+            Some(PortOwner::Process { pid, .. }) if child_pids.contains(&pid) => {}
+            Some(holder) => return Err(port_in_use_fault(key, address, &holder)),
             None => {}
         }
     }
     Ok(())
 }
 
-fn taken(key: &str, at: SocketAddr, holder: &Holder) -> Fault {
-    Fault::new(Reason::EnginePortTaken, format!("{at} (listen.{key}) is in use by {holder}"))
+fn port_in_use_fault(key: &str, address: SocketAddr, holder: &PortOwner) -> Fault {
+    Fault::new(Reason::EnginePortTaken, format!("{address} (listen.{key}) is in use by {holder}"))
 }
 
 /// Returns the pids of the children that the last agent recorded.
-fn children(settings: &Settings) -> BTreeSet<u32> {
+fn recorded_child_pids(settings: &AgentSettings) -> BTreeSet<u32> {
     let text = std::fs::read(settings.runtime_dir.join("children.json")).unwrap_or_default();
     let record: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();
     let children = record["children"].as_object().into_iter().flat_map(|children| children.values());
@@ -88,10 +88,10 @@ mod tests {
     #[test]
     fn port_in_use_is_reported_with_the_pid_that_holds_it() {
         let socket = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let at = socket.local_addr().unwrap();
-        let text = format!("forest_id: grove\nnode_id: n\nlisten: {{ client: \"{at}\" }}\n");
-        let settings = Settings::parse(&text, Path::new("agent.yaml")).unwrap();
-        let fault = ports(&settings).unwrap_err();
+        let address = socket.local_addr().unwrap();
+        let text = format!("forest_id: grove\nnode_id: n\nlisten: {{ client: \"{address}\" }}\n");
+        let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
+        let fault = check_ports(&settings).unwrap_err();
         assert_eq!(fault.reason, Reason::EnginePortTaken);
         assert!(fault.message.contains(&format!("pid {}", std::process::id())), "{fault}");
     }

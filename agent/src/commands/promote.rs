@@ -6,144 +6,144 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, Role, Status};
+use forest_core::health::{CheckName, HealthReport, NimsforestRole, HealthStatus};
 use forest_core::reason::Reason;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::output::{explain, print, print_json};
-use super::{CommandResult, Failure, block_on, status};
-use crate::cli::Common;
+use super::output::{print_diagnostic, print, print_json};
+use super::{CommandResult, CommandError, block_on, status};
+use crate::cli::CommonArgs;
 use crate::fault::Fault;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::streams::Stream;
-use crate::nimsforest::claim::ledger::{Ledger, Wish};
-use crate::nimsforest::machine::ENOUGH;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
+use crate::jetstream::streams::StreamStatus;
+use crate::nimsforest::claim::ledger::{LeaseStream, PromoteRequest};
+use crate::nimsforest::machine::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::streams;
-use crate::settings::{EngineKind, Settings};
+use crate::settings::{EngineKind, AgentSettings};
 
-const PAUSE: Duration = Duration::from_millis(250);
-const CONNECT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum wait for leader elections to finish and replicas to catch up.
-const PATIENCE: Duration = Duration::from_secs(15);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
-pub(super) fn run(settings: &Settings, common: &Common, limit: Duration) -> CommandResult {
-    let took = block_on(promote(settings, limit))??.map(|took| took.as_secs_f64());
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Duration) -> CommandResult {
+    let elapsed = block_on(promote(settings, timeout))??.map(|elapsed| elapsed.as_secs_f64());
     let node = &settings.node;
-    match took {
-        _ if common.json => print_json(&json!({"node_id": node, "seconds": took, "error": null})),
-        Some(took) => print(&format!("NimsForest is now running on {node} (took {took:.1} s)")),
+    match elapsed {
+        _ if common.json => print_json(&json!({"node_id": node, "seconds": elapsed, "error": null})),
+        Some(elapsed) => print(&format!("NimsForest is now running on {node} (took {elapsed:.1} s)")),
         None => print(&format!("NimsForest is already running on {node}")),
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Promotes this node and returns how long that took, or `None` if NimsForest already runs here.
-async fn promote(settings: &Settings, limit: Duration) -> Result<Option<Duration>, Failure> {
+async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<Duration>, CommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
         let message =
             format!("nothing to promote: forest {} uses nats-server, which runs on every node", settings.forest);
-        return Err(Fault::new(Reason::NotSupported, message).advise("use `promote` only with `engine.kind: nimsforest`").into());
+        return Err(Fault::new(Reason::NotSupported, message).with_remedy("use `promote` only with `engine.kind: nimsforest`").into());
     }
-    let begun = Instant::now();
-    let report = status::ask(settings).await?;
-    if works(&report) {
+    let start = Instant::now();
+    let report = status::fetch_report(settings).await?;
+    if is_nimsforest_active(&report) {
         return Ok(None);
     }
     let nodes = 1 + report.checks[CheckName::PeersReachable].peers.as_ref().map_or(0, Vec::len);
-    if nodes < ENOUGH && report.role != Role::Active {
-        return Err(too_few().into());
+    if nodes < MIN_NODES_FOR_FAILOVER && report.role != NimsforestRole::Active {
+        return Err(too_few_nodes_fault().into());
     }
-    let ledger = loop {
-        match may_wish(settings).await {
-            Ok(ledger) => break ledger,
-            Err(fault) if fault.reason == Reason::NotSupported || begun.elapsed() >= PATIENCE.min(limit) => {
+    let lease_stream = loop {
+        match check_promotable(settings).await {
+            Ok(lease_stream) => break lease_stream,
+            Err(fault) if fault.reason == Reason::NotSupported || start.elapsed() >= CATCH_UP_TIMEOUT.min(timeout) => {
                 return Err(fault.into());
             }
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(POLL_INTERVAL).await,
         }
     };
-    let mut wish = Wish::of(&ledger, settings.node.as_str());
-    let mut why = None;
-    while begun.elapsed() < limit {
-        if let Ok(report) = status::look(settings).await {
-            if works(&report) {
-                return Ok(Some(begun.elapsed()));
+    let mut request = PromoteRequest::new(&lease_stream, settings.node.as_str());
+    let mut cause = None;
+    while start.elapsed() < timeout {
+        if let Ok(report) = status::fetch_report_once(settings).await {
+            if is_nimsforest_active(&report) {
+                return Ok(Some(start.elapsed()));
             }
-            if report.role != Role::Active {
-                wish.keep_up().await;
+            if report.role != NimsforestRole::Active {
+                request.refresh().await;
             }
             let check = &report.checks[CheckName::EngineProcess];
-            why = (report.role == Role::Active).then(|| check.output.clone()).or(why);
+            cause = (report.role == NimsforestRole::Active).then(|| check.output.clone()).or(cause);
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
-    wish.take_back().await;
-    Err(late(settings, &ledger, limit, why).await)
+    request.withdraw().await;
+    Err(timeout_error(settings, &lease_stream, timeout, cause).await)
 }
 
 /// Returns whether NimsForest is active and working on the reporting node. Warnings are ignored, except
 /// `nimsforest_runtime`.
-pub(super) fn works(report: &HealthReport) -> bool {
+pub(super) fn is_nimsforest_active(report: &HealthReport) -> bool {
     let check = &report.checks[CheckName::EngineProcess];
-    let half = check.is(Reason::NimsforestRuntime);
-    report.role == Role::Active && check.status != Status::Fail && !half
+    let is_degraded = check.has_reason(Reason::NimsforestRuntime);
+    report.role == NimsforestRole::Active && check.status != HealthStatus::Fail && !is_degraded
 }
 
 /// Checks that this node can be promoted, and returns the lease stream to write the request to.
-async fn may_wish(settings: &Settings) -> Result<Ledger, Fault> {
-    let me = settings.node.as_str();
-    let silent = |err: Unanswered| {
+async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault> {
+    let local_node = settings.node.as_str();
+    let to_fault = |err: RequestError| {
         let message = format!("failed to query NimsForest's streams, which may have lost quorum: {err}");
         Fault::new(Reason::JetstreamNoLeader, message)
     };
-    let api = Api::connect(settings.listen.client, CONNECT).await.map_err(|err| {
+    let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(|err| {
         Fault::new(Reason::NatsUnreachable, format!("failed to connect to this node's NATS server: {err}"))
     })?;
-    let ledger = Ledger::of(api.clone());
-    let Some(found) = ledger.read().await.map_err(silent)? else {
+    let lease_stream = LeaseStream::new(nats.clone());
+    let Some(current) = lease_stream.read_lease().await.map_err(to_fault)? else {
         return Err(Fault::new(Reason::EngineStarting, "no node has started NimsForest yet"));
     };
-    if found.claim.holder == me {
-        return Ok(ledger);
+    if current.lease.holder == local_node {
+        return Ok(lease_stream);
     }
-    if found.claim.alone {
-        return Err(too_few());
+    if current.lease.failover_disabled {
+        return Err(too_few_nodes_fault());
     }
-    let contents = streams::look(&api, &streams::KEPT).await.map_err(silent)?;
-    let behind = |stream: &&_| is_behind(stream, me);
-    if let Some(stream) = contents.streams.iter().find(behind) {
-        let message = format!("the replica of stream {} on {me} is not current", stream.name);
-        return Err(Fault::new(Reason::MemberNotCurrent, message).advise("retry when it has caught up"));
+    let contents = streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS).await.map_err(to_fault)?;
+    let is_lagging = |stream: &&_| has_lagging_replica(stream, local_node);
+    if let Some(stream) = contents.streams.iter().find(is_lagging) {
+        let message = format!("the replica of stream {} on {local_node} is not current", stream.name);
+        return Err(Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when it has caught up"));
     }
-    if !found.claim.holder.is_empty() {
-        explain(&format!("waiting for {} to finish its work in progress and release the leader lease", found.claim.holder));
+    if !current.lease.holder.is_empty() {
+        print_diagnostic(&format!("waiting for {} to finish its work in progress and release the leader lease", current.lease.holder));
     }
-    Ok(ledger)
+    Ok(lease_stream)
 }
 
-fn is_behind(stream: &Stream, me: &str) -> bool {
-    stream.is_on(me) && !streams::is_current_on(stream, me)
+fn has_lagging_replica(stream: &StreamStatus, local_node: &str) -> bool {
+    stream.has_replica_on(local_node) && !streams::has_current_replica_on(stream, local_node)
 }
 
-fn too_few() -> Fault {
+fn too_few_nodes_fault() -> Fault {
     let message = "NimsForest cannot move to another node in a forest with fewer than three nodes";
-    Fault::new(Reason::NotSupported, message).advise("add nodes with `morpheus grow FOREST --nodes 1`")
+    Fault::new(Reason::NotSupported, message).with_remedy("add nodes with `morpheus grow FOREST --nodes 1`")
 }
 
 /// Builds the error for a promotion that timed out.
-async fn late(settings: &Settings, ledger: &Ledger, limit: Duration, why: Option<String>) -> Failure {
-    let me = settings.node.as_str();
-    let holder = ledger.read().await.ok().flatten().map(|found| found.claim.holder);
-    let now = match holder.as_deref() {
+async fn timeout_error(settings: &AgentSettings, lease_stream: &LeaseStream, timeout: Duration, cause: Option<String>) -> CommandError {
+    let local_node = settings.node.as_str();
+    let holder = lease_stream.read_lease().await.ok().flatten().map(|current| current.lease.holder);
+    let lease_status = match holder.as_deref() {
         None => "the leader lease cannot be read".to_owned(),
         Some("") => "the leader lease is free, and a node will acquire it automatically".to_owned(),
-        Some(holder) if holder == me => "this node holds the leader lease, and startup continues in the background".to_owned(),
+        Some(holder) if holder == local_node => "this node holds the leader lease, and startup continues in the background".to_owned(),
         Some(holder) => format!("{holder} still holds the leader lease"),
     };
-    let why = why.map_or(String::new(), |why| format!("; {why}"));
-    let seconds = limit.as_secs();
-    let error = anyhow!("timed out after {seconds} s waiting for NimsForest to run on {me}: {now}{why}");
-    Failure::new(Reason::NotHealthy.code(), error)
+    let cause = cause.map_or(String::new(), |cause| format!("; {cause}"));
+    let seconds = timeout.as_secs();
+    let error = anyhow!("timed out after {seconds} s waiting for NimsForest to run on {local_node}: {lease_status}{cause}");
+    CommandError::new(Reason::NotHealthy.code(), error)
 }

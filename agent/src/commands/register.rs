@@ -4,30 +4,30 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::reason::Reason;
-use forest_core::registry::{Change, Document, ReadError, Registry, diff};
+use forest_core::registry::{RegistrationChange, SharedDocument, DocumentReadError, Registry, diff};
 use serde_json::{Value, json};
 
 use super::output::{print, print_json};
-use super::{CommandResult, EXIT_CONFIG, Environment, Failure, block_on};
-use crate::cli::Common;
-use crate::fault::{Fault, SUDO};
-use crate::files::own_dir;
-use crate::node::Fact;
-use crate::settings::Settings;
+use super::{CommandResult, EXIT_CONFIG, ProcessEnv, CommandError, block_on};
+use crate::cli::CommonArgs;
+use crate::fault::{Fault, SUDO_REMEDY};
+use crate::files::create_trusted_dir;
+use crate::node::StateUpdate;
+use crate::settings::AgentSettings;
 use crate::share::ShareDir;
-use crate::share::lane::Lane;
-use crate::steps::{self, AddressStep, DirStep, Kept, Look, Registrar, SecretsKeeper, Step};
+use crate::share::lane::IoWorker;
+use crate::steps::{self, AddressStep, RegistryDirStep, RegistryCache, StepCheck, NodeRegistrar, SecretsStore, Step};
 
 pub(super) fn run(
-    settings: &Arc<Settings>,
-    common: &Common,
-    environment: &Environment,
+    settings: &Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
     dry_run: bool,
 ) -> CommandResult {
-    let lane = Arc::new(Lane::new("registry-read"));
-    let registrar = Registrar::new(Arc::clone(settings), environment.limits.clone(), Arc::clone(&lane));
-    let shown = block_on(async {
-        let dir = open(settings, lane, dry_run).await?;
+    let io_worker = Arc::new(IoWorker::new("registry-read"));
+    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone(), Arc::clone(&io_worker));
+    let output = block_on(async {
+        let dir = open_registry_dir(settings, io_worker, dry_run).await?;
         if dry_run {
             preview(settings, &registrar, dir.as_deref()).await
         } else {
@@ -35,26 +35,26 @@ pub(super) fn run(
         }
     })??;
     if common.json {
-        print_json(&shown.json(settings));
+        print_json(&output.to_json(settings));
     } else {
-        print(&shown.text(settings));
+        print(&output.to_text(settings));
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// The change that was made, or that a dry run would make.
-struct Shown {
+struct RegisterOutput {
     action: &'static str,
     entry: Value,
     diff: String,
     /// Explanation of how the entry's address was chosen.
-    why: String,
+    address_explanation: String,
     note: Option<String>,
     dry_run: bool,
 }
 
-impl Shown {
-    fn json(&self, settings: &Settings) -> Value {
+impl RegisterOutput {
+    fn to_json(&self, settings: &AgentSettings) -> Value {
         json!({
             "registry": settings.registry,
             "forest_id": settings.forest.as_str(),
@@ -65,22 +65,22 @@ impl Shown {
         })
     }
 
-    fn text(&self, settings: &Settings) -> String {
+    fn to_text(&self, settings: &AgentSettings) -> String {
         let (node, path) = (&settings.node, settings.registry.display());
         let headline = match (self.action, self.dry_run) {
             ("none", _) => format!("{path}: the entry of {node} is up to date; nothing to do"),
             (action, true) => {
                 format!("{path}: would {action} the entry of {node} (dry run, nothing was changed)")
             }
-            (action, false) => format!("{path}: {} {node}", done(action)),
+            (action, false) => format!("{path}: {} {node}", describe_action(action)),
         };
         let note = self.note.as_ref().map(|note| format!("\n{note}")).unwrap_or_default();
         let diff = if self.diff.is_empty() { String::new() } else { format!("\n{}", self.diff.trim_end()) };
-        format!("{headline}{note}\naddress {}\n{:#}{diff}", self.why, self.entry)
+        format!("{headline}{note}\naddress {}\n{:#}{diff}", self.address_explanation, self.entry)
     }
 }
 
-fn done(action: &str) -> &'static str {
+fn describe_action(action: &str) -> &'static str {
     match action {
         "add" => "added the entry of",
         "update" => "updated the entry of",
@@ -90,106 +90,106 @@ fn done(action: &str) -> &'static str {
 
 /// Opens the registry's directory. If no share is configured, a missing directory is created, except that a dry run
 /// returns `None` instead.
-pub(super) async fn open(
-    settings: &Settings,
-    lane: Arc<Lane>,
+pub(super) async fn open_registry_dir(
+    settings: &AgentSettings,
+    io_worker: Arc<IoWorker>,
     dry_run: bool,
-) -> Result<Option<Arc<ShareDir>>, Failure> {
-    let step = DirStep::new(settings, lane);
+) -> Result<Option<Arc<ShareDir>>, CommandError> {
+    let step = RegistryDirStep::new(settings, io_worker);
     for attempt in 0..2 {
-        let looked = step.look(crate::node::Seen::default()).await;
-        let dir = looked.facts.into_iter().find_map(|fact| match fact {
-            Fact::Dir(dir, _) => Some(dir),
+        let outcome = step.check(crate::node::ObservedState::default()).await;
+        let dir = outcome.facts.into_iter().find_map(|fact| match fact {
+            StateUpdate::ShareDir(dir, _) => Some(dir),
             _ => None,
         });
-        match looked.result {
-            Ok(Look::Stands(_)) => return Ok(dir),
-            Ok(Look::Differs(_)) if dry_run && settings.share.is_none() => return Ok(None),
-            Ok(Look::Differs(_)) if attempt == 0 && settings.share.is_none() => {
-                step.act(crate::node::Seen::default()).await?;
+        match outcome.result {
+            Ok(StepCheck::InSync(_)) => return Ok(dir),
+            Ok(StepCheck::Drifted(_)) if dry_run && settings.share.is_none() => return Ok(None),
+            Ok(StepCheck::Drifted(_)) if attempt == 0 && settings.share.is_none() => {
+                step.apply(crate::node::ObservedState::default()).await?;
             }
-            Ok(Look::Differs(fault)) | Err(fault) => return Err(refused(fault)),
+            Ok(StepCheck::Drifted(fault)) | Err(fault) => return Err(to_command_error(fault)),
         }
     }
     Ok(None)
 }
 
 async fn register(
-    settings: &Arc<Settings>,
-    registrar: &Registrar,
+    settings: &Arc<AgentSettings>,
+    registrar: &NodeRegistrar,
     dir: Option<Arc<ShareDir>>,
-) -> Result<Shown, Failure> {
+) -> Result<RegisterOutput, CommandError> {
     let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     // This directory holds the lock that queues this host's registry writers.
-    own_dir(&settings.runtime_dir)?;
-    let known = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
-    let (place, why) = AddressStep::seen_once(settings, known.as_ref()).find(known.as_ref())?;
+    create_trusted_dir(&settings.runtime_dir)?;
+    let registry = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
+    let (addresses, address_explanation) = AddressStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
-    own_dir(&settings.state_dir)?;
-    let keeper = SecretsKeeper::new(registrar.clone());
-    if !keeper.is_founded(&dir).await {
-        keeper.ensure(&dir).await?;
+    create_trusted_dir(&settings.state_dir)?;
+    let cluster_records = SecretsStore::new(registrar.clone());
+    if !cluster_records.is_bootstrapped(&dir).await {
+        cluster_records.ensure_bootstrapped(&dir).await?;
     }
-    let claimed = registrar.register(&dir, &place, Kept::new(settings).known()).await?;
-    Ok(Shown {
-        action: claimed.action.as_str(),
-        entry: claimed.entry,
+    let registration = registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
+    Ok(RegisterOutput {
+        action: registration.action.as_str(),
+        entry: registration.entry,
         diff: String::new(),
-        why,
-        note: claimed.restored,
+        address_explanation,
+        note: registration.repair,
         dry_run: false,
     })
 }
 
 async fn preview(
-    settings: &Arc<Settings>,
-    registrar: &Registrar,
+    settings: &Arc<AgentSettings>,
+    registrar: &NodeRegistrar,
     dir: Option<&ShareDir>,
-) -> Result<Shown, Failure> {
+) -> Result<RegisterOutput, CommandError> {
     let (before, bytes) = match dir {
-        Some(dir) => current(settings, registrar.read(dir).await?.0)?,
-        None => (<Registry as Document>::empty(), Vec::new()),
+        Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
+        None => (<Registry as SharedDocument>::empty(), Vec::new()),
     };
-    let (place, why) = AddressStep::seen_once(settings, Some(&before)).find(Some(&before))?;
-    let (change, _) = registrar.plan(&before, &place).await?;
-    Ok(shown(settings, &bytes, change, why))
+    let (addresses, address_explanation) = AddressStep::one_shot(settings, Some(&before)).resolve(Some(&before))?;
+    let (change, _) = registrar.plan(&before, &addresses).await?;
+    Ok(preview_output(settings, &bytes, change, address_explanation))
 }
 
-fn shown(settings: &Settings, bytes: &[u8], change: Change, why: String) -> Shown {
-    let after = change.registry.as_ref().map(Document::render);
+fn preview_output(settings: &AgentSettings, bytes: &[u8], change: RegistrationChange, address_explanation: String) -> RegisterOutput {
+    let after = change.registry.as_ref().map(SharedDocument::render);
     let diff = after.map(|after| {
         let path = settings.registry.display().to_string();
         diff::unified(&path, &String::from_utf8_lossy(bytes), &after)
     });
     let note = bytes.is_empty().then(|| "the registry does not exist yet and would be created".to_owned());
-    Shown {
+    RegisterOutput {
         action: change.action.as_str(),
         entry: change.entry,
         diff: diff.unwrap_or_default(),
-        why,
+        address_explanation,
         note,
         dry_run: true,
     }
 }
 
-fn current(
-    settings: &Settings,
-    read: Result<forest_core::registry::Snapshot<Registry>, ReadError>,
-) -> Result<(Registry, Vec<u8>), Failure> {
-    match read {
+fn registry_or_empty(
+    settings: &AgentSettings,
+    read_result: Result<forest_core::registry::DocumentSnapshot<Registry>, DocumentReadError>,
+) -> Result<(Registry, Vec<u8>), CommandError> {
+    match read_result {
         Ok(snapshot) => Ok((snapshot.doc, snapshot.bytes)),
-        Err(ReadError::Missing(_)) if settings.share.is_none() => {
-            Ok((<Registry as Document>::empty(), Vec::new()))
+        Err(DocumentReadError::Missing(_)) if settings.share.is_none() => {
+            Ok((<Registry as SharedDocument>::empty(), Vec::new()))
         }
-        Err(err) => Err(refused(steps::read_fault(settings, &err))),
+        Err(err) => Err(to_command_error(steps::read_fault(settings, &err))),
     }
 }
 
 /// Converts a fault to a failure. A permission error gets the configuration exit code, which signals that a retry will
 /// not help.
-fn refused(fault: Fault) -> Failure {
-    let denied = fault.advice.as_deref() == Some(SUDO);
-    let failure = Failure::from(fault);
-    if denied { failure.exiting(EXIT_CONFIG) } else { failure }
+fn to_command_error(fault: Fault) -> CommandError {
+    let is_denied = fault.remedy_override.as_deref() == Some(SUDO_REMEDY);
+    let failure = CommandError::from(fault);
+    if is_denied { failure.with_exit_code(EXIT_CONFIG) } else { failure }
 }

@@ -8,40 +8,40 @@ use std::time::Duration;
 use anyhow::anyhow;
 use forest_core::health::CheckName;
 use forest_core::reason::Reason;
-use forest_core::registry::{Registry, readmit};
+use forest_core::registry::{Registry, remove_tombstone};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{CommandResult, Environment, Failure, block_on, register, status};
-use crate::cli::Common;
-use crate::cluster::leave::intent::{IntentFile, State};
-use crate::cluster::marker::MarkerFile;
-use crate::cluster::own_store::OwnStore;
+use super::{CommandResult, ProcessEnv, CommandError, block_on, register, status};
+use crate::cli::CommonArgs;
+use crate::cluster::leave::intent::{LeaveRequestFile, LeaveStatus};
+use crate::cluster::marker::JoinMarkerFile;
+use crate::cluster::own_store::StoreIdentity;
 use crate::engine::store;
 use crate::fault::Fault;
 use crate::removal::RemovalMarker;
-use crate::settings::Settings;
+use crate::settings::AgentSettings;
 use crate::share::ShareDir;
-use crate::share::lane::Lane;
-use crate::steps::{Registrar, SecretsKeeper, read_fault};
+use crate::share::lane::IoWorker;
+use crate::steps::{NodeRegistrar, SecretsStore, read_fault};
 
 /// Interval between polls of the agent.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Overall timeout. It allows for the engine's lame duck period and for the few seconds between the agent's registry
 /// reads.
-const PATIENCE: Duration = Duration::from_secs(120);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> CommandResult {
-    let was_out = block_on(rejoin(settings, environment))??;
-    let Settings { forest, node, .. } = &**settings;
+pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+    let was_removed = block_on(rejoin(settings, environment))??;
+    let AgentSettings { forest, node, .. } = &**settings;
     if common.json {
-        let status = if was_out { "joining" } else { "member" };
+        let status = if was_removed { "joining" } else { "member" };
         print_json(
             &json!({"forest_id": forest.as_str(), "node_id": node.as_str(), "status": status, "error": null}),
         );
-    } else if was_out {
+    } else if was_removed {
         print(&format!(
             "{node} will rejoin forest {forest}, no sooner than five minutes after its removal; to wait for \
              it, run `forest-agent status --wait 6m`"
@@ -53,12 +53,12 @@ pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Envir
 }
 
 /// Readmits the node. Returns `false` if it was never removed.
-async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<bool, Failure> {
+async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Result<bool, CommandError> {
     // The daemon must be running: only it knows when the old engine has stopped, and only it starts the new one.
-    status::ask(settings).await?;
-    let lane = Arc::new(Lane::new("registry-read"));
-    let registrar = Registrar::new(Arc::clone(settings), environment.limits.clone(), Arc::clone(&lane));
-    let dir = register::open(settings, lane, false).await?;
+    status::fetch_report(settings).await?;
+    let io_worker = Arc::new(IoWorker::new("registry-read"));
+    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone(), Arc::clone(&io_worker));
+    let dir = register::open_registry_dir(settings, io_worker, false).await?;
     let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     let registry = registrar.read(&dir).await?.0.map_err(|err| read_fault(settings, &err))?.doc;
     let (forest, node) = (settings.forest.clone(), settings.node.clone());
@@ -66,44 +66,44 @@ async fn rejoin(settings: &Arc<Settings>, environment: &Environment) -> Result<b
     if registry.tombstone(&forest, &node).is_none() && marker.read().is_none() {
         return Ok(false);
     }
-    if is_falling(settings, &registry) {
+    if is_tearing_down(settings, &registry) {
         let error = anyhow!("cannot rejoin: forest {forest} is being torn down");
-        return Err(Failure::new(Reason::Removed.code(), error));
+        return Err(CommandError::new(Reason::Removed.code(), error));
     }
-    let until = Instant::now() + PATIENCE;
-    engine_has_ended(settings, until).await?;
-    let keeper = SecretsKeeper::new(registrar.clone());
-    while others_take_it_out(settings, &keeper, &dir).await? {
-        pause(until, "the other nodes are still removing this node; retry when they have finished").await?;
+    let deadline = Instant::now() + REJOIN_TIMEOUT;
+    wait_for_engine_stop(settings, deadline).await?;
+    let cluster_records = SecretsStore::new(registrar.clone());
+    while is_removal_in_progress(settings, &cluster_records, &dir).await? {
+        sleep_or_time_out(deadline, "the other nodes are still removing this node; retry when they have finished").await?;
     }
-    OwnStore::new(settings).forget()?;
-    store::set_aside(&settings.engine.data_dir, "left")?;
-    MarkerFile::new(settings).remove()?;
-    registrar.change(&dir, move |registry| readmit(registry, &forest, &node, Timestamp::now())).await?;
+    StoreIdentity::new(settings).delete_record()?;
+    store::move_aside(&settings.engine.data_dir, "left")?;
+    JoinMarkerFile::new(settings).remove()?;
+    registrar.apply_change(&dir, move |registry| remove_tombstone(registry, &forest, &node, Timestamp::now())).await?;
     loop {
         // Remove the marker on every pass, because an agent that was reading the old registry may write it again.
         marker.remove()?;
-        let report = status::ask(settings).await?;
-        if !report.checks[CheckName::EngineProcess].is(Reason::Removed) {
+        let report = status::fetch_report(settings).await?;
+        if !report.checks[CheckName::EngineProcess].has_reason(Reason::Removed) {
             return Ok(true);
         }
-        pause(until, "the agent still reports this node as removed; run `forest-agent status` for details").await?;
+        sleep_or_time_out(deadline, "the agent still reports this node as removed; run `forest-agent status` for details").await?;
     }
 }
 
 /// Returns whether the whole forest is being torn down.
-fn is_falling(settings: &Settings, registry: &Registry) -> bool {
+fn is_tearing_down(settings: &AgentSettings, registry: &Registry) -> bool {
     let status = registry.forest(&settings.forest).and_then(|record| record.get("status"));
     status.and_then(Value::as_str) == Some("removing")
 }
 
 /// Returns whether the other nodes are still removing this one. Until they finish, they would restore the tombstone.
-async fn others_take_it_out(
-    settings: &Settings,
-    keeper: &SecretsKeeper,
+async fn is_removal_in_progress(
+    settings: &AgentSettings,
+    cluster_records: &SecretsStore,
     dir: &ShareDir,
 ) -> Result<bool, Fault> {
-    match keeper.current(dir).await {
+    match cluster_records.read_current(dir).await {
         Ok(secrets) => {
             let leaving = secrets.record().and_then(|record| record.leaving.as_ref());
             Ok(leaving.is_some_and(|leaving| leaving.node == settings.node.as_str()))
@@ -114,21 +114,21 @@ async fn others_take_it_out(
 }
 
 /// Waits until the node has left and its engine has stopped.
-async fn engine_has_ended(settings: &Settings, until: Instant) -> Result<(), Failure> {
-    let file = IntentFile::new(settings);
+async fn wait_for_engine_stop(settings: &AgentSettings, deadline: Instant) -> Result<(), CommandError> {
+    let file = LeaveRequestFile::new(settings);
     loop {
-        let leaves = file.read().is_some_and(|intent| intent.state == State::Wanted);
-        if status::ask(settings).await?.engine.pid.is_none() && !leaves {
+        let is_leaving = file.read().is_some_and(|request| request.state == LeaveStatus::Requested);
+        if status::fetch_report(settings).await?.engine.pid.is_none() && !is_leaving {
             return Ok(());
         }
-        pause(until, "this node is still leaving the forest; retry when its engine has stopped").await?;
+        sleep_or_time_out(deadline, "this node is still leaving the forest; retry when its engine has stopped").await?;
     }
 }
 
-async fn pause(until: Instant, late: &str) -> Result<(), Failure> {
-    if Instant::now() >= until {
-        return Err(Failure::new(Reason::Busy.code(), anyhow!("{late}")));
+async fn sleep_or_time_out(deadline: Instant, timeout_message: &str) -> Result<(), CommandError> {
+    if Instant::now() >= deadline {
+        return Err(CommandError::new(Reason::Busy.code(), anyhow!("{timeout_message}")));
     }
-    tokio::time::sleep(PAUSE).await;
+    tokio::time::sleep(POLL_INTERVAL).await;
     Ok(())
 }

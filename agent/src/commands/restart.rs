@@ -5,159 +5,159 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, Role, Status};
+use forest_core::health::{CheckName, HealthReport, NimsforestRole, HealthStatus};
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::hand_over::hand_over;
-use super::output::{explain, print, print_json};
-use super::{CommandResult, Failure, block_on, status};
-use crate::cli::Common;
-use crate::cluster::handover::{self, Lead};
-use crate::engine::program::Versions;
-use crate::engine::restart::{Restart, RestartFile};
-use crate::engine::writer::Written;
-use crate::settings::{EngineKind, Settings};
+use super::hand_over::switch_over;
+use super::output::{print_diagnostic, print, print_json};
+use super::{CommandResult, CommandError, block_on, status};
+use crate::cli::CommonArgs;
+use crate::cluster::handover::{self, LeaderTransferOutcome};
+use crate::engine::program::VersionCache;
+use crate::engine::restart::{RestartRequest, RestartRequestFile};
+use crate::engine::writer::DowngradeGuard;
+use crate::settings::{EngineKind, AgentSettings};
 use crate::steps;
 
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for which NimsForest must stay healthy. Its server responds before the application has started, and that
 /// startup can still fail.
-const STEADY: Duration = Duration::from_secs(3);
+const NIMSFOREST_STABILIZE_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) fn run(settings: &Settings, common: &Common, limit: Duration, downgrade: bool) -> CommandResult {
-    let report = block_on(restart(settings, limit, downgrade))??;
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Duration, downgrade: bool) -> CommandResult {
+    let report = block_on(restart(settings, timeout, downgrade))??;
     if common.json {
-        print_json(&as_json(&report));
+        print_json(&format_json(&report));
     } else {
-        print(&in_words(&report));
+        print(&format_text(&report));
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// Returns the `--json` output for a running engine.
-pub(super) fn as_json(report: &HealthReport) -> Value {
+pub(super) fn format_json(report: &HealthReport) -> Value {
     let (version, pid) = (&report.engine.version, report.engine.pid);
     json!({"node_id": report.node_id, "version": version, "pid": pid, "error": null})
 }
 
 /// Returns the human-readable output for a running engine.
-pub(super) fn in_words(report: &HealthReport) -> String {
+pub(super) fn format_text(report: &HealthReport) -> String {
     let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
     format!("{} {version} is running on {}", report.engine.kind, report.node_id)
 }
 
 pub(super) async fn restart(
-    settings: &Settings,
-    limit: Duration,
+    settings: &AgentSettings,
+    timeout: Duration,
     downgrade: bool,
-) -> Result<HealthReport, Failure> {
-    let file = RestartFile::new(settings);
-    let until = Instant::now() + limit;
-    let mut before = status::ask(settings).await?;
+) -> Result<HealthReport, CommandError> {
+    let file = RestartRequestFile::new(settings);
+    let deadline = Instant::now() + timeout;
+    let mut previous = status::fetch_report(settings).await?;
     // A newly started agent has not adopted its engine yet.
-    while before.engine.pid.is_none() && Instant::now() < until {
-        tokio::time::sleep(PAUSE).await;
-        before = status::ask(settings).await?;
+    while previous.engine.pid.is_none() && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        previous = status::fetch_report(settings).await?;
     }
     if file.read().is_none() {
-        let none = || {
-            Failure::new(
+        let not_running = || {
+            CommandError::new(
                 Reason::EngineStarting.code(),
                 anyhow!("cannot restart the engine: it is not running"),
             )
         };
-        let pid = before.engine.pid.ok_or_else(none)?;
-        let (written, binary) = (Written::by_engine(settings, &Versions::default()), &settings.engine.binary);
+        let pid = previous.engine.pid.ok_or_else(not_running)?;
+        let (downgrade_guard, binary) = (DowngradeGuard::for_engine(settings, &VersionCache::default()), &settings.engine.binary);
         if downgrade {
-            written.accept(binary)?;
+            downgrade_guard.accept_downgrade(binary)?;
         }
         // Do not stop an engine that could not be started again.
-        written.admits(binary)?;
-        if before.role == Role::Active && hand_over(settings, limit).await {
+        downgrade_guard.check_binary(binary)?;
+        if previous.role == NimsforestRole::Active && switch_over(settings, timeout).await {
             // The switchover started a new server here with the current configuration, so no further restart is needed.
-            let now = status::ask(settings).await?;
-            return until_well(settings, &now, until, || true).await;
+            let report = status::fetch_report(settings).await?;
+            return wait_until_healthy(settings, &report, deadline, || true).await;
         }
-        file.write(&Restart { engine: pid, witness: None })?;
-        explain("draining clients and restarting the engine");
+        file.write(&RestartRequest { engine: pid, witness: None })?;
+        print_diagnostic("draining clients and restarting the engine");
     }
-    until_well(settings, &before, until, || file.read().is_none()).await
+    wait_until_healthy(settings, &previous, deadline, || file.read().is_none()).await
 }
 
 /// Waits until `has_restarted` returns `true` and the engine is healthy. `previous` is the health report
 /// from before the wait.
-pub(super) async fn until_well(
-    settings: &Settings,
-    before: &HealthReport,
-    until: Instant,
-    begun: impl Fn() -> bool,
-) -> Result<HealthReport, Failure> {
-    let asked = Instant::now();
-    let steady = if settings.engine.kind == EngineKind::Nimsforest { STEADY } else { Duration::ZERO };
+pub(super) async fn wait_until_healthy(
+    settings: &AgentSettings,
+    previous: &HealthReport,
+    deadline: Instant,
+    has_restarted: impl Fn() -> bool,
+) -> Result<HealthReport, CommandError> {
+    let start = Instant::now();
+    let stabilize_delay = if settings.engine.kind == EngineKind::Nimsforest { NIMSFOREST_STABILIZE_DELAY } else { Duration::ZERO };
     // Pid of the healthy process, and the time since which it has been healthy.
-    let mut well: Option<(Option<u32>, Instant)> = None;
-    let mut why = complaint(before).map(|(_, said)| (Weight::Passing, said));
-    while Instant::now() < until {
+    let mut healthy_since: Option<(Option<u32>, Instant)> = None;
+    let mut cause = first_failing_check(previous).map(|(_, message)| (CauseRank::Transient, message));
+    while Instant::now() < deadline {
         // Evaluate this before fetching the report, because an older report could describe the previous process.
-        let has_begun = begun();
-        if let Ok(report) = status::look(settings).await {
+        let is_restarted = has_restarted();
+        if let Ok(report) = status::fetch_report_once(settings).await {
             let pid = report.engine.pid;
-            let since = well.filter(|(known, _)| *known == pid).map_or_else(Instant::now, |(_, since)| since);
+            let since = healthy_since.filter(|(previous_value, _)| *previous_value == pid).map_or_else(Instant::now, |(_, since)| since);
             // A healthy standby server runs while NimsForest's next start is prepared, and must not count.
-            let is_back = before.role != Role::Active || report.role == Role::Active;
-            well = (has_begun && is_back && is_well(&report)).then_some((pid, since));
-            if well.is_some() && since.elapsed() >= steady {
-                lead(settings).await;
+            let has_regained_role = previous.role != NimsforestRole::Active || report.role == NimsforestRole::Active;
+            healthy_since = (is_restarted && has_regained_role && is_engine_healthy(&report)).then_some((pid, since));
+            if healthy_since.is_some() && since.elapsed() >= stabilize_delay {
+                move_leadership_to_newest(settings).await;
                 return Ok(report);
             }
-            let known = why.as_ref().map(|(weight, _)| *weight);
-            why = complaint(&report).filter(|(weight, _)| Some(*weight) >= known).or(why);
+            let previous_value = cause.as_ref().map(|(rank, _)| *rank);
+            cause = first_failing_check(&report).filter(|(rank, _)| Some(*rank) >= previous_value).or(cause);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let why = why.map_or_else(|| "the restart is still in progress".to_owned(), |(_, said)| said);
+    let cause = cause.map_or_else(|| "the restart is still in progress".to_owned(), |(_, message)| message);
     let error =
-        anyhow!("engine still unhealthy {} s after the restart request: {why}", asked.elapsed().as_secs());
-    Err(Failure::new(Reason::NotHealthy.code(), error))
+        anyhow!("engine still unhealthy {} s after the restart request: {cause}", start.elapsed().as_secs());
+    Err(CommandError::new(Reason::NotHealthy.code(), error))
 }
 
-fn is_well(report: &HealthReport) -> bool {
-    let asked = [CheckName::EngineProcess, CheckName::NatsServer, CheckName::NatsJetstream];
-    asked.iter().all(|name| report.checks[*name].is_settled())
+fn is_engine_healthy(report: &HealthReport) -> bool {
+    let required_checks = [CheckName::EngineProcess, CheckName::NatsServer, CheckName::NatsJetstream];
+    required_checks.iter().all(|name| report.checks[*name].is_settled())
 }
 
 /// Rank of a failing check by how well it explains why the engine is not healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Weight {
+enum CauseRank {
     /// The problem is transient, or existed before the restart.
-    Passing,
+    Transient,
     /// The problem concerns the running process.
-    Lack,
+    RunningProcess,
     /// The problem is the reason why the engine exited.
-    End,
+    EngineExit,
 }
 
 /// Returns the first check that does not pass, with its rank. Returns `None` if that check only reports the expected
 /// stop or start.
-fn complaint(report: &HealthReport) -> Option<(Weight, String)> {
-    let (key, check) = report.checks.iter().into_iter().find(|(_, check)| check.status != Status::Pass)?;
-    let starts = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
-    let weight = match report.engine.pid {
-        _ if check.is(Reason::NimsforestMending) => Weight::Passing,
-        None => Weight::End,
-        _ => Weight::Lack,
+fn first_failing_check(report: &HealthReport) -> Option<(CauseRank, String)> {
+    let (key, check) = report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;
+    let expected_reasons = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
+    let rank = match report.engine.pid {
+        _ if check.is(Reason::NimsforestPreparingStore) => CauseRank::Transient,
+        None => CauseRank::EngineExit,
+        _ => CauseRank::RunningProcess,
     };
-    (!starts.iter().any(|reason| check.is(*reason))).then(|| (weight, format!("{key}: {}", check.output)))
+    (!expected_reasons.iter().any(|reason| check.is(*reason))).then(|| (rank, format!("{key}: {}", check.output)))
 }
 
 /// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed.
-async fn lead(settings: &Settings) {
-    let secrets = steps::kept_secrets(&settings.state_dir);
-    match handover::take_over_from_older(settings, secrets.as_ref()).await {
-        Ok(Lead::New) => {}
-        Ok(Lead::TakenFrom(older)) => explain(&format!("moved meta leadership off {older}, which runs an older server version")),
-        Err(err) => explain(&format!("failed to ensure that the meta leader runs the newest server version: {err}")),
+async fn move_leadership_to_newest(settings: &AgentSettings) {
+    let secrets = steps::cached_secrets(&settings.state_dir);
+    match handover::transfer_from_older_leader(settings, secrets.as_ref()).await {
+        Ok(LeaderTransferOutcome::NotNeeded) => {}
+        Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => print_diagnostic(&format!("moved meta leadership off {old_leader}, which runs an older server version")),
+        Err(err) => print_diagnostic(&format!("failed to ensure that the meta leader runs the newest server version: {err}")),
     }
 }

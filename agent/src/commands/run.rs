@@ -5,89 +5,89 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::Role;
+use forest_core::health::NimsforestRole;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceError, InstanceLock};
+use forest_core::registry::{InstanceLockError, InstanceLock};
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{CommandResult, Environment, Failure};
-use crate::calm::at_rest;
-use crate::child::{Children, Ears, Limits as ChildLimits, Masks};
-use crate::cli::Common;
-use crate::cluster::gather::Gatherer;
+use super::{CommandResult, ProcessEnv, CommandError};
+use crate::calm::idle_poll_interval;
+use crate::child::{SupervisorFactory, LogFilter, SupervisorLimits as ChildLimits, Redactor};
+use crate::cli::CommonArgs;
+use crate::cluster::gather::HealthFanout;
 use crate::cluster::{door, own_store, witness};
-use crate::driver::{Driver, Ending, Parts, ReloadCheck, Supervisors};
-use crate::engine::program::Versions;
+use crate::driver::{Reconciler, ShutdownMode, ReconcilerDeps, ReloadCheck, ChildSupervisors};
+use crate::engine::program::VersionCache;
 use crate::engine::{certificate, diagnose, gifts, writer};
-use crate::fault::{Fault, SUDO, chain};
-use crate::files::{open_passage, own_dir};
-use crate::follow::Follower;
-use crate::forward::Forwarder;
-use crate::health::Server;
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::files::{allow_traversal, create_trusted_dir};
+use crate::follow::RegistryWatcher;
+use crate::forward::ClientProxy;
+use crate::health::HealthServer;
 use crate::history;
 use crate::nimsforest::keeper;
 use crate::node::{
-    Acts, EngineView, Finding, Findings, LastRead, Rulings, SecretsRead, Seen, Snapshot, Told,
+    StepStats, EngineSnapshot, CheckResult, CheckResults, RegistrySnapshot, FailoverStatusReceiver, SecretsSnapshot, ObservedState, NodeSnapshot, FailoverStatus,
 };
-use crate::settings::{EngineKind, Settings};
-use crate::signals::{Request, Signals, execute};
+use crate::settings::{EngineKind, AgentSettings};
+use crate::signals::{SignalRequest, BlockedSignals, exec_replace};
 use crate::state::format;
-use crate::steps::{self, Kept};
+use crate::steps::{self, RegistryCache};
 use crate::{logging, probe, systemd};
 
 /// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
 /// a busy CPU, where the old agent then kept running permanently.
-const VERSION_DEADLINE: Duration = Duration::from_secs(60);
+const VERSION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Delay between attempts to execute a file that is still open for writing.
-const BUSY_PAUSE: Duration = Duration::from_millis(50);
+const EXEC_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Idle time after which a blocking thread exits. It is just long enough to keep one thread alive for the disk check
 /// that runs every second.
-const SPARE_THREAD: Duration = Duration::from_millis(1500);
+const BLOCKING_THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Maximum wait at shutdown for a registry update in progress, which holds the lease.
-const UPDATE_BOUND: Duration = Duration::from_secs(10);
+const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn run(settings: &Arc<Settings>, common: &Common, environment: &Environment) -> CommandResult {
+pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
     // Block signals before any other thread exists and before any slow work.
-    let signals = Signals::block().map_err(|err| Failure::new("no_signals", err))?;
+    let signals = BlockedSignals::block().map_err(|err| CommandError::new("no_signals", err))?;
     logging::init(&environment.log);
     for dir in [&settings.state_dir, &settings.runtime_dir] {
-        own_dir(dir)?;
+        create_trusted_dir(dir)?;
         if settings.engine.user.is_some() {
-            open_passage(dir)?;
+            allow_traversal(dir)?;
         }
     }
-    witness::open(settings)?;
-    let lock = lock(&settings.state_dir.join("agent.lock"))?;
+    witness::allow_store_traversal(settings)?;
+    let lock = acquire_instance_lock(&settings.state_dir.join("agent.lock"))?;
     // Check again under the lock: another agent may have migrated the state since the first check.
     super::require_readable_state(&settings.state_dir)?;
     if let Err(err) = format::record(&settings.state_dir) {
         // A full disk must not keep the agent from starting.
-        tracing::warn!(err = chain(&err), "failed to record the state format");
+        tracing::warn!(err = format_chain(&err), "failed to record the state format");
     }
     loop {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(2).thread_keep_alive(SPARE_THREAD).enable_all().build();
-        let runtime = runtime.map_err(|err| Failure::new("no_runtime", err))?;
-        let ending = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
+        let runtime = runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
+        let runtime = runtime.map_err(|err| CommandError::new("no_runtime", err))?;
+        let exit_action = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
-        match ending? {
-            Ending::Stop => return Ok(ExitCode::SUCCESS),
+        match exit_action? {
+            ShutdownMode::Stop => return Ok(ExitCode::SUCCESS),
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
-            Ending::Reload if signals.stop_was_asked() => {}
+            ShutdownMode::Reload if signals.is_stop_requested() => {}
             // The exec returns only on failure. This agent then continues with the same children.
-            Ending::Reload => tracing::error!(err = replace(&lock, environment), "failed to re-exec the agent; the current agent keeps running"),
+            ShutdownMode::Reload => tracing::error!(err = reexec(&lock, environment), "failed to re-exec the agent; the current agent keeps running"),
         }
     }
 }
 
-fn lock(path: &Path) -> Result<InstanceLock, Failure> {
-    let taken = match InstanceLock::from_inherited(path) {
+fn acquire_instance_lock(path: &Path) -> Result<InstanceLock, CommandError> {
+    let result = match InstanceLock::from_inherited(path) {
         Ok(Some(lock)) => {
             tracing::info!(version = env!("CARGO_PKG_VERSION"), "inherited the instance lock from the previous agent");
             return Ok(lock);
@@ -95,181 +95,181 @@ fn lock(path: &Path) -> Result<InstanceLock, Failure> {
         Ok(None) => InstanceLock::acquire(path),
         Err(err) => Err(err),
     };
-    taken.map_err(|err| {
-        if let InstanceError::Io { source, .. } = &err {
-            let fault = Fault::new(Reason::StateDir, chain(&err));
-            let denied = source.kind() == std::io::ErrorKind::PermissionDenied;
-            return if denied { fault.advise(SUDO).into() } else { fault.into() };
+    result.map_err(|err| {
+        if let InstanceLockError::Io { source, .. } = &err {
+            let fault = Fault::new(Reason::StateDir, format_chain(&err));
+            let is_denied = source.kind() == std::io::ErrorKind::PermissionDenied;
+            return if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() };
         }
-        let error = anyhow::anyhow!("another agent is already running with this state_dir: {}", chain(&err));
-        Failure::new("already_running", error)
+        let error = anyhow::anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
+        CommandError::new("already_running", error)
     })
 }
 
 /// Execs the binary that is now at this executable's path, passing on the instance lock. Returns an error message if
 /// that fails.
-fn replace(lock: &InstanceLock, environment: &Environment) -> String {
+fn reexec(lock: &InstanceLock, environment: &ProcessEnv) -> String {
     let Some(executable) = &environment.executable else {
         return "failed to determine the path of this executable".to_owned();
     };
-    let stdin = match lock.hand_over() {
+    let stdin = match lock.duplicate_for_exec() {
         Ok(stdin) => stdin,
-        Err(err) => return chain(&err),
+        Err(err) => return format_chain(&err),
     };
-    let err = execute(executable, std::env::args_os().skip(1), stdin);
+    let err = exec_replace(executable, std::env::args_os().skip(1), stdin);
     format!("failed to execute {}: {err}", executable.display())
 }
 
 async fn serve(
-    settings: Arc<Settings>,
-    common: &Common,
-    environment: &Environment,
-    signals: &Signals,
-) -> Result<Ending, Failure> {
-    let (requests, inbox) = mpsc::unbounded_channel();
-    if signals.stop_was_asked() {
+    settings: Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+    signals: &BlockedSignals,
+) -> Result<ShutdownMode, CommandError> {
+    let (requests, request_rx) = mpsc::unbounded_channel();
+    if signals.is_stop_requested() {
         // The send cannot fail, because the receiver is still in scope.
-        let _ = requests.send(Request::Stop);
+        let _ = requests.send(SignalRequest::Stop);
     }
-    let listener = signals.listen(requests).map_err(|err| Failure::new("no_signals", err))?;
+    let listener = signals.listen(requests).map_err(|err| CommandError::new("no_signals", err))?;
     let stop = CancellationToken::new();
     // This also creates the instance id, which identifies the installation to other nodes and to local commands.
     let children =
-        Children::open(&settings.state_dir, &settings.runtime_dir, environment.for_children.clone())?;
-    let children = children.heard_by(ears(&settings));
-    let (snapshots, published) = watch::channel(Arc::new(first_snapshot(&settings)));
-    let forwarder = forwarder(&settings, &published, &stop)?;
-    let versions = Versions::default();
-    let mut engines = own_store::engine_gate(&settings, &versions);
-    if let Some(forwarder) = &forwarder {
+        SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
+    let children = children.with_log_filter(build_log_filter(&settings));
+    let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
+    let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
+    let versions = VersionCache::default();
+    let mut engine_hook = own_store::engine_pre_start_hook(&settings, &versions);
+    if let Some(proxy) = &proxy {
         // The new engine may need to listen on the proxy's port itself.
-        let release = forwarder.release();
-        engines = engines.after(move || release.wait());
+        let release = proxy.release_handle();
+        engine_hook = engine_hook.preceded_by(move || release.release_blocking());
     }
-    let supervise = |name, gate| children.supervise_behind(Some(gate), name, ChildLimits::default());
-    let children = Supervisors {
-        engine: supervise("engine", engines),
-        witness: supervise("witness", writer::witness_gate(&settings, &versions)),
-        companion: supervise("admin-server", versions.supported_gate()),
-        front: supervise("ingress", versions.supported_gate()),
+    let supervise = |name, hook| children.supervise_with_hook(Some(hook), name, ChildLimits::default());
+    let children = ChildSupervisors {
+        engine: supervise("engine", engine_hook),
+        witness: supervise("witness", writer::witness_downgrade_hook(&settings, &versions)),
+        admin_server: supervise("admin-server", versions.supported_version_hook()),
+        ingress: supervise("ingress", versions.supported_version_hook()),
     };
-    let kept = Kept::new(&settings);
-    let (ruler, rulings) = watch::channel(Told::default());
-    let seen = Seen { rulings: Rulings(rulings), ..seen_before(&settings, &kept) };
-    let (targets, for_prober) = watch::channel(seen.clone());
-    let keeping = tokio::spawn(history::keep(settings.state_dir.clone(), published.clone(), stop.clone()));
-    let keeps = for_prober.clone();
-    let gatherer = Gatherer::new(Arc::clone(&settings), for_prober.clone(), published.clone());
-    let answering = tokio::spawn(gatherer.clone().answer());
-    let shown = certificate::file(&settings);
-    let server = Server::start(settings.listen.health, published, Arc::new(gatherer), shown, stop.clone());
-    let (running, runs) = watch::channel(None);
-    let (observer, observations) = mpsc::channel(4);
-    let trouble = forwarder.as_ref().map(Forwarder::trouble);
+    let cache = RegistryCache::new(&settings);
+    let (role_tx, role_rx) = watch::channel(FailoverStatus::default());
+    let observed = ObservedState { failover_status: FailoverStatusReceiver(role_rx), ..restore_observed_state(&settings, &cache) };
+    let (observed_tx, observed_rx) = watch::channel(observed.clone());
+    let event_log_task = tokio::spawn(history::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone()));
+    let shared_observed_rx = observed_rx.clone();
+    let health_fanout = HealthFanout::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
+    let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
+    let certificate_file = certificate::cert_path(&settings);
+    let server = HealthServer::start(settings.listen.health, snapshot_rx, Arc::new(health_fanout), certificate_file, stop.clone());
+    let (engine_pid_tx, running_rx) = watch::channel(None);
+    let (probe_tx, probe_results) = mpsc::channel(4);
+    let proxy_fault = proxy.as_ref().map(ClientProxy::listen_error);
     let status = children.engine.status();
-    let prober = tokio::spawn(probe::run(Arc::clone(&settings), runs, status, for_prober, observer, trouble));
-    let (_follower, changes) = Follower::start(&settings).map_err(|err| Failure::new("no_thread", err))?;
-    let (wanter, wants) = mpsc::unbounded_channel();
-    let means = environment.means(kept, &versions);
-    let (steps, updates) = steps::all(&settings, means, &wanter);
-    let letting_in = tokio::spawn(door::keep(Arc::clone(&settings), keeps.clone()));
-    let claiming = tokio::spawn(keeper::run(Arc::clone(&settings), keeps, wanter, ruler));
-    let parts = Parts {
+    let prober = tokio::spawn(probe::run(Arc::clone(&settings), running_rx, status, observed_rx, probe_tx, proxy_fault));
+    let (_registry_watcher, registry_changes) = RegistryWatcher::start(&settings).map_err(|err| CommandError::new("no_thread", err))?;
+    let (desired_tx, desired_runs) = mpsc::unbounded_channel();
+    let step_deps = environment.step_deps(cache, &versions);
+    let (steps, updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
+    let client_gate_task = tokio::spawn(door::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
+    let failover_task = tokio::spawn(keeper::run_failover_controller(Arc::clone(&settings), shared_observed_rx, desired_tx, role_tx));
+    let parts = ReconcilerDeps {
         steps,
-        seen,
+        observed,
         children,
-        observations,
-        changes,
-        targets,
-        running,
-        wants,
+        probe_results,
+        registry_changes,
+        observed_tx,
+        engine_pid_tx,
+        desired_runs,
         snapshots,
-        requests: inbox,
-        reload_allowed: reload_check(common.config.clone(), environment.executable.clone()),
+        signal_requests: request_rx,
+        reload_check: reload_check(common.config.clone(), environment.executable.clone()),
         settings,
     };
-    let ending = Driver::new(parts, systemd::Notifier::of_process()).run().await;
+    let exit_action = Reconciler::new(parts, systemd::SystemdNotifier::from_env()).run().await;
     prober.abort();
-    letting_in.abort();
-    claiming.abort();
-    answering.abort();
+    client_gate_task.abort();
+    failover_task.abort();
+    health_responder_task.abort();
     stop.cancel();
-    server.stopped().await;
+    server.wait_until_stopped().await;
     // The task exits by itself after the cancellation.
-    let _ = keeping.await;
-    if let Some(forwarder) = forwarder {
-        forwarder.stopped().await;
+    let _ = event_log_task.await;
+    if let Some(proxy) = proxy {
+        proxy.join().await;
     }
-    if !updates.idle(UPDATE_BOUND).await {
+    if !updates.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
         tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
     }
     listener.close().await;
-    Ok(ending)
+    Ok(exit_action)
 }
 
 /// Starts the client proxy if the engine is NimsForest.
-fn forwarder(
-    settings: &Settings,
-    published: &watch::Receiver<Arc<Snapshot>>,
+fn start_client_proxy(
+    settings: &AgentSettings,
+    snapshot_rx: &watch::Receiver<Arc<NodeSnapshot>>,
     stop: &CancellationToken,
-) -> Result<Option<Forwarder>, Failure> {
+) -> Result<Option<ClientProxy>, CommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
         return Ok(None);
     }
-    let started = Forwarder::start(settings.listen.client, published.clone(), stop.clone());
-    started.map(Some).map_err(|err| Failure::new("no_thread", err))
+    let result = ClientProxy::start(settings.listen.client, snapshot_rx.clone(), stop.clone());
+    result.map(Some).map_err(|err| CommandError::new("no_thread", err))
 }
 
 /// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted
 /// engine are hidden too.
-fn ears(settings: &Settings) -> Ears {
-    let (masks, secrets) = (Masks::default(), steps::kept_secrets(&settings.state_dir));
+fn build_log_filter(settings: &AgentSettings) -> LogFilter {
+    let (redactor, secrets) = (Redactor::default(), steps::cached_secrets(&settings.state_dir));
     // An error here is reported later, when the engine is started.
-    let given = gifts::variables(settings, secrets.as_ref()).unwrap_or_default();
-    masks.hide(given.iter().map(|(_, value)| value));
-    Ears { masks, hear: diagnose::hear }
+    let variables = gifts::resolve_env(settings, secrets.as_ref()).unwrap_or_default();
+    redactor.add_secrets(variables.iter().map(|(_, value)| value));
+    LogFilter { redactor, classify: diagnose::classify_line }
 }
 
 /// Restores the observed state that a previous run cached: the registry, the cluster secrets and the removal marker.
-fn seen_before(settings: &Settings, kept: &Kept) -> Seen {
-    Seen {
-        registry: kept.registry().map(|read| Arc::new(LastRead::new(settings, (*read).clone(), None))),
-        secrets: steps::kept_secrets(&settings.state_dir)
-            .map(|secrets| Arc::new(SecretsRead { secrets, at: None, kept: true })),
-        removed: kept.marked().map(Into::into),
-        ..Seen::default()
+fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> ObservedState {
+    ObservedState {
+        registry: cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
+        secrets: steps::cached_secrets(&settings.state_dir)
+            .map(|secrets| Arc::new(SecretsSnapshot { secrets, read_at: None, is_cached: true })),
+        removed_at: cache.cached_removal_time().map(Into::into),
+        ..ObservedState::default()
     }
 }
 
-fn first_snapshot(settings: &Settings) -> Snapshot {
+fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
     let now = Instant::now();
-    let mut events = history::kept(&settings.state_dir);
+    let mut events = history::load_events(&settings.state_dir);
     events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
-    Snapshot {
+    NodeSnapshot {
         forest: settings.forest.clone(),
         node: settings.node.clone(),
-        instance: steps::instance(&settings.state_dir).into(),
-        started: now,
-        interval: at_rest(settings.poll_interval).max(Duration::from_secs(1)),
-        beat: now,
+        instance: steps::instance_digest(&settings.state_dir).into(),
+        started_at: now,
+        poll_interval: idle_poll_interval(settings.poll_interval).max(Duration::from_secs(1)),
+        last_heartbeat: now,
         address: None,
         step: "starting",
-        engine: EngineView { kind: settings.engine.kind.as_str(), ..EngineView::default() },
-        role: Role::None,
-        onward: None,
-        findings: Findings::new(|_| Finding::starting()),
+        engine: EngineSnapshot { kind: settings.engine.kind.as_str(), ..EngineSnapshot::default() },
+        role: NimsforestRole::None,
+        proxy_target: None,
+        checks: CheckResults::new(|_| CheckResult::starting()),
         peer_ips: Arc::default(),
-        encrypted: None,
+        routes_encrypted: None,
         leader: None,
-        founder: false,
-        witness: false,
+        is_founder: false,
+        runs_witness: false,
         jetstream: None,
         certificate: None,
         certificate_lifetime: settings.certificate_lifetime,
-        outside: None,
+        ingress: None,
         rotation: None,
         events,
-        acts: Acts::default(),
+        step_stats: StepStats::default(),
     }
 }
 
@@ -279,10 +279,10 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
     Arc::new(move || {
         let (config, executable) = (config.clone(), executable.clone());
         async move {
-            let settings = Settings::load(&config).map_err(|err| err.to_string())?;
+            let settings = AgentSettings::load(&config).map_err(|err| err.to_string())?;
             let executable = executable.ok_or("failed to determine the path of this executable")?;
             let path = executable.display();
-            match tokio::time::timeout(VERSION_DEADLINE, version(&executable)).await {
+            match tokio::time::timeout(VERSION_TIMEOUT, run_version_command(&executable)).await {
                 Ok(Ok(output)) if output.stdout.starts_with(b"forest-agent ") => {
                     format::check_with(&executable, &settings.state_dir).await.map_err(|fault| fault.message)
                 }
@@ -292,7 +292,7 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
                 Ok(Ok(output)) => Err(format!("`{path} --version` failed ({})", output.status)),
                 Ok(Err(err)) => Err(format!("failed to execute {path}: {err}")),
                 Err(_) => {
-                    Err(format!("`{path} --version` timed out after {} s", VERSION_DEADLINE.as_secs()))
+                    Err(format!("`{path} --version` timed out after {} s", VERSION_TIMEOUT.as_secs()))
                 }
             }
         }
@@ -302,18 +302,18 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
 
 /// Runs `executable --version`. Retries while the file is busy, because a process that is just being spawned may
 /// briefly hold a newly installed file open for writing.
-async fn version(executable: &Path) -> std::io::Result<std::process::Output> {
+async fn run_version_command(executable: &Path) -> std::io::Result<std::process::Output> {
     loop {
-        let asked = tokio::process::Command::new(executable)
+        let command = tokio::process::Command::new(executable)
             .arg("--version")
             .stdin(std::process::Stdio::null())
             .kill_on_drop(true)
             .output();
-        match asked.await {
+        match command.await {
             Err(err) if err.kind() == std::io::ErrorKind::ExecutableFileBusy => {
-                tokio::time::sleep(BUSY_PAUSE).await;
+                tokio::time::sleep(EXEC_RETRY_DELAY).await;
             }
-            answered => return answered,
+            result => return result,
         }
     }
 }

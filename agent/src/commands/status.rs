@@ -7,113 +7,113 @@ use std::time::Duration;
 use anyhow::anyhow;
 use comfy_table::presets::NOTHING;
 use comfy_table::{Attribute, Cell, Color, Table};
-use forest_core::health::{CertificateReport, Check, HealthReport, Role, Status};
+use forest_core::health::{CertificateReport, HealthCheck, HealthReport, NimsforestRole, HealthStatus};
 use forest_core::reason::Reason;
 use forest_core::registry::InstanceLock;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::output::{is_coloured, print, print_json};
-use super::{CommandResult, Environment, Failure, block_on};
-use crate::cli::Common;
-use crate::health::client::{self, Identity, NoAnswer};
-use crate::settings::Settings;
+use super::output::{should_use_colour, print, print_json};
+use super::{CommandResult, ProcessEnv, CommandError, block_on};
+use crate::cli::CommonArgs;
+use crate::health::client::{self, AgentIdentity, AgentRequestError};
+use crate::settings::AgentSettings;
 use crate::steps;
 
 /// Interval between polls while waiting.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum wait for a running agent to respond. It may be executing a newer binary, or its machine may be busy.
-const SILENCE: Duration = Duration::from_secs(15);
+const AGENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) fn run(
-    settings: &Settings,
-    common: &Common,
-    environment: &Environment,
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
     wait: Option<Duration>,
 ) -> CommandResult {
-    let report = block_on(answer(settings, wait.unwrap_or_default()))??;
+    let report = block_on(wait_for_passing_report(settings, wait.unwrap_or_default()))??;
     if common.json {
-        print_json(&serde_json::to_value(&report).map_err(|err| Failure::new(Reason::NoAgent.code(), err))?);
+        print_json(&serde_json::to_value(&report).map_err(|err| CommandError::new(Reason::NoAgent.code(), err))?);
     } else {
-        print(&render(&report, is_coloured(environment)));
+        print(&render(&report, should_use_colour(environment)));
     }
-    Ok(if report.status == Status::Fail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+    Ok(if report.status == HealthStatus::Fail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
 /// Returns the first passing report, or the latest result once there has been no improvement for `wait`. A slow node is
 /// waited for as long as it makes progress.
-async fn answer(settings: &Settings, wait: Duration) -> Result<HealthReport, Failure> {
-    let mut patience = Patience { since: Instant::now(), best: 0 };
+async fn wait_for_passing_report(settings: &AgentSettings, wait: Duration) -> Result<HealthReport, CommandError> {
+    let mut progress = ProgressTracker { last_progress_at: Instant::now(), most_passing: 0 };
     loop {
-        let answer = look(settings).await;
-        let well = answer.as_ref().is_ok_and(|report| report.status == Status::Pass);
-        if well || patience.is_over(answer.as_ref().map_or(0, passing), wait, Instant::now()) {
-            return answer;
+        let result = fetch_report_once(settings).await;
+        let is_healthy = result.as_ref().is_ok_and(|report| report.status == HealthStatus::Pass);
+        if is_healthy || progress.has_stalled(result.as_ref().map_or(0, count_passing_checks), wait, Instant::now()) {
+            return result;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Progress tracker: the highest number of passing checks so far, and when it was reached.
-struct Patience {
-    since: Instant,
-    best: usize,
+struct ProgressTracker {
+    last_progress_at: Instant,
+    most_passing: usize,
 }
 
-impl Patience {
+impl ProgressTracker {
     /// Records the current number of passing checks, and returns whether there has been no improvement for `wait`.
-    fn is_over(&mut self, passing: usize, wait: Duration, now: Instant) -> bool {
-        if passing > self.best {
-            *self = Self { since: now, best: passing };
+    fn has_stalled(&mut self, passing: usize, wait: Duration, now: Instant) -> bool {
+        if passing > self.most_passing {
+            *self = Self { last_progress_at: now, most_passing: passing };
         }
-        now.duration_since(self.since) + PAUSE > wait
+        now.duration_since(self.last_progress_at) + POLL_INTERVAL > wait
     }
 }
 
 /// Returns the number of passing checks.
-fn passing(report: &HealthReport) -> usize {
-    report.checks.iter().iter().filter(|(_, check)| check.status == Status::Pass).count()
+fn count_passing_checks(report: &HealthReport) -> usize {
+    report.checks.iter().iter().filter(|(_, check)| check.status == HealthStatus::Pass).count()
 }
 
 /// Returns the health report of the agent that runs with these settings. Retries for a while if the agent holds its
 /// lock but does not respond.
-pub(super) async fn ask(settings: &Settings) -> Result<HealthReport, Failure> {
-    let (begun, lock) = (Instant::now(), settings.state_dir.join("agent.lock"));
+pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthReport, CommandError> {
+    let (start, lock) = (Instant::now(), settings.state_dir.join("agent.lock"));
     loop {
-        match look(settings).await {
+        match fetch_report_once(settings).await {
             Err(failure)
                 if failure.reason == Reason::NoAgent.code()
-                    && begun.elapsed() < SILENCE
+                    && start.elapsed() < AGENT_RESPONSE_TIMEOUT
                     && InstanceLock::holder(&lock).is_some() =>
             {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
-            answer => return answer,
+            result => return result,
         }
     }
 }
 
 /// Returns the local agent's health report without retrying. Fails if a different agent instance responds.
-pub(super) async fn look(settings: &Settings) -> Result<HealthReport, Failure> {
-    let address = client::local(settings.listen.health);
-    let silent = |err: NoAnswer| {
+pub(super) async fn fetch_report_once(settings: &AgentSettings) -> Result<HealthReport, CommandError> {
+    let address = client::local_address(settings.listen.health);
+    let to_error = |err: AgentRequestError| {
         let hint = "check `systemctl status forest-agent`, or start the agent with `forest-agent run`";
-        Failure::new(Reason::NoAgent.code(), anyhow!("{err}; {hint}"))
+        CommandError::new(Reason::NoAgent.code(), anyhow!("{err}; {hint}"))
     };
-    let identity = client::identity(address).await.map_err(silent)?;
-    if identity.instance != steps::instance(&settings.state_dir) {
-        return Err(another(address, &identity));
+    let identity = client::fetch_identity(address).await.map_err(to_error)?;
+    if identity.instance != steps::instance_digest(&settings.state_dir) {
+        return Err(wrong_agent_error(address, &identity));
     }
-    client::health(address).await.map_err(silent)
+    client::fetch_health(address).await.map_err(to_error)
 }
 
-fn another(address: SocketAddr, found: &Identity) -> Failure {
-    let Identity { forest_id, node_id, instance, .. } = found;
+fn wrong_agent_error(address: SocketAddr, identity: &AgentIdentity) -> CommandError {
+    let AgentIdentity { forest_id, node_id, instance, .. } = identity;
     let error = anyhow!(
         "a different agent is listening at {address}: {node_id} of forest {forest_id} (instance \
          {instance}); pass its agent.yaml with --config, or set another port in `listen.health`"
     );
-    Failure::new("other_agent", error)
+    CommandError::new("other_agent", error)
 }
 
 /// Formats the report as a headline and a table of checks, followed by the engine's log tail if the node is not
@@ -127,26 +127,26 @@ fn render(report: &HealthReport, colour: bool) -> String {
         table.force_no_tty();
     }
     for (name, check) in report.checks.iter() {
-        let status = Cell::new(word(check.status)).fg(shade(check.status)).add_attribute(Attribute::Bold);
-        table.add_row([status, Cell::new(name), Cell::new(measured(check)), Cell::new(words(check))]);
+        let status = Cell::new(status_label(check.status)).fg(status_colour(check.status)).add_attribute(Attribute::Bold);
+        table.add_row([status, Cell::new(name), Cell::new(format_observed_value(check)), Cell::new(format_check_output(check))]);
     }
     let mut text = format!("{}\n\n{}\n{}", headline(report), engine_line(report), table.trim_fmt());
     if let Some(certificate) = &report.certificate {
-        let CertificateReport { fingerprint, authority, until } = certificate;
+        let CertificateReport { fingerprint, ca_fingerprint, not_after } = certificate;
         text.push_str(&format!(
-            "\n\ncertificate {fingerprint}, issued by CA {authority}, valid until {until}"
+            "\n\ncertificate {fingerprint}, issued by CA {ca_fingerprint}, valid until {not_after}"
         ));
     }
-    if let Some(outside) = &report.outside {
+    if let Some(ingress) = &report.ingress {
         text.push_str(&format!(
             "\n\nexternal clients connect on port {}, each with its own key",
-            outside.port
+            ingress.port
         ));
     }
     for note in &report.notes {
         text.push_str(&format!("\n\nnote: [{}] {}", note.reason, note.output));
     }
-    if report.status != Status::Pass && !report.engine.log_tail.is_empty() {
+    if report.status != HealthStatus::Pass && !report.engine.log_tail.is_empty() {
         text.push_str("\n\nlast lines of the engine's log:\n");
         text.push_str(
             &report.engine.log_tail.iter().map(|line| format!("  {line}")).collect::<Vec<_>>().join("\n"),
@@ -160,11 +160,11 @@ fn headline(report: &HealthReport) -> String {
         "{} of forest {}: {}, {} (address {}, agent {} up {})",
         report.node_id,
         report.forest_id,
-        word(report.status),
+        status_label(report.status),
         if report.step == "ready" { "ready".to_owned() } else { format!("at step {}", report.step) },
         report.address.as_deref().unwrap_or("unknown"),
         report.release_id,
-        duration(report.uptime_seconds),
+        format_duration(report.uptime_seconds),
     )
 }
 
@@ -178,30 +178,30 @@ fn engine_line(report: &HealthReport) -> String {
         times => format!("restarted {times} times"),
     };
     let role = match report.role {
-        Role::Active => ", active NimsForest node",
-        Role::Standby => ", NimsForest standby",
-        Role::None => "",
+        NimsforestRole::Active => ", active NimsForest node",
+        NimsforestRole::Standby => ", NimsForest standby",
+        NimsforestRole::None => "",
     };
     let mut line = format!("engine: {}{version}, {pid}, {restarts}{role}", engine.kind);
     if let Some(exit) = &engine.last_exit {
-        let how = match (exit.code, exit.signal) {
+        let exit_status = match (exit.code, exit.signal) {
             (Some(code), _) => format!("with code {code}"),
             (None, Some(signal)) => format!("on signal {signal}"),
             (None, None) => "with unknown status".to_owned(),
         };
-        line.push_str(&format!("; last exited at {} {how}", exit.time));
+        line.push_str(&format!("; last exited at {} {exit_status}", exit.time));
     }
     line
 }
 
-fn words(check: &Check) -> String {
+fn format_check_output(check: &HealthCheck) -> String {
     match &check.reason {
         Some(reason) => format!("[{reason}] {}", check.output),
         None => check.output.clone(),
     }
 }
 
-fn measured(check: &Check) -> String {
+fn format_observed_value(check: &HealthCheck) -> String {
     match &check.observed_value {
         Value::Null => String::new(),
         value if check.observed_unit == "pid" => format!("pid {value}"),
@@ -209,23 +209,23 @@ fn measured(check: &Check) -> String {
     }
 }
 
-fn word(status: Status) -> &'static str {
+fn status_label(status: HealthStatus) -> &'static str {
     match status {
-        Status::Pass => "pass",
-        Status::Warn => "warn",
-        Status::Fail => "FAIL",
+        HealthStatus::Pass => "pass",
+        HealthStatus::Warn => "warn",
+        HealthStatus::Fail => "FAIL",
     }
 }
 
-fn shade(status: Status) -> Color {
+fn status_colour(status: HealthStatus) -> Color {
     match status {
-        Status::Pass => Color::Green,
-        Status::Warn => Color::Yellow,
-        Status::Fail => Color::Red,
+        HealthStatus::Pass => Color::Green,
+        HealthStatus::Warn => Color::Yellow,
+        HealthStatus::Fail => Color::Red,
     }
 }
 
-fn duration(seconds: u64) -> String {
+fn format_duration(seconds: u64) -> String {
     match seconds {
         0..60 => format!("{seconds} s"),
         60..3600 => format!("{} min", seconds / 60),
@@ -244,14 +244,14 @@ mod tests {
 
     #[test]
     fn wait_continues_while_checks_improve_and_times_out_otherwise() {
-        let (begun, minute) = (Instant::now(), Duration::from_secs(60));
-        let mut patience = Patience { since: begun, best: 0 };
-        let mut is_over =
-            |seconds, passing| patience.is_over(passing, minute, begun + Duration::from_secs(seconds));
-        assert!(!is_over(50, 3));
-        assert!(!is_over(100, 5));
-        assert!(!is_over(150, 4), "fewer passing checks should not count as progress");
-        assert!(is_over(160, 5));
-        assert!(Patience { since: begun, best: 0 }.is_over(0, Duration::ZERO, begun), "a zero wait should expire immediately");
+        let (start, minute) = (Instant::now(), Duration::from_secs(60));
+        let mut progress = ProgressTracker { last_progress_at: start, most_passing: 0 };
+        let mut has_stalled =
+            |seconds, passing| progress.has_stalled(passing, minute, start + Duration::from_secs(seconds));
+        assert!(!has_stalled(50, 3));
+        assert!(!has_stalled(100, 5));
+        assert!(!has_stalled(150, 4), "fewer passing checks should not count as progress");
+        assert!(has_stalled(160, 5));
+        assert!(ProgressTracker { last_progress_at: start, most_passing: 0 }.has_stalled(0, Duration::ZERO, start), "a zero wait should expire immediately");
     }
 }

@@ -12,21 +12,21 @@ use forest_core::reason::Reason;
 use forest_core::registry::InstanceLock;
 use serde_json::json;
 
-use super::install::{HOMES, SYSTEMD_RUNS, UNITS, USER_PATH, systemctl, unit};
+use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, UNIT_DIR, SYSUSERS_CONFIG_PATH, systemctl, unit};
 use super::output::{print, print_json};
-use super::{CommandResult, Environment, Failure, block_on};
-use crate::child::{Children, Limits};
-use crate::cli::Common;
-use crate::fault::{Fault, SUDO, chain};
-use crate::firewall::tools::System;
-use crate::settings::Settings;
+use super::{CommandResult, ProcessEnv, CommandError, block_on};
+use crate::child::{SupervisorFactory, SupervisorLimits};
+use crate::cli::CommonArgs;
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::firewall::tools::SystemFirewallTools;
+use crate::settings::AgentSettings;
 use crate::share::ShareStep;
-use crate::steps::take_out_firewall;
+use crate::steps::remove_firewall_rules;
 
 /// Names of the agent's files in `state_dir`. The next two lists cover `runtime_dir` and `data_dir`. An entry matches a
 /// file name up to its first dot, or as a prefix if the entry ends with a dash. Nothing else is deleted from the
 /// directories that `agent.yaml` names.
-const STATE: &[&str] = &[
+const STATE_DIR_FILES: &[&str] = &[
     "agent",
     "certificate",
     "cluster",
@@ -47,7 +47,7 @@ const STATE: &[&str] = &[
     "store-import",
     "witness",
 ];
-const RUNTIME: &[&str] = &[
+const RUNTIME_DIR_FILES: &[&str] = &[
     "admin-server",
     "children",
     "client-gate",
@@ -65,78 +65,78 @@ const RUNTIME: &[&str] = &[
     "witness-credentials",
 ];
 /// nats-server 2.12 creates `ocsp` next to its store, even if OCSP is not configured.
-const DATA: &[&str] = &["forest-store", "jetstream", "ocsp", "store-import"];
+const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp", "store-import"];
 /// Directories that belong to the forest and are removed once they are empty.
-const OWN: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
+const FOREST_DIRS: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
 
 /// Human-readable record of what was removed, what was kept and what failed.
 #[derive(Debug, Default)]
-struct Told {
+struct UninstallReport {
     /// Path of the configuration file, which is never deleted.
     config: PathBuf,
     removed: Vec<String>,
-    left: Vec<String>,
+    kept: Vec<String>,
     failed: Vec<String>,
 }
 
 pub(super) fn run(
-    settings: &Settings,
-    common: &Common,
-    environment: &Environment,
-    data: bool,
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+    delete_data: bool,
 ) -> CommandResult {
     for dir in [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir] {
         if fs::read_dir(dir).is_err_and(|err| err.kind() == ErrorKind::PermissionDenied) {
             let message = format!("failed to read {}: permission denied; nothing was removed", dir.display());
-            return Err(Fault::new(Reason::StateDir, message).advise(SUDO).into());
+            return Err(Fault::new(Reason::StateDir, message).with_remedy(SUDO_REMEDY).into());
         }
     }
-    let mut told = Told { config: common.config.clone(), ..Told::default() };
-    units(&mut told).map_err(|err| Failure::new("uninstall_failed", err))?;
-    block_on(end(settings, environment))??;
-    let tools = Arc::new(System::new(environment.path()));
-    let firewall = block_on(take_out_firewall(settings, tools))?;
-    told.note("the firewall rules", firewall);
+    let mut report = UninstallReport { config: common.config.clone(), ..UninstallReport::default() };
+    remove_units(&mut report).map_err(|err| CommandError::new("uninstall_failed", err))?;
+    block_on(stop_orphaned_children(settings, environment))??;
+    let tools = Arc::new(SystemFirewallTools::new(environment.search_path()));
+    let firewall = block_on(remove_firewall_rules(settings, tools))?;
+    report.record("the firewall rules", firewall);
     if let Some(share) = &settings.share {
         let mountpoint = share.mountpoint.display().to_string();
-        told.note(&format!("the mount at {mountpoint}"), block_on(ShareStep::new(share.clone()).detach())?);
+        report.record(&format!("the mount at {mountpoint}"), block_on(ShareStep::new(share.clone()).detach())?);
     }
-    programs(settings, &mut told);
-    told.clear(&settings.runtime_dir, RUNTIME);
-    if data {
-        told.clear(&settings.engine.data_dir, DATA);
-        told.clear(&settings.state_dir, STATE);
-        told.clear(Path::new(HOMES), &["home"]);
-        told.delete(&settings.node_info);
+    delete_downloaded_binaries(settings, &mut report);
+    report.delete_agent_files(&settings.runtime_dir, RUNTIME_DIR_FILES);
+    if delete_data {
+        report.delete_agent_files(&settings.engine.data_dir, DATA_DIR_FILES);
+        report.delete_agent_files(&settings.state_dir, STATE_DIR_FILES);
+        report.delete_agent_files(Path::new(HOME_PARENT_DIR), &["home"]);
+        report.delete(&settings.node_info);
     }
-    let kept = [&settings.engine.data_dir, &settings.state_dir, &common.config];
-    let kept = kept.into_iter().chain(&environment.executable).filter(|path| path.exists());
-    told.left.extend(kept.map(|path| path.display().to_string()));
-    told.conclude(common, data)
+    let kept_paths = [&settings.engine.data_dir, &settings.state_dir, &common.config];
+    let kept_paths = kept_paths.into_iter().chain(&environment.executable).filter(|path| path.exists());
+    report.kept.extend(kept_paths.map(|path| path.display().to_string()));
+    report.print_summary(common, delete_data)
 }
 
 /// Stops the agent, and with it the engine, and removes the units.
-fn units(told: &mut Told) -> anyhow::Result<()> {
-    let mut found = unit::NAMES.map(|name| (name, Path::new(UNITS).join(name)));
+fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
+    let mut units = unit::UNIT_NAMES.map(|name| (name, Path::new(UNIT_DIR).join(name)));
     // Stop the agent first, because it uses the other units.
-    found.reverse();
-    let found: Vec<_> = found.into_iter().filter(|(_, path)| path.exists()).collect();
-    let runs = Path::new(SYSTEMD_RUNS).is_dir();
-    for (name, path) in &found {
-        if runs {
+    units.reverse();
+    let units: Vec<_> = units.into_iter().filter(|(_, path)| path.exists()).collect();
+    let has_systemd = Path::new(SYSTEMD_RUNTIME_DIR).is_dir();
+    for (name, path) in &units {
+        if has_systemd {
             systemctl(&["disable", "--now", "--quiet", name])?;
         }
-        told.delete(path);
+        report.delete(path);
     }
-    told.delete(Path::new(USER_PATH));
-    if runs && !found.is_empty() {
+    report.delete(Path::new(SYSUSERS_CONFIG_PATH));
+    if has_systemd && !units.is_empty() {
         systemctl(&["daemon-reload"])?;
     }
     Ok(())
 }
 
 /// Checks that no agent is running, and stops any children that a killed agent left running.
-async fn end(settings: &Settings, environment: &Environment) -> Result<(), Failure> {
+async fn stop_orphaned_children(settings: &AgentSettings, environment: &ProcessEnv) -> Result<(), CommandError> {
     let lock = settings.state_dir.join("agent.lock");
     // Without the lock file, no agent has ever run here.
     if !lock.exists() {
@@ -144,84 +144,84 @@ async fn end(settings: &Settings, environment: &Environment) -> Result<(), Failu
     }
     let _lock = InstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
-        Failure::new("already_running", anyhow!("{message}: {}; stop it and run this command again", chain(&err)))
+        CommandError::new("already_running", anyhow!("{message}: {}; stop it and run this command again", format_chain(&err)))
     })?;
-    let env = environment.for_children.clone();
-    let children = Children::open(&settings.state_dir, &settings.runtime_dir, env)?;
+    let env = environment.child_env.clone();
+    let children = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?;
     for name in ["engine", "witness", "admin-server", "ingress"] {
-        children.supervise(name, Limits::default()).shutdown().await?;
+        children.supervise(name, SupervisorLimits::default()).shutdown().await?;
     }
     Ok(())
 }
 
 /// Deletes the binaries that the agent downloaded.
-fn programs(settings: &Settings, told: &mut Told) {
+fn delete_downloaded_binaries(settings: &AgentSettings, report: &mut UninstallReport) {
     let engine = &settings.engine;
-    let witness = settings.witness.program();
-    let more = engine.server.iter().chain(&witness).map(|program| (&program.path, &program.download));
-    for (path, download) in std::iter::once((&engine.binary, &engine.download)).chain(more) {
+    let witness = settings.witness.configured_binary();
+    let server_binaries = engine.server.iter().chain(&witness).map(|binary| (&binary.path, &binary.download));
+    for (path, download) in std::iter::once((&engine.binary, &engine.download)).chain(server_binaries) {
         if download.is_some() {
-            told.delete(path);
+            report.delete(path);
         }
     }
 }
 
-impl Told {
-    fn note(&mut self, what: &str, done: Result<bool, Fault>) {
-        match done {
-            Ok(true) => self.removed.push(what.to_owned()),
+impl UninstallReport {
+    fn record(&mut self, item: &str, result: Result<bool, Fault>) {
+        match result {
+            Ok(true) => self.removed.push(item.to_owned()),
             Ok(false) => {}
-            Err(fault) => self.failed.push(format!("{what}: {}; {}", fault.message, fault.remedy())),
+            Err(fault) => self.failed.push(format!("{item}: {}; {}", fault.message, fault.remedy())),
         }
     }
 
     /// Deletes a file, or a directory recursively.
     fn delete(&mut self, path: &Path) {
-        let done = match fs::symlink_metadata(path) {
-            Ok(found) if found.is_dir() => fs::remove_dir_all(path),
+        let result = match fs::symlink_metadata(path) {
+            Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path),
             Ok(_) => fs::remove_file(path),
             Err(err) => Err(err),
         };
-        match done {
+        match result {
             Ok(()) => self.removed.push(path.display().to_string()),
             Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return,
             Err(err) => return self.failed.push(format!("failed to delete {}: {err}", path.display())),
         }
         // Also remove the forest's own parent directories if they are empty.
-        let own = |dir: &&Path| OWN.iter().any(|own| dir.starts_with(own));
-        for dir in path.ancestors().skip(1).take_while(own) {
+        let owned = |dir: &&Path| FOREST_DIRS.iter().any(|owned| dir.starts_with(owned));
+        for dir in path.ancestors().skip(1).take_while(owned) {
             let _ = fs::remove_dir(dir);
         }
     }
 
     /// Deletes the agent's files in `dir`, and then `dir` itself if it is empty.
-    fn clear(&mut self, dir: &Path, ours: &[&str]) {
+    fn delete_agent_files(&mut self, dir: &Path, agent_files: &[&str]) {
         // A temporary file from an atomic write starts with a dot.
-        let is_ours = |path: &PathBuf| {
+        let is_agent_file = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let name = name.trim_start_matches('.').split('.').next().unwrap_or_default();
             *path != self.config
-                && ours.iter().any(|own| name == *own || own.ends_with('-') && name.starts_with(own))
+                && agent_files.iter().any(|owned| name == *owned || owned.ends_with('-') && name.starts_with(owned))
         };
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let found: Vec<_> = entries.filter(is_ours).collect();
-        found.iter().for_each(|path| self.delete(path));
+        let paths: Vec<_> = entries.filter(is_agent_file).collect();
+        paths.iter().for_each(|path| self.delete(path));
         let _ = fs::remove_dir(dir);
     }
 
-    fn conclude(self, common: &Common, data: bool) -> CommandResult {
-        let Self { removed, left, failed, .. } = self;
+    fn print_summary(self, common: &CommonArgs, delete_data: bool) -> CommandResult {
+        let Self { removed, kept, failed, .. } = self;
         if !failed.is_empty() {
             let error = anyhow!("{}; everything else was removed, so fix the cause and run this command again", failed.join("; "));
-            return Err(Failure::new("uninstall_failed", error));
+            return Err(CommandError::new("uninstall_failed", error));
         }
         if common.json {
-            print_json(&json!({"removed": removed, "kept": left}));
+            print_json(&json!({"removed": removed, "kept": kept}));
             return Ok(ExitCode::SUCCESS);
         }
-        removed.iter().for_each(|one| print(&format!("removed {one}")));
-        left.iter().for_each(|one| print(&format!("kept    {one}")));
-        if !data {
+        removed.iter().for_each(|item| print(&format!("removed {item}")));
+        kept.iter().for_each(|item| print(&format!("kept    {item}")));
+        if !delete_data {
             print(
                 "the node's data was kept: `forest-agent install` reuses it, and `forest-agent uninstall \
                  --data` deletes it",

@@ -8,11 +8,11 @@ use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, Role};
-use forest_core::program::printable;
+use forest_core::health::{CheckName, HealthReport, NimsforestRole};
+use forest_core::program::redact_url;
 use forest_core::reason::Reason;
-use forest_core::registry::beneath::open_named;
-use forest_core::registry::{InstanceError, InstanceLock};
+use forest_core::registry::beneath::open_configured;
+use forest_core::registry::{InstanceLockError, InstanceLock};
 use jiff::{SignedDuration, Timestamp};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -20,43 +20,43 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::output::{explain, print, print_json};
-use super::{CommandResult, Environment, Failure, block_on, restart, status};
-use crate::cli::{Common, Newer};
-use crate::engine::binary::{Inspector, State};
-use crate::engine::download::{Bounds, copy, fetch_http, file_path};
-use crate::engine::program::Versions;
-use crate::engine::writer::Written;
-use crate::fault::{Fault, SUDO, chain};
+use super::output::{print_diagnostic, print, print_json};
+use super::{CommandResult, ProcessEnv, CommandError, block_on, restart, status};
+use crate::cli::{CommonArgs, UpgradeArgs};
+use crate::engine::binary::{BinaryInspector, BinaryState};
+use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
+use crate::engine::program::VersionCache;
+use crate::engine::writer::DowngradeGuard;
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::files;
 use crate::health::client;
-use crate::node::{EventRecord, NO_RELOAD};
-use crate::settings::{Download, Settings};
+use crate::node::{EventRecord, RELOAD_REFUSED_PREFIX};
+use crate::settings::{DownloadSource, AgentSettings};
 use crate::state::format;
 
-const PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a binary to print its version, and for a new agent to find its engine.
-const ANSWER: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the new agent to come up. It includes the minute that the old agent allows for the version check.
-const AGENT: Duration = Duration::from_secs(90);
+const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) fn run(
-    settings: &Settings,
-    common: &Common,
-    environment: &Environment,
-    newer: &Newer,
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+    args: &UpgradeArgs,
 ) -> CommandResult {
-    let upgrade = Upgrade { settings, config: &common.config, executable: environment.executable.as_deref() };
+    let upgrade = UpgradeCommand { settings, config: &common.config, executable: environment.executable.as_deref() };
     let report = block_on(async {
-        let _lock = lock(settings, newer.wait).await?;
-        upgrade.run(newer).await
+        let _lock = acquire_upgrade_lock(settings, args.wait).await?;
+        upgrade.run(args).await
     })??;
     let (version, pid) = (&report.engine.version, report.engine.pid);
     if common.json {
         print_json(&json!({
             "node_id": report.node_id, "agent": report.release_id, "version": version, "pid": pid, "error": null,
         }));
-    } else if newer.dry_run {
+    } else if args.dry_run {
         print(&format!("{} accepts the upgrade; nothing was changed", report.node_id));
     } else {
         let version = version.as_deref().unwrap_or("(unknown version)");
@@ -70,46 +70,46 @@ pub(super) fn run(
 
 /// Takes the lock that serializes upgrades and remounts. Waits for it, because an upgrade started by a CLI that has
 /// since disconnected still runs to completion.
-pub(super) async fn lock(settings: &Settings, limit: Duration) -> Result<InstanceLock, Failure> {
-    let until = Instant::now() + limit;
+pub(super) async fn acquire_upgrade_lock(settings: &AgentSettings, wait: Duration) -> Result<InstanceLock, CommandError> {
+    let deadline = Instant::now() + wait;
     loop {
         match InstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
             Ok(lock) => return Ok(lock),
-            Err(InstanceError::Held { .. }) if Instant::now() < until => sleep(PAUSE).await,
-            Err(err @ InstanceError::Held { .. }) => {
+            Err(InstanceLockError::Held { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            Err(err @ InstanceLockError::Held { .. }) => {
                 let error = anyhow!("another forest-agent upgrade or remount is in progress: {err}");
-                return Err(Failure::new(Reason::Busy.code(), error));
+                return Err(CommandError::new(Reason::Busy.code(), error));
             }
-            Err(err @ InstanceError::Io { .. }) => {
-                return Err(Fault::new(Reason::StateDir, chain(&err)).into());
+            Err(err @ InstanceLockError::Io { .. }) => {
+                return Err(Fault::new(Reason::StateDir, format_chain(&err)).into());
             }
         }
     }
 }
 
-struct Upgrade<'a> {
-    settings: &'a Settings,
+struct UpgradeCommand<'a> {
+    settings: &'a AgentSettings,
     config: &'a Path,
     executable: Option<&'a Path>,
 }
 
-impl Upgrade<'_> {
-    async fn run(&self, newer: &Newer) -> Result<HealthReport, Failure> {
-        let (agent, engine) = (newer.agent(), newer.engine());
+impl UpgradeCommand<'_> {
+    async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, CommandError> {
+        let (agent, engine) = (args.agent(), args.engine());
         if agent.is_none() && engine.is_none() {
             let error = anyhow!(
                 "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
                  or both"
             );
-            return Err(Failure::new(Reason::Usage.code(), error).exiting(2));
+            return Err(CommandError::new(Reason::Usage.code(), error).with_exit_code(2));
         }
-        let report = status::ask(self.settings).await?;
+        let report = status::fetch_report(self.settings).await?;
         if let Some(engine) = &engine {
-            self.compare(engine, newer).await?;
+            self.check_engine_compatible(engine, args).await?;
         }
-        if newer.dry_run {
+        if args.dry_run {
             if let Some(engine) = &engine {
-                self.config_with(engine)?;
+                self.config_with_download(engine)?;
             }
             if let Some(agent) = &agent {
                 self.check_agent(agent).await?;
@@ -120,101 +120,101 @@ impl Upgrade<'_> {
         if let Some(agent) = &agent {
             replaced = self.replace_agent(agent).await?;
         }
-        let mut behind = agent.is_some() && self.runs()? != self.target()?;
+        let mut needs_reload = agent.is_some() && self.daemon_executable()? != self.executable_path()?;
         if let Some(engine) = &engine {
-            self.point_at(engine)?;
-            behind |= !is_that(&self.settings.engine.binary, engine).await?;
+            self.save_engine_download(engine)?;
+            needs_reload |= !has_digest(&self.settings.engine.binary, engine).await?;
         }
-        if behind {
-            self.come_anew(replaced.as_ref()).await?;
+        if needs_reload {
+            self.reload_or_roll_back(replaced.as_ref()).await?;
         }
         match &engine {
-            Some(engine) => self.go_over_to(engine, newer).await,
-            None => self.found().await,
+            Some(engine) => self.switch_engine(engine, args).await,
+            None => self.wait_for_engine_adoption().await,
         }
     }
 
     /// Returns the health report once the agent has found its engine, or after a timeout. A newly started agent has not
     /// found it yet.
-    async fn found(&self) -> Result<HealthReport, Failure> {
-        let begun = Instant::now();
+    async fn wait_for_engine_adoption(&self) -> Result<HealthReport, CommandError> {
+        let start = Instant::now();
         loop {
-            let report = status::ask(self.settings).await?;
+            let report = status::fetch_report(self.settings).await?;
             let engine = &report.checks[CheckName::EngineProcess];
-            let is_known = !engine.is(Reason::Starting) && !engine.is(Reason::EngineStarting);
-            if is_known || begun.elapsed() >= ANSWER {
+            let is_known = !engine.has_reason(Reason::Starting) && !engine.has_reason(Reason::EngineStarting);
+            if is_known || start.elapsed() >= RESPONSE_TIMEOUT {
                 return Ok(report);
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Checks that the new engine may run on this store. The binary is downloaded to a temporary path and queried
     /// before anything is replaced.
-    async fn compare(&self, engine: &Download, newer: &Newer) -> Result<(), Failure> {
-        let Newer { downgrade, dry_run, .. } = *newer;
+    async fn check_engine_compatible(&self, engine: &DownloadSource, args: &UpgradeArgs) -> Result<(), CommandError> {
+        let UpgradeArgs { downgrade, dry_run, .. } = *args;
         let binary = &self.settings.engine.binary;
-        let written = Written::by_engine(self.settings, &Versions::default());
-        let called = printable(&engine.url);
-        let there = is_that(binary, engine).await?;
-        let path = if there { binary.clone() } else { beside(binary, "tried") };
-        if !there {
-            explain(&format!("fetching {called}"));
-            fetch(engine, &path).await?;
+        let downgrade_guard = DowngradeGuard::for_engine(self.settings, &VersionCache::default());
+        let display_url = redact_url(&engine.url);
+        let is_installed = has_digest(binary, engine).await?;
+        let path = if is_installed { binary.clone() } else { with_suffix(binary, "tried") };
+        if !is_installed {
+            print_diagnostic(&format!("fetching {display_url}"));
+            download_to(engine, &path).await?;
         }
-        let tried = path.clone();
-        let compare = move || {
+        let candidate = path.clone();
+        let check = move || {
             if downgrade && dry_run {
-                return written.would_accept(&tried);
+                return downgrade_guard.check_downgrade_acceptable(&candidate);
             }
             if downgrade {
-                written.accept(&tried)?;
+                downgrade_guard.accept_downgrade(&candidate)?;
             }
-            written.would_admit(&tried, &called)
+            downgrade_guard.check_candidate(&candidate, &display_url)
         };
-        let compared = spawn_blocking(compare).await;
-        if !there {
+        let result = spawn_blocking(check).await;
+        if !is_installed {
             // The next upgrade overwrites a file that cannot be removed.
             let _ = fs::remove_file(&path);
         }
-        Ok(compared.map_err(|err| refused(&err.to_string()))??)
+        Ok(result.map_err(|err| agent_update_error(&err.to_string()))??)
     }
 
     /// Returns the canonical path of this executable.
-    fn target(&self) -> Result<PathBuf, Failure> {
-        let target = self.executable.ok_or_else(|| refused("failed to determine the path of this executable"))?;
-        target.canonicalize().map_err(|err| unwritable("resolve", target, &err))
+    fn executable_path(&self) -> Result<PathBuf, CommandError> {
+        let target = self.executable.ok_or_else(|| agent_update_error("failed to determine the path of this executable"))?;
+        target.canonicalize().map_err(|err| file_error("resolve", target, &err))
     }
 
     /// Returns the path of the daemon's executable. The kernel appends ` (deleted)` if the file has been replaced.
-    fn runs(&self) -> Result<PathBuf, Failure> {
-        let pid = daemon(self.settings)?.as_raw_nonzero();
+    fn daemon_executable(&self) -> Result<PathBuf, CommandError> {
+        let pid = daemon_pid(self.settings)?.as_raw_nonzero();
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
     /// Tests a new agent binary and installs it in place of this one. The old binary is kept next to it, at the path in
     /// the result. Returns `None` if the new binary is already installed and there is nothing to roll back.
-    async fn replace_agent(&self, download: &Download) -> Result<Option<Replaced>, Failure> {
-        let target = self.target()?;
-        let old = beside(&target, "before");
-        if is_that(&target, download).await? {
+    async fn replace_agent(&self, download: &DownloadSource) -> Result<Option<ReplacedBinary>, CommandError> {
+        let target = self.executable_path()?;
+        let backup = with_suffix(&target, "before");
+        if has_digest(&target, download).await? {
             // An interrupted upgrade may have installed it.
-            let cut_short = self.runs()? != target && old.exists();
-            return Ok(cut_short.then_some(Replaced { target, old }));
+            let was_interrupted = self.daemon_executable()? != target && backup.exists();
+            return Ok(was_interrupted.then_some(ReplacedBinary { target, backup }));
         }
-        let new = self.stage_agent(download, &target).await?;
-        let moved = match fs::remove_file(&old) {
+        let staged = self.stage_agent(download, &target).await?;
+        let result = match fs::remove_file(&backup) {
             Err(err) if err.kind() != std::io::ErrorKind::NotFound => Err(err),
-            _ => fs::hard_link(&target, &old).and_then(|()| fs::rename(&new, &target)),
+            _ => fs::hard_link(&target, &backup).and_then(|()| fs::rename(&staged, &target)),
         };
-        moved.map_err(|err| unwritable("replace", &target, &err))?;
-        Ok(Some(Replaced { target, old }))
+        result.map_err(|err| file_error("replace", &target, &err))?;
+        Ok(Some(ReplacedBinary { target, backup }))
     }
 
     /// Runs the checks of [`Self::replace_agent`] without replacing the agent.
-    async fn check_agent(&self, download: &Download) -> Result<(), Failure> {
-        let target = self.target()?;
-        if !is_that(&target, download).await? {
+    async fn check_agent(&self, download: &DownloadSource) -> Result<(), CommandError> {
+        let target = self.executable_path()?;
+        if !has_digest(&target, download).await? {
             // The next upgrade overwrites a file that cannot be removed.
             let _ = fs::remove_file(self.stage_agent(download, &target).await?);
         }
@@ -222,113 +222,113 @@ impl Upgrade<'_> {
     }
 
     /// Fetches a new agent next to `target`, checks that it can take over this node, and returns its path.
-    async fn stage_agent(&self, download: &Download, target: &Path) -> Result<PathBuf, Failure> {
-        let runs = self.runs()?;
-        let runs = PathBuf::from(runs.to_string_lossy().trim_end_matches(" (deleted)"));
-        if runs != target {
+    async fn stage_agent(&self, download: &DownloadSource, target: &Path) -> Result<PathBuf, CommandError> {
+        let daemon_path = self.daemon_executable()?;
+        let daemon_path = PathBuf::from(daemon_path.to_string_lossy().trim_end_matches(" (deleted)"));
+        if daemon_path != target {
             let message =
-                format!("the daemon runs from {}, but this command runs from {}", runs.display(), target.display());
-            let advice = format!("run `{} upgrade …` instead", runs.display());
-            return Err(Fault::new(Reason::AgentStart, message).advise(advice).into());
+                format!("the daemon runs from {}, but this command runs from {}", daemon_path.display(), target.display());
+            let advice = format!("run `{} upgrade …` instead", daemon_path.display());
+            return Err(Fault::new(Reason::AgentStart, message).with_remedy(advice).into());
         }
-        explain(&format!("fetching {}", printable(&download.url)));
-        let new = beside(target, "new");
-        fetch(download, &new).await?;
-        try_out(&new).await?;
-        if let Err(fault) = format::check_with(&new, &self.settings.state_dir).await {
+        print_diagnostic(&format!("fetching {}", redact_url(&download.url)));
+        let staged = with_suffix(target, "new");
+        download_to(download, &staged).await?;
+        verify_agent_binary(&staged).await?;
+        if let Err(fault) = format::check_with(&staged, &self.settings.state_dir).await {
             // The next upgrade overwrites a file that cannot be removed.
-            let _ = fs::remove_file(&new);
+            let _ = fs::remove_file(&staged);
             return Err(fault.into());
         }
-        Ok(new)
+        Ok(staged)
     }
 
     /// Sets `engine.download` in `agent.yaml` to `download`.
-    fn point_at(&self, download: &Download) -> Result<(), Failure> {
-        let Some(text) = self.config_with(download)? else { return Ok(()) };
+    fn save_engine_download(&self, download: &DownloadSource) -> Result<(), CommandError> {
+        let Some(text) = self.config_with_download(download)? else { return Ok(()) };
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-        Ok(files::put(self.config, text.as_bytes(), mode)?)
+        Ok(files::write_atomic(self.config, text.as_bytes(), mode)?)
     }
 
     /// Returns the text of agent.yaml with `download` as `engine.download`, or `None` if it already has that value.
-    fn config_with(&self, download: &Download) -> Result<Option<String>, Failure> {
+    fn config_with_download(&self, download: &DownloadSource) -> Result<Option<String>, CommandError> {
         let path = self.config;
-        let by_hand = || {
+        let manual_edit_error = || {
             let message = format!(
                 "failed to update engine.download in {}: it is missing, or cannot be edited automatically",
                 path.display()
             );
             let advice = "set engine.download manually, or omit it and install the new binary at \
                  engine.binary; then run `forest-agent restart`";
-            Failure::from(Fault::new(Reason::NotSupported, message).advise(advice))
+            CommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(advice))
         };
-        let known = self.settings.engine.download.as_ref().ok_or_else(by_hand)?;
-        if known == download {
+        let current = self.settings.engine.download.as_ref().ok_or_else(manual_edit_error)?;
+        if current == download {
             return Ok(None);
         }
-        let text = fs::read_to_string(path).map_err(|err| unwritable("read", path, &err))?;
-        let next = text
-            .replace(known.url.as_str(), download.url.as_str())
-            .replace(&known.sha256.to_string(), &download.sha256.to_string());
-        let mut wanted = self.settings.clone();
-        wanted.engine.download = Some(download.clone());
+        let text = fs::read_to_string(path).map_err(|err| file_error("read", path, &err))?;
+        let edited_yaml = text
+            .replace(current.url.as_str(), download.url.as_str())
+            .replace(&current.sha256.to_string(), &download.sha256.to_string());
+        let mut desired = self.settings.clone();
+        desired.engine.download = Some(download.clone());
         // The text replacement must not change any other setting.
-        if Settings::parse(&next, path).ok().as_ref() != Some(&wanted) {
-            return Err(by_hand());
+        if AgentSettings::parse(&edited_yaml, path).ok().as_ref() != Some(&desired) {
+            return Err(manual_edit_error());
         }
-        Ok(Some(next))
+        Ok(Some(edited_yaml))
     }
 
     /// Makes the daemon reload its settings and exec the installed binary. Restores the old binary if the new agent
     /// does not come up.
-    async fn come_anew(&self, replaced: Option<&Replaced>) -> Result<(), Failure> {
-        explain("reloading the agent to apply the upgrade");
-        if come_again(self.settings).await? {
+    async fn reload_or_roll_back(&self, replaced: Option<&ReplacedBinary>) -> Result<(), CommandError> {
+        print_diagnostic("reloading the agent to apply the upgrade");
+        if signal_reload_and_wait(self.settings).await? {
             return Ok(());
         }
-        let kept = match replaced {
-            Some(Replaced { target, old }) => match fs::rename(old, target) {
+        let rollback_note = match replaced {
+            Some(ReplacedBinary { target, backup }) => match fs::rename(backup, target) {
                 Ok(()) => "; the previous binary was restored".to_owned(),
-                Err(err) => format!("; failed to restore the previous binary from {}: {err}", old.display()),
+                Err(err) => format!("; failed to restore the previous binary from {}: {err}", backup.display()),
             },
             None => String::new(),
         };
-        Err(refused(&format!("the upgraded agent did not start{kept}; see the agent's log for the cause")))
+        Err(agent_update_error(&format!("the upgraded agent did not start{rollback_note}; see the agent's log for the cause")))
     }
 
     /// Waits until the daemon has installed the new engine binary, then restarts the engine unless it already runs that
     /// binary.
-    async fn go_over_to(&self, engine: &Download, newer: &Newer) -> Result<HealthReport, Failure> {
-        let limit = newer.wait;
+    async fn switch_engine(&self, engine: &DownloadSource, args: &UpgradeArgs) -> Result<HealthReport, CommandError> {
+        let wait = args.wait;
         let binary = &self.settings.engine.binary;
-        let until = Instant::now() + limit;
-        while !is_that(binary, engine).await? {
-            if Instant::now() >= until {
-                let report = status::ask(self.settings).await?;
-                let said = &report.checks[CheckName::EngineProcess].output;
+        let deadline = Instant::now() + wait;
+        while !has_digest(binary, engine).await? {
+            if Instant::now() >= deadline {
+                let report = status::fetch_report(self.settings).await?;
+                let engine_status = &report.checks[CheckName::EngineProcess].output;
                 let message =
-                    format!("the agent did not install {} within {} s: {said}", binary.display(), limit.as_secs());
+                    format!("the agent did not install {} within {} s: {engine_status}", binary.display(), wait.as_secs());
                 return Err(Fault::new(Reason::DownloadFailed, message).into());
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
-        let report = status::ask(self.settings).await?;
-        let running = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
-        let runs = running.is_some() && running == binary.canonicalize().ok();
+        let report = status::fetch_report(self.settings).await?;
+        let running_binary = report.engine.pid.and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+        let is_new_binary_running = running_binary.is_some() && running_binary == binary.canonicalize().ok();
         // A standby node does not run the NimsForest binary until it becomes active.
-        if runs || report.role == Role::Standby {
-            return restart::until_well(self.settings, &report, until, || true).await;
+        if is_new_binary_running || report.role == NimsforestRole::Standby {
+            return restart::wait_until_healthy(self.settings, &report, deadline, || true).await;
         }
-        restart::restart(self.settings, limit, newer.downgrade).await
+        restart::restart(self.settings, wait, args.downgrade).await
     }
 }
 
 /// Returns the pid of the daemon.
-fn daemon(settings: &Settings) -> Result<Pid, Failure> {
+fn daemon_pid(settings: &AgentSettings) -> Result<Pid, CommandError> {
     let lock = settings.state_dir.join("agent.lock");
     let pid = match InstanceLock::acquire(&lock) {
-        Err(InstanceError::Held { pid, .. }) => pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)),
-        Err(err @ InstanceError::Io { .. }) => return Err(refused(&chain(&err))),
+        Err(InstanceLockError::Held { pid, .. }) => pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)),
+        Err(err @ InstanceLockError::Io { .. }) => return Err(agent_update_error(&format_chain(&err))),
         Ok(_) => None,
     };
     pid.ok_or_else(|| Fault::new(Reason::NoAgent, "no agent is running on this node").into())
@@ -338,28 +338,28 @@ fn daemon(settings: &Settings) -> Result<Pid, Failure> {
 ///
 /// # Errors
 /// Fails if no daemon is running or it does not come back in time.
-pub(super) async fn reload(settings: &Settings) -> Result<(), Failure> {
-    match come_again(settings).await? {
+pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), CommandError> {
+    match signal_reload_and_wait(settings).await? {
         true => Ok(()),
         false => {
-            Err(refused(&format!("the agent did not restart within {} s; see its log for the cause", AGENT.as_secs())))
+            Err(agent_update_error(&format!("the agent did not restart within {} s; see its log for the cause", AGENT_RESTART_TIMEOUT.as_secs())))
         }
     }
 }
 
 /// Sends SIGHUP to make the daemon re-exec itself, and returns whether it came back in time.
-async fn come_again(settings: &Settings) -> Result<bool, Failure> {
+async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, CommandError> {
     // Event timestamps have a resolution of one second.
-    let (asked, since) = (Instant::now(), Timestamp::now() - SignedDuration::from_secs(1));
-    kill_process(daemon(settings)?, Signal::HUP)
-        .map_err(|err| refused(&format!("failed to send SIGHUP to the agent: {err}")))?;
-    while asked.elapsed() < AGENT {
-        sleep(PAUSE).await;
-        let report = status::look(settings).await;
-        if report.is_ok_and(|report| report.uptime_seconds <= asked.elapsed().as_secs()) {
+    let (start, since) = (Instant::now(), Timestamp::now() - SignedDuration::from_secs(1));
+    kill_process(daemon_pid(settings)?, Signal::HUP)
+        .map_err(|err| agent_update_error(&format!("failed to send SIGHUP to the agent: {err}")))?;
+    while start.elapsed() < AGENT_RESTART_TIMEOUT {
+        sleep(POLL_INTERVAL).await;
+        let report = status::fetch_report_once(settings).await;
+        if report.is_ok_and(|report| report.uptime_seconds <= start.elapsed().as_secs()) {
             return Ok(true);
         }
-        if has_refused(settings, since).await {
+        if has_refused_reload(settings, since).await {
             return Ok(false);
         }
     }
@@ -367,54 +367,54 @@ async fn come_again(settings: &Settings) -> Result<bool, Failure> {
 }
 
 /// Returns whether the daemon has reported a refused reload at or after `since`.
-async fn has_refused(settings: &Settings, since: Timestamp) -> bool {
-    let events = client::events(client::local(settings.listen.health)).await.unwrap_or_default();
+async fn has_refused_reload(settings: &AgentSettings, since: Timestamp) -> bool {
+    let events = client::fetch_events(client::local_address(settings.listen.health)).await.unwrap_or_default();
     let is_new = |event: &EventRecord| event.time.parse::<Timestamp>().is_ok_and(|time| time >= since);
-    events.iter().any(|event| event.message.starts_with(NO_RELOAD) && is_new(event))
+    events.iter().any(|event| event.message.starts_with(RELOAD_REFUSED_PREFIX) && is_new(event))
 }
 
 /// The path of a replaced binary and the path of its backup.
-struct Replaced {
+struct ReplacedBinary {
     target: PathBuf,
-    old: PathBuf,
+    backup: PathBuf,
 }
 
-fn beside(path: &Path, end: &str) -> PathBuf {
+fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(".");
-    name.push(end);
+    name.push(suffix);
     name.into()
 }
 
 /// Returns whether `path` is a binary with the digest of `download`.
-async fn is_that(path: &Path, download: &Download) -> Result<bool, Failure> {
+async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, CommandError> {
     let (path, sha256) = (path.to_owned(), download.sha256);
-    let looked = spawn_blocking(move || Inspector::default().look(&path, Some(sha256)) == State::Present);
-    looked.await.map_err(|err| refused(&err.to_string()))
+    let task = spawn_blocking(move || BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryState::Present);
+    task.await.map_err(|err| agent_update_error(&err.to_string()))
 }
 
-async fn fetch(download: &Download, target: &Path) -> Result<(), Failure> {
+async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), CommandError> {
     let Some(source) = file_path(&download.url) else {
-        return Ok(fetch_http(download, target, Bounds::default()).await?);
+        return Ok(fetch_http(download, target, DownloadLimits::default()).await?);
     };
-    let bounds = Bounds::default();
-    let (wanted, target, total) = (download.clone(), target.to_owned(), bounds.total);
-    let named = source.display().to_string();
-    let failed = move |why: String| Fault::new(Reason::DownloadFailed, format!("failed to copy {named}: {why}"));
-    let opened = failed.clone();
-    let copied = spawn_blocking(move || {
-        let mut file = open_named(&source).map_err(|err| opened(err.to_string()))?;
-        copy(&mut file, &wanted, &target, bounds)
+    let limits = DownloadLimits::default();
+    let (desired, target, total) = (download.clone(), target.to_owned(), limits.total_timeout);
+    let source_name = source.display().to_string();
+    let to_fault = move |cause: String| Fault::new(Reason::DownloadFailed, format!("failed to copy {source_name}: {cause}"));
+    let to_open_fault = to_fault.clone();
+    let result = spawn_blocking(move || {
+        let mut file = open_configured(&source).map_err(|err| to_open_fault(err.to_string()))?;
+        copy(&mut file, &desired, &target, limits)
     });
     // Give up on a hung share. The blocked thread exits with this process.
-    let copied = timeout(total, copied).await.map_err(|_| failed("timed out".to_owned()))?;
-    Ok(copied.map_err(|err| failed(err.to_string()))??)
+    let result = timeout(total, result).await.map_err(|_| to_fault("timed out".to_owned()))?;
+    Ok(result.map_err(|err| to_fault(err.to_string()))??)
 }
 
 /// Checks that the binary runs on this machine and is a `forest-agent`. Deletes it otherwise.
-async fn try_out(path: &Path) -> Result<(), Failure> {
-    let asked = Command::new(path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
-    let why = match timeout(ANSWER, asked).await {
+async fn verify_agent_binary(path: &Path) -> Result<(), CommandError> {
+    let command = Command::new(path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
+    let cause = match timeout(RESPONSE_TIMEOUT, command).await {
         Ok(Ok(output)) if output.status.success() && output.stdout.starts_with(b"forest-agent ") => {
             return Ok(());
         }
@@ -422,19 +422,19 @@ async fn try_out(path: &Path) -> Result<(), Failure> {
             format!("--version printed {}", String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing"))
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("--version timed out after {} s", ANSWER.as_secs()),
+        Err(_) => format!("--version timed out after {} s", RESPONSE_TIMEOUT.as_secs()),
     };
     let _ = fs::remove_file(path);
-    Err(refused(&format!("the downloaded file is not a forest-agent binary that runs on this machine \
-         ({why}); nothing was replaced")))
+    Err(agent_update_error(&format!("the downloaded file is not a forest-agent binary that runs on this machine \
+         ({cause}); nothing was replaced")))
 }
 
-fn refused(why: &str) -> Failure {
-    Fault::new(Reason::AgentStart, format!("failed to update the local agent: {why}")).into()
+fn agent_update_error(cause: &str) -> CommandError {
+    Fault::new(Reason::AgentStart, format!("failed to update the local agent: {cause}")).into()
 }
 
-fn unwritable(what: &str, path: &Path, err: &std::io::Error) -> Failure {
-    let fault = Fault::new(Reason::StateDir, format!("failed to {what} {}: {err}", path.display()));
-    let denied = err.kind() == std::io::ErrorKind::PermissionDenied;
-    if denied { fault.advise(SUDO).into() } else { fault.into() }
+fn file_error(operation: &str, path: &Path, err: &std::io::Error) -> CommandError {
+    let fault = Fault::new(Reason::StateDir, format!("failed to {operation} {}: {err}", path.display()));
+    let is_denied = err.kind() == std::io::ErrorKind::PermissionDenied;
+    if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }
 }

@@ -6,8 +6,8 @@ use std::path::Path;
 use forest_core::reason::Reason;
 
 use crate::child::{ChildPhase, ChildStatus, SpawnError, SpawnErrorKind};
-use crate::driver::vigil::Room;
-use crate::engine::diagnose::{Evidence, SpawnKind, diagnose as explain, taken_port};
+use crate::driver::vigil::DiskSpace;
+use crate::engine::diagnose::{ExitEvidence, SpawnFailureKind, diagnose as diagnose_evidence, find_address_in_use};
 use crate::engine::ports;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
@@ -15,58 +15,58 @@ use crate::settings::EngineKind;
 /// Returns why the engine is not running, based on its spawn error, exit status and log tail. Returns `None` unless it
 /// is waiting to start after an exit or a failed spawn.
 pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> {
-    let waits = matches!(status.phase, ChildPhase::Backoff { .. } | ChildPhase::Starting);
-    if !waits || (status.last_exit.is_none() && status.spawn_error.is_none()) {
+    let is_waiting = matches!(status.phase, ChildPhase::Backoff { .. } | ChildPhase::Starting);
+    if !is_waiting || (status.last_exit.is_none() && status.spawn_error.is_none()) {
         return None;
     }
-    if let Some(SpawnError { kind: SpawnErrorKind::Withheld(reason), message }) = &status.spawn_error {
+    if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &status.spawn_error {
         return Some(Fault::new(*reason, message.clone()));
     }
-    if status.ignores_term && status.last_exit.as_ref().is_some_and(|exit| exit.signal == Some(9)) {
+    if status.ignores_sigterm && status.last_exit.as_ref().is_some_and(|exit| exit.signal == Some(9)) {
         let message = "the engine ignored SIGTERM and was killed";
         return Some(
-            Fault::new(Reason::EngineIgnoresTerm, message).advise("wait for the agent to restart it").open(),
+            Fault::new(Reason::EngineIgnoresTerm, message).with_remedy("wait for the agent to restart it").mark_public(),
         );
     }
-    let holder = taken_port(&status.log_tail).and_then(|taken| ports::holder(taken.ip, taken.port));
-    let spawn = status.spawn_error.as_ref().map(|err| {
+    let holder = find_address_in_use(&status.log_tail).and_then(|address| ports::find_owner(address.ip, address.port));
+    let spawn_failure = status.spawn_error.as_ref().map(|err| {
         let kind = match err.kind {
-            SpawnErrorKind::Missing => SpawnKind::Missing,
-            SpawnErrorKind::NotExecutable => SpawnKind::NotExecutable,
-            _ => SpawnKind::Other,
+            SpawnErrorKind::Missing => SpawnFailureKind::Missing,
+            SpawnErrorKind::NotExecutable => SpawnFailureKind::NotExecutable,
+            _ => SpawnFailureKind::Other,
         };
         (kind, err.message.as_str())
     });
     let exit = status.last_exit.as_ref();
-    let fault = explain(&Evidence { kind, exit, tail: &status.log_tail, spawn, holder: holder.as_ref() });
+    let fault = diagnose_evidence(&ExitEvidence { kind, exit, log_tail: &status.log_tail, spawn_failure, port_owner: holder.as_ref() });
     if status.crash_loop && fault.reason == Reason::EngineExited {
         let message = format!("the engine is crash-looping and restarts with backoff; {}", fault.message);
-        let public = fault.public.unwrap_or(fault.message);
+        let public = fault.public_override.unwrap_or(fault.message);
         let public = format!("the engine is crash-looping and restarts with backoff; {public}");
-        return Some(Fault::new(Reason::EngineCrashLoop, message).withhold(public));
+        return Some(Fault::new(Reason::EngineCrashLoop, message).with_public_message(public));
     }
     Some(fault)
 }
 
 /// Returns whether the port that prevented the engine from starting is now free.
-pub(super) fn port_is_free(tail: &[String]) -> bool {
-    taken_port(tail).is_some_and(|taken| ports::holder(taken.ip, taken.port).is_none())
+pub(super) fn is_port_free(tail: &[String]) -> bool {
+    find_address_in_use(tail).is_some_and(|address| ports::find_owner(address.ip, address.port).is_none())
 }
 
 /// Free bytes below which JetStream's next writes are likely to fail.
-const NEARLY_FULL: u64 = 32 << 20;
+const DISK_FULL_THRESHOLD: u64 = 32 << 20;
 
 /// Classifies the free space on the file system of `dir`.
-pub(super) fn room(dir: &Path) -> Room {
+pub(super) fn disk_space(dir: &Path) -> DiskSpace {
     match rustix::fs::statvfs(dir).map(|stat| stat.f_bavail.saturating_mul(stat.f_frsize)) {
-        Ok(free) if free < NEARLY_FULL => Room::Full,
-        Ok(free) if free < 2 * NEARLY_FULL => Room::Little,
-        _ => Room::Enough,
+        Ok(free) if free < DISK_FULL_THRESHOLD => DiskSpace::Full,
+        Ok(free) if free < 2 * DISK_FULL_THRESHOLD => DiskSpace::Low,
+        _ => DiskSpace::Sufficient,
     }
 }
 
 /// Returns whether the file system of `dir` has no free blocks. A file system that does not report its size returns 0
 /// for every count and is not considered full.
-pub(super) fn is_used_up(dir: &Path) -> bool {
+pub(super) fn has_no_free_blocks(dir: &Path) -> bool {
     rustix::fs::statvfs(dir).is_ok_and(|stat| stat.f_blocks > 0 && stat.f_bavail == 0)
 }

@@ -1,7 +1,7 @@
 //! The reconciler: the task that checks and applies the node's steps.
 //!
-//! [`machine`] is the pure state machine that decides what to do. [`task::Driver`] performs its actions, merges the
-//! results into the observed state and publishes a [`crate::node::Snapshot`] for the rest of the agent to read.
+//! [`machine`] is the pure state machine that decides what to do. [`task::Reconciler`] performs its actions, merges the
+//! results into the observed state and publishes a [`crate::node::NodeSnapshot`] for the rest of the agent to read.
 //! [`findings`] computes the health checks from that state.
 
 mod complaint;
@@ -14,4 +14,4 @@ mod telling;
 mod vigil;
 mod voice;
 
-pub use task::{Driver, Ending, Parts, ReloadCheck, Supervisors};
+pub use task::{Reconciler, ShutdownMode, ReconcilerDeps, ReloadCheck, ChildSupervisors};

@@ -10,22 +10,22 @@ use futures::stream::{FuturesUnordered, StreamExt};
 use tokio::sync::{mpsc, watch};
 use tokio::time::MissedTickBehavior;
 
-use crate::calm::Calm;
-use crate::child::{ChildPhase, ChildStatus, SupervisorHandle, Want};
-use crate::driver::complaint::Complaints;
+use crate::calm::IdleTracker;
+use crate::child::{ChildPhase, ChildStatus, SupervisorHandle, DesiredRun};
+use crate::driver::complaint::LogErrors;
 use crate::driver::diagnosis::diagnose;
-use crate::driver::findings::Sources;
-use crate::driver::machine::{Action, Event, Machine};
-use crate::driver::publish::Publisher;
-use crate::driver::telling::Telling;
-use crate::driver::vigil::{Room, Vigil};
+use crate::driver::findings::HealthCheckInputs;
+use crate::driver::machine::{ReconcileAction, ReconcileEvent, ReconcileStateMachine};
+use crate::driver::publish::StatusPublisher;
+use crate::driver::telling::CrashCause;
+use crate::driver::vigil::{DiskSpace, Watchdog};
 use crate::fault::Fault;
-use crate::follow::Changes;
-use crate::node::{ChildName, ChildView, Observation, Seen, Snapshot};
-use crate::settings::Settings;
-use crate::signals::Request;
-use crate::state::Requests;
-use crate::steps::{Look, Looked, Step, StepName};
+use crate::follow::RegistryChanges;
+use crate::node::{ChildName, ChildSummary, ProbeResult, ObservedState, NodeSnapshot};
+use crate::settings::AgentSettings;
+use crate::signals::SignalRequest;
+use crate::state::RequestFileIdentities;
+use crate::steps::{StepCheck, CheckOutcome, Step, StepName};
 use crate::systemd;
 
 mod ailing;
@@ -35,147 +35,147 @@ mod lives;
 mod rest;
 
 /// Heartbeat interval. The reconciler signals liveness at least this often, regardless of `poll_interval`.
-const BEAT: Duration = Duration::from_secs(1);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout of a check. It exceeds every check's own timeouts and ensures that a pass ends even if one is missing.
-const LOOK_DEADLINE: Duration = Duration::from_secs(20);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout of an apply. It is long because a registry update may wait minutes for another lease holder or on corrupt
 /// contents.
-const ACT_DEADLINE: Duration = Duration::from_secs(600);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
-pub struct Supervisors {
+pub struct ChildSupervisors {
     pub engine: SupervisorHandle,
     pub witness: SupervisorHandle,
     /// Supervisor of the admin server, which runs only while a request needs it.
-    pub companion: SupervisorHandle,
+    pub admin_server: SupervisorHandle,
     /// Supervisor of the ingress server, which accepts external clients.
-    pub front: SupervisorHandle,
+    pub ingress: SupervisorHandle,
 }
 
 /// The way in which the reconciler exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ending {
+pub enum ShutdownMode {
     /// The child processes are stopped.
     Stop,
     /// The child processes keep running and are adopted by the next agent.
     Reload,
 }
 
-pub struct Parts {
-    pub settings: Arc<Settings>,
+pub struct ReconcilerDeps {
+    pub settings: Arc<AgentSettings>,
     pub steps: Vec<(StepName, Arc<dyn Step>)>,
     /// Initial observed state, such as the cached registry and a removal marker.
-    pub seen: Seen,
-    pub children: Supervisors,
+    pub observed: ObservedState,
+    pub children: ChildSupervisors,
     /// Probe results from the prober.
-    pub observations: mpsc::Receiver<Observation>,
+    pub probe_results: mpsc::Receiver<ProbeResult>,
     /// Notifications of writes to the registry or the secrets.
-    pub changes: Changes,
+    pub registry_changes: RegistryChanges,
     /// Sends the observed state to the prober, which takes its targets from it.
-    pub targets: watch::Sender<Seen>,
+    pub observed_tx: watch::Sender<ObservedState>,
     /// Channel on which snapshots are published.
-    pub snapshots: watch::Sender<Arc<Snapshot>>,
+    pub snapshots: watch::Sender<Arc<NodeSnapshot>>,
     /// Channel on which the engine's pid is published.
-    pub running: watch::Sender<Option<u32>>,
+    pub engine_pid_tx: watch::Sender<Option<u32>>,
     /// Desired states of the child processes, sent by the steps.
-    pub wants: mpsc::UnboundedReceiver<(ChildName, Want)>,
+    pub desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
     /// Stop and reload requests from signals.
-    pub requests: mpsc::UnboundedReceiver<Request>,
+    pub signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
     /// Check that must pass before a reload.
-    pub reload_allowed: Arc<ReloadCheck>,
+    pub reload_check: Arc<ReloadCheck>,
 }
 
 /// Checks whether a reload may proceed. The error gives the reason for a refusal.
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
-enum Done {
-    Looked(StepName, Looked),
-    Acted(StepName, Result<String, Fault>, Duration),
+enum JobResult {
+    Checked(StepName, CheckOutcome),
+    Applied(StepName, Result<String, Fault>, Duration),
     Diagnosed(Option<Fault>),
-    PortSeen { free: bool },
-    DisksSeen { engine: Room, witness: Room, mute: bool, asked: Requests },
+    PortChecked { free: bool },
+    DisksChecked { engine: DiskSpace, witness: DiskSpace, log_and_store_full: bool, request_files: RequestFileIdentities },
     ReloadChecked(Result<(), String>),
 }
 
 /// The reconciler. [`Driver::run`] is its main loop.
-pub struct Driver {
-    settings: Arc<Settings>,
-    children: Supervisors,
-    observations: mpsc::Receiver<Observation>,
-    changes: Changes,
-    targets: watch::Sender<Seen>,
-    running: watch::Sender<Option<u32>>,
-    wants: mpsc::UnboundedReceiver<(ChildName, Want)>,
-    requests: mpsc::UnboundedReceiver<Request>,
-    reload_allowed: Arc<ReloadCheck>,
+pub struct Reconciler {
+    settings: Arc<AgentSettings>,
+    children: ChildSupervisors,
+    probe_results: mpsc::Receiver<ProbeResult>,
+    registry_changes: RegistryChanges,
+    observed_tx: watch::Sender<ObservedState>,
+    engine_pid_tx: watch::Sender<Option<u32>>,
+    desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
+    signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
+    reload_check: Arc<ReloadCheck>,
     steps: HashMap<StepName, Arc<dyn Step>>,
-    machine: Machine,
-    seen: Seen,
+    machine: ReconcileStateMachine,
+    observed: ObservedState,
     engine: watch::Receiver<ChildStatus>,
     witness: watch::Receiver<ChildStatus>,
-    front: watch::Receiver<ChildStatus>,
-    observation: Option<Observation>,
+    ingress: watch::Receiver<ChildStatus>,
+    last_probe: Option<ProbeResult>,
     diagnosis: Option<Fault>,
-    telling: Telling,
-    complaints: Complaints,
-    engine_vigil: Vigil,
-    witness_vigil: Vigil,
+    crash_cause: CrashCause,
+    log_errors: LogErrors,
+    engine_watchdog: Watchdog,
+    witness_watchdog: Watchdog,
     /// Whether a disk check is in progress.
-    disks_are_seen: bool,
+    disk_check_running: bool,
     /// Whether the file systems of both the engine's log and its store are completely full.
-    engine_is_mute: bool,
+    log_and_store_full: bool,
     /// Last error of each step whose apply has not succeeded since, used to avoid logging the same error twice.
-    failed: HashMap<StepName, String>,
-    jobs: FuturesUnordered<BoxFuture<'static, Done>>,
-    publisher: Publisher,
-    systemd: systemd::Notifier,
-    calm: Calm,
+    last_apply_errors: HashMap<StepName, String>,
+    jobs: FuturesUnordered<BoxFuture<'static, JobResult>>,
+    publisher: StatusPublisher,
+    systemd: systemd::SystemdNotifier,
+    idle_tracker: IdleTracker,
     /// Start time of the last scheduled pass that read the share.
-    share_read: Instant,
+    last_share_read: Instant,
     /// Whether the current pass assumes that the share is unchanged and skips reading it.
-    spares_share: bool,
+    skip_share_read: bool,
     /// Identities of the request files and the store at the last disk check.
-    asked: Requests,
+    request_files: RequestFileIdentities,
 }
 
-impl Driver {
+impl Reconciler {
     /// Creates a reconciler that has not checked any step yet.
-    pub fn new(parts: Parts, systemd: systemd::Notifier) -> Self {
-        let Parts { settings, steps, seen, children, observations, changes, targets, .. } = parts;
-        let Parts { snapshots, running, wants, requests, reload_allowed, .. } = parts;
+    pub fn new(deps: ReconcilerDeps, systemd: systemd::SystemdNotifier) -> Self {
+        let ReconcilerDeps { settings, steps, observed, children, probe_results, registry_changes, observed_tx, .. } = deps;
+        let ReconcilerDeps { snapshots, engine_pid_tx, desired_runs, signal_requests, reload_check, .. } = deps;
         let names: Vec<StepName> = steps.iter().map(|(name, _)| *name).collect();
         Self {
-            machine: Machine::new(&names, settings.poll_interval.max(Duration::from_secs(1))),
+            machine: ReconcileStateMachine::new(&names, settings.poll_interval.max(Duration::from_secs(1))),
             engine: children.engine.status(),
             witness: children.witness.status(),
-            front: children.front.status(),
+            ingress: children.ingress.status(),
             steps: steps.into_iter().collect(),
-            publisher: Publisher::new(snapshots, systemd),
-            engine_vigil: Vigil::new(settings.hung_after),
-            witness_vigil: Vigil::new(settings.hung_after),
-            disks_are_seen: false,
-            engine_is_mute: false,
+            publisher: StatusPublisher::new(snapshots, systemd),
+            engine_watchdog: Watchdog::new(settings.hung_after),
+            witness_watchdog: Watchdog::new(settings.hung_after),
+            disk_check_running: false,
+            log_and_store_full: false,
             settings,
             children,
-            observations,
-            changes,
-            targets,
-            running,
-            wants,
-            requests,
-            reload_allowed,
-            seen,
-            observation: None,
+            probe_results,
+            registry_changes,
+            observed_tx,
+            engine_pid_tx,
+            desired_runs,
+            signal_requests,
+            reload_check,
+            observed,
+            last_probe: None,
             diagnosis: None,
-            telling: Telling::default(),
-            complaints: Complaints::default(),
-            failed: HashMap::new(),
+            crash_cause: CrashCause::default(),
+            log_errors: LogErrors::default(),
+            last_apply_errors: HashMap::new(),
             jobs: FuturesUnordered::new(),
             systemd,
-            calm: Calm::new(Instant::now()),
-            share_read: Instant::now(),
-            spares_share: false,
-            asked: Requests::default(),
+            idle_tracker: IdleTracker::new(Instant::now()),
+            last_share_read: Instant::now(),
+            skip_share_read: false,
+            request_files: RequestFileIdentities::default(),
         }
     }
 
@@ -183,174 +183,174 @@ impl Driver {
     ///
     /// Cancel safety: every `select!` branch awaits only a receiver, a timer or the job set, none of which loses data
     /// when another branch completes first.
-    pub async fn run(mut self) -> Ending {
-        let mut passes = tokio::time::interval(self.settings.poll_interval);
-        passes.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut beats = tokio::time::interval(BEAT.min(self.settings.poll_interval));
-        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let bell = bell::Bell::at(&self.settings.state_dir);
-        self.systemd.ready();
-        self.heed_removal();
+    pub async fn run(mut self) -> ShutdownMode {
+        let mut poll_timer = tokio::time::interval(self.settings.poll_interval);
+        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let request_watch = bell::RequestWatch::new(&self.settings.state_dir);
+        self.systemd.notify_ready();
+        self.stop_engine_if_removed();
         loop {
-            let (mut ending, mut goes_on) = (None, false);
+            let (mut shutdown, mut skip_publish) = (None, false);
             tokio::select! {
-                _ = passes.tick() => goes_on = !self.pass_by_the_clock(),
-                _ = beats.tick() => {
-                    self.systemd.alive();
+                _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(),
+                _ = heartbeat.tick() => {
+                    self.systemd.ping_watchdog();
                     // The state is published when the disk check finishes.
-                    goes_on = self.look_at_disks();
+                    skip_publish = self.start_disk_check();
                 }
-                Some(()) = bell.rings(), if !self.disks_are_seen => goes_on = self.look_at_disks(),
-                Some(done) = self.jobs.next() => {
+                Some(()) = request_watch.changed(), if !self.disk_check_running => skip_publish = self.start_disk_check(),
+                Some(job) = self.jobs.next() => {
                     // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
                     // publishes if one hangs.
-                    let is_look = matches!(done, Done::Looked(..));
-                    ending = self.done(done);
-                    goes_on = is_look && self.machine.in_pass();
+                    let is_check = matches!(job, JobResult::Checked(..));
+                    shutdown = self.handle_job_result(job);
+                    skip_publish = is_check && self.machine.is_in_pass();
                 }
-                Ok(()) = self.engine.changed() => self.engine_changed(),
-                Ok(()) = self.witness.changed() => self.witness_changed(),
-                Ok(()) = self.front.changed() => self.front_changed(),
-                Some(()) = self.changes.next() => self.pass_at_once(),
-                Ok(()) = self.seen.rulings.0.changed() => self.pass_at_once(),
-                Some(observation) = self.observations.recv() => self.observed(observation),
-                Some((child, want)) = self.wants.recv() => self.tell(child, want),
-                request = self.requests.recv() => match request {
-                    Some(Request::Reload) => self.check_reload(),
-                    Some(Request::Stop) | None => ending = Some(Ending::Stop),
+                Ok(()) = self.engine.changed() => self.handle_engine_status(),
+                Ok(()) = self.witness.changed() => self.handle_witness_status(),
+                Ok(()) = self.ingress.changed() => self.handle_ingress_status(),
+                Some(()) = self.registry_changes.next() => self.reconcile_now(),
+                Ok(()) = self.observed.failover_status.0.changed() => self.reconcile_now(),
+                Some(probe) = self.probe_results.recv() => self.handle_probe(probe),
+                Some((child, desired)) = self.desired_runs.recv() => self.set_desired_run(child, desired),
+                request = self.signal_requests.recv() => match request {
+                    Some(SignalRequest::Reload) => self.check_reload(),
+                    Some(SignalRequest::Stop) | None => shutdown = Some(ShutdownMode::Stop),
                 },
             }
-            if let Some(ending) = ending {
-                return self.end(ending).await;
+            if let Some(shutdown) = shutdown {
+                return self.shut_down(shutdown).await;
             }
-            if !goes_on {
+            if !skip_publish {
                 self.publish();
             }
         }
     }
 
-    fn feed(&mut self, event: Event) {
-        let actions = self.machine.step(event, Instant::now(), rand::random());
+    fn handle_event(&mut self, event: ReconcileEvent) {
+        let actions = self.machine.handle_event(event, Instant::now(), rand::random());
         for action in actions {
             match action {
-                Action::Look(name) => self.look(name),
-                Action::Act(name) => self.act(name),
+                ReconcileAction::Check(name) => self.start_check(name),
+                ReconcileAction::Apply(name) => self.start_apply(name),
             }
         }
     }
 
-    fn look(&mut self, name: StepName) {
+    fn start_check(&mut self, name: StepName) {
         let Some(step) = self.steps.get(&name) else { return };
-        let look = match self.unchanged(name) {
-            Some(looked) => std::future::ready(looked).boxed(),
-            None => step.look(self.seen.clone()),
+        let check = match self.cached_check(name) {
+            Some(outcome) => std::future::ready(outcome).boxed(),
+            None => step.check(self.observed.clone()),
         };
         self.jobs.push(Box::pin(async move {
-            let looked = tokio::time::timeout(LOOK_DEADLINE, look.then(Looked::noted)).await;
-            Done::Looked(name, looked.unwrap_or_else(|_| Err(overdue(name, LOOK_DEADLINE)).into()))
+            let outcome = tokio::time::timeout(CHECK_TIMEOUT, check.then(CheckOutcome::persist)).await;
+            JobResult::Checked(name, outcome.unwrap_or_else(|_| Err(step_timeout_fault(name, CHECK_TIMEOUT)).into()))
         }));
     }
 
-    fn act(&mut self, name: StepName) {
+    fn start_apply(&mut self, name: StepName) {
         let Some(step) = self.steps.get(&name) else { return };
         tracing::debug!(step = name.as_str(), "applying step");
-        let act = step.act(self.seen.clone());
+        let apply = step.apply(self.observed.clone());
         self.jobs.push(Box::pin(async move {
-            let begun = Instant::now();
-            let acted = tokio::time::timeout(ACT_DEADLINE, act).await;
-            let acted = acted.unwrap_or_else(|_| Err(overdue(name, ACT_DEADLINE)));
-            Done::Acted(name, acted, begun.elapsed())
+            let started_at = Instant::now();
+            let result = tokio::time::timeout(APPLY_TIMEOUT, apply).await;
+            let result = result.unwrap_or_else(|_| Err(step_timeout_fault(name, APPLY_TIMEOUT)));
+            JobResult::Applied(name, result, started_at.elapsed())
         }));
     }
 
-    fn done(&mut self, done: Done) -> Option<Ending> {
-        match done {
-            Done::Looked(name, looked) => self.looked(name, looked),
-            Done::Acted(name, result, took) => {
-                self.publisher.acted(name, result.is_ok(), took);
-                self.acted(name, result);
+    fn handle_job_result(&mut self, job: JobResult) -> Option<ShutdownMode> {
+        match job {
+            JobResult::Checked(name, outcome) => self.handle_checked(name, outcome),
+            JobResult::Applied(name, result, duration) => {
+                self.publisher.record_apply(name, result.is_ok(), duration);
+                self.handle_applied(name, result);
             }
-            Done::Diagnosed(fault) => {
-                let looped = self.engine.borrow().crash_loop;
-                self.diagnosis = fault.map(|fault| self.telling.heed(fault, looped, Instant::now()));
+            JobResult::Diagnosed(fault) => {
+                let is_crash_loop = self.engine.borrow().crash_loop;
+                self.diagnosis = fault.map(|fault| self.crash_cause.resolve(fault, is_crash_loop, Instant::now()));
             }
-            Done::PortSeen { free: true } => self.children.engine.retry(),
-            Done::PortSeen { free: false } => {}
-            Done::DisksSeen { engine, witness, mute, asked } => {
-                self.disks_seen(engine, witness, mute);
-                self.heed_requests(asked);
+            JobResult::PortChecked { free: true } => self.children.engine.retry_now(),
+            JobResult::PortChecked { free: false } => {}
+            JobResult::DisksChecked { engine, witness, log_and_store_full, request_files } => {
+                self.handle_disk_check(engine, witness, log_and_store_full);
+                self.handle_request_files(request_files);
             }
-            Done::ReloadChecked(allowed) => return self.reload_checked(allowed),
+            JobResult::ReloadChecked(allowed) => return self.handle_reload_check(allowed),
         }
         None
     }
 
-    fn looked(&mut self, name: StepName, looked: Looked) {
-        let (binary, place) = (self.seen.binary, self.seen.place());
-        for fact in looked.facts {
-            self.seen.learn(fact);
+    fn handle_checked(&mut self, name: StepName, outcome: CheckOutcome) {
+        let (binary, addresses) = (self.observed.binary_identity, self.observed.addresses());
+        for update in outcome.facts {
+            self.observed.apply_update(update);
         }
         // If the node's addresses changed, its registry entry must be updated.
-        self.spares_share &= self.seen.place() == place;
-        if binary.is_some() && self.seen.binary != binary {
+        self.skip_share_read &= self.observed.addresses() == addresses;
+        if binary.is_some() && self.observed.binary_identity != binary {
             // The binary changed, so the previous one's crashes are no reason to back off.
-            self.children.engine.retry();
+            self.children.engine.retry_now();
         }
-        let withheld = |fault: &Fault| [Reason::StoreMissing, Reason::StoreOther].contains(&fault.reason);
+        let is_store_fault = |fault: &Fault| [Reason::StoreMissing, Reason::StoreMismatch].contains(&fault.reason);
         if name == StepName::DataDir
-            && matches!(looked.result, Ok(Look::Stands(_)))
-            && self.diagnosis.as_ref().is_some_and(withheld)
+            && matches!(outcome.result, Ok(StepCheck::InSync(_)))
+            && self.diagnosis.as_ref().is_some_and(is_store_fault)
         {
             // The store is available again.
-            self.children.engine.retry();
+            self.children.engine.retry_now();
         }
-        self.heed_removal();
-        self.targets.send_replace(self.seen.clone());
-        self.feed(Event::Looked(name, looked.result));
+        self.stop_engine_if_removed();
+        self.observed_tx.send_replace(self.observed.clone());
+        self.handle_event(ReconcileEvent::Checked(name, outcome.result));
     }
 
-    fn acted(&mut self, name: StepName, result: Result<String, Fault>) {
+    fn handle_applied(&mut self, name: StepName, result: Result<String, Fault>) {
         let step = name.as_str();
         match &result {
-            Ok(what) => {
-                self.failed.remove(&name);
-                tracing::info!(step, "{what}");
+            Ok(summary) => {
+                self.last_apply_errors.remove(&name);
+                tracing::info!(step, "{summary}");
             }
             Err(fault) => {
-                let said = self.failed.insert(name, fault.message.clone());
-                if said.as_ref() != Some(&fault.message) {
+                let previous_error = self.last_apply_errors.insert(name, fault.message.clone());
+                if previous_error.as_ref() != Some(&fault.message) {
                     tracing::warn!(step, reason = fault.reason.code(), "{fault}");
                 }
             }
         }
-        self.spares_share = false;
-        self.feed(Event::Acted(name, result));
+        self.skip_share_read = false;
+        self.handle_event(ReconcileEvent::Applied(name, result));
     }
 
     /// Stops the engine if the node was removed on purpose, regardless of the state of the other steps.
-    fn heed_removal(&self) {
-        if let Some(since) = &self.seen.removed {
-            let reason = format!("the node was removed from the forest at {since}");
-            self.children.engine.want(Want::Stop { reason });
+    fn stop_engine_if_removed(&self) {
+        if let Some(removed_at) = &self.observed.removed_at {
+            let reason = format!("the node was removed from the forest at {removed_at}");
+            self.children.engine.set_desired(DesiredRun::Stop { reason });
         }
     }
 
-    fn engine_changed(&mut self) {
+    fn handle_engine_status(&mut self) {
         let status = self.engine.borrow_and_update().clone();
-        let before = std::mem::replace(&mut self.seen.engine, ChildView::from(&status));
-        let ran = self.seen.runs;
-        self.follow_lives(&status);
+        let previous = std::mem::replace(&mut self.observed.engine, ChildSummary::from(&status));
+        let previous_engine = self.observed.running_engine;
+        self.track_nimsforest_runs(&status);
         let pid = status.pid();
-        self.running.send_if_modified(|known| std::mem::replace(known, pid) != pid);
-        if before != self.seen.engine || ran != self.seen.runs {
+        self.engine_pid_tx.send_if_modified(|published| std::mem::replace(published, pid) != pid);
+        if previous != self.observed.engine || previous_engine != self.observed.running_engine {
             // Notify the prober immediately.
-            self.targets.send_replace(self.seen.clone());
-            self.pass_at_once();
+            self.observed_tx.send_replace(self.observed.clone());
+            self.reconcile_now();
         }
-        self.heed_children();
+        self.update_watchdog_processes();
         // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
-        if let Some(observation) = self.observation.as_mut().filter(|_| pid.is_none() || pid != before.pid) {
-            (observation.engine, observation.jetstream) = (None, None);
+        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous.pid) {
+            (probe.engine, probe.jetstream) = (None, None);
         }
         if pid.is_some() {
             self.diagnosis = None;
@@ -364,77 +364,77 @@ impl Driver {
         }
         // The diagnosis may scan `/proc` for the owner of a port, which blocks.
         let diagnosis = tokio::task::spawn_blocking(move || diagnose(kind, &status));
-        self.jobs.push(Box::pin(async move { Done::Diagnosed(diagnosis.await.unwrap_or_default()) }));
+        self.jobs.push(Box::pin(async move { JobResult::Diagnosed(diagnosis.await.unwrap_or_default()) }));
     }
 
-    fn witness_changed(&mut self) {
-        let view = ChildView::from(&*self.witness.borrow_and_update());
-        self.heed_children();
-        if std::mem::replace(&mut self.seen.witness, view) != view {
-            self.pass_at_once();
+    fn handle_witness_status(&mut self) {
+        let summary = ChildSummary::from(&*self.witness.borrow_and_update());
+        self.update_watchdog_processes();
+        if std::mem::replace(&mut self.observed.witness, summary) != summary {
+            self.reconcile_now();
         }
     }
 
-    fn front_changed(&mut self) {
-        let view = ChildView::from(&*self.front.borrow_and_update());
-        if std::mem::replace(&mut self.seen.front, view) != view {
-            self.pass_at_once();
+    fn handle_ingress_status(&mut self) {
+        let summary = ChildSummary::from(&*self.ingress.borrow_and_update());
+        if std::mem::replace(&mut self.observed.ingress_server, summary) != summary {
+            self.reconcile_now();
         }
     }
 
-    fn observed(&mut self, observation: Observation) {
-        if self.of_unknown_kind().is_some() {
+    fn handle_probe(&mut self, probe: ProbeResult) {
+        if self.unidentified_engine_pid().is_some() {
             // Determine the kind of process before any step learns that it responds.
-            self.engine_changed();
+            self.handle_engine_status();
         }
-        let is_well = self.heed_application(&observation);
+        let is_healthy = self.record_nimsforest_health(&probe);
         // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
-        let leaving = self.seen.record().and_then(|record| record.leaving.as_ref());
-        let stays = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
-        self.children.engine.healthy(is_well && stays);
-        self.heed_signs(&observation);
+        let leaving = self.observed.cluster_record().and_then(|record| record.leaving.as_ref());
+        let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
+        self.children.engine.report_health(is_healthy && is_staying);
+        self.update_watchdog_probes(&probe);
         // Steps wait for changes such as a new leader or a member becoming current.
-        let changed = self.seen.observed(&observation);
-        self.observation = Some(observation);
+        let changed = self.observed.merge_probe(&probe);
+        self.last_probe = Some(probe);
         if changed {
-            self.pass_at_once();
-        } else if !is_well || self.observation.as_ref().is_some_and(Observation::lacks_anything) {
-            self.calm.ends(Instant::now());
+            self.reconcile_now();
+        } else if !is_healthy || self.last_probe.as_ref().is_some_and(ProbeResult::has_connectivity_problem) {
+            self.idle_tracker.record_activity(Instant::now());
         }
     }
 
-    fn tell(&self, child: ChildName, want: Want) {
-        if let Want::Once { reason, .. } = &want {
-            self.publisher.event(StepName::Engine.as_str(), reason);
+    fn set_desired_run(&self, child: ChildName, desired: DesiredRun) {
+        if let DesiredRun::RunOnce { reason, .. } = &desired {
+            self.publisher.record_event(StepName::Engine.as_str(), reason);
         }
         match child {
             // Ignore a request that was made before the node was removed.
-            ChildName::Engine if self.seen.removed.is_some() && !matches!(want, Want::Stop { .. }) => {}
-            ChildName::Engine => self.children.engine.want(want),
-            ChildName::Witness => self.children.witness.want(want),
-            ChildName::Companion => self.children.companion.want(want),
-            ChildName::Front => self.children.front.want(want),
+            ChildName::Engine if self.observed.removed_at.is_some() && !matches!(desired, DesiredRun::Stop { .. }) => {}
+            ChildName::Engine => self.children.engine.set_desired(desired),
+            ChildName::Witness => self.children.witness.set_desired(desired),
+            ChildName::AdminServer => self.children.admin_server.set_desired(desired),
+            ChildName::Ingress => self.children.ingress.set_desired(desired),
         }
     }
 
     fn publish(&mut self) {
-        let complaint = self.complaint();
-        let sources = Sources {
+        let complaint = self.engine_log_error();
+        let inputs = HealthCheckInputs {
             settings: &self.settings,
             machine: &self.machine,
-            seen: &self.seen,
+            observed: &self.observed,
             engine: &self.engine.borrow().clone(),
             witness: &self.witness.borrow().clone(),
             diagnosis: self.diagnosis.as_ref(),
-            complaint: complaint.as_ref(),
-            observation: self.observation.as_ref(),
+            log_error: complaint.as_ref(),
+            probe: self.last_probe.as_ref(),
             now: Instant::now(),
         };
-        self.publisher.publish(&sources, None);
+        self.publisher.publish(&inputs, None);
     }
 }
 
-fn overdue(name: StepName, deadline: Duration) -> Fault {
-    let message = format!("step {} timed out after {} s", name.as_str(), deadline.as_secs());
+fn step_timeout_fault(name: StepName, timeout: Duration) -> Fault {
+    let message = format!("step {} timed out after {} s", name.as_str(), timeout.as_secs());
     Fault::new(Reason::Stale, message)
 }

@@ -5,59 +5,59 @@
 use forest_core::program::Sha256;
 use serde::{Deserialize, Serialize};
 
-use crate::engine::nats_config::Config;
+use crate::engine::nats_config::RenderedConfig;
 use crate::fault::Fault;
-use crate::state::{File, Kept, StateFile};
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 /// Record of an engine process whose route list is out of date.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Behind {
+pub struct PendingRoutes {
     pid: u32,
     /// SHA-256 of the loaded config, excluding the routes.
     digest: String,
 }
 
-impl Behind {
-    fn new(pid: u32, config: &Config) -> Self {
-        Self { pid, digest: Sha256::of(config.rest()).to_string() }
+impl PendingRoutes {
+    fn new(pid: u32, config: &RenderedConfig) -> Self {
+        Self { pid, digest: Sha256::digest(config.without_routes()).to_string() }
     }
 }
 
-impl Kept for Behind {
-    const FILE: File = File::EngineBehind;
+impl Persisted for PendingRoutes {
+    const KIND: StateFileKind = StateFileKind::PendingRoutes;
 }
 
 /// State file that holds the record.
-pub type BehindFile = StateFile<Behind>;
+pub type PendingRoutesFile = StateFile<PendingRoutes>;
 
-impl BehindFile {
+impl PendingRoutesFile {
     /// Returns whether the process `pid` is recorded as having loaded all of `config` except the routes.
-    pub fn is_noted(&self, pid: u32, config: &Config) -> bool {
-        self.read() == Some(Behind::new(pid, config))
+    pub fn is_recorded(&self, pid: u32, config: &RenderedConfig) -> bool {
+        self.read() == Some(PendingRoutes::new(pid, config))
     }
 
     /// Records that the process `pid` has loaded all of `config` except the routes.
-    pub fn note(&self, pid: u32, config: &Config) -> Result<(), Fault> {
-        self.write(&Behind::new(pid, config))
+    pub fn record(&self, pid: u32, config: &RenderedConfig) -> Result<(), Fault> {
+        self.write(&PendingRoutes::new(pid, config))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::engine::nats_config::Route;
+    use crate::engine::nats_config::RouteUrl;
     use crate::state::tests::settings;
 
     #[test]
     fn record_matches_the_same_pid_and_config_regardless_of_routes() {
         let dir = tempfile::tempdir().unwrap();
-        let file = BehindFile::new(&settings(dir.path()));
+        let file = PendingRoutesFile::new(&settings(dir.path()));
         let config = |rest: &str, to: u8| {
-            let route = Route { to: ([127, 0, 0, to], 6222).into(), url: String::new() };
-            Config { routes: vec![route], ..rest.to_owned().into() }
+            let route = RouteUrl { target: ([127, 0, 0, to], 6222).into(), url: String::new() };
+            RenderedConfig { routes: vec![route], ..rest.to_owned().into() }
         };
-        file.note(7, &config("a", 1)).unwrap();
-        assert!(file.is_noted(7, &config("a", 2)));
-        assert!(!file.is_noted(8, &config("a", 1)) && !file.is_noted(7, &config("b", 1)));
+        file.record(7, &config("a", 1)).unwrap();
+        assert!(file.is_recorded(7, &config("a", 2)));
+        assert!(!file.is_recorded(8, &config("a", 1)) && !file.is_recorded(7, &config("b", 1)));
     }
 }

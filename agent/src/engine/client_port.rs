@@ -11,35 +11,35 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::engine::ports;
-use crate::jetstream::monitor::dialable;
+use crate::jetstream::monitor::dial_address;
 
 /// Read limit in bytes, far more than an `INFO` line needs.
-const MOST: u64 = 64 << 10;
+const MAX_INFO_BYTES: u64 = 64 << 10;
 
 /// Returns the client port of the server `name`, which runs as the process `pid` or one of its children. The port
 /// `monitor` is skipped. The call takes the full `time_limit` if one of the process's ports sends no greeting.
-pub async fn of_process(pid: u32, name: &str, monitor: u16, deadline: Duration) -> Option<u16> {
-    let listens = tokio::task::spawn_blocking(move || ports::of_process(pid)).await.ok()?;
-    let others = listens.into_iter().filter(|at| at.port() != monitor);
-    let greeted = others.map(|at| async move {
-        let greeted = timeout(deadline, greets_clients(dialable(at), name)).await;
-        greeted.ok().flatten().map(|()| at.port())
+pub async fn find_for_process(pid: u32, name: &str, monitor: u16, time_limit: Duration) -> Option<u16> {
+    let listen_addrs = tokio::task::spawn_blocking(move || ports::listen_addresses(pid)).await.ok()?;
+    let candidates = listen_addrs.into_iter().filter(|address| address.port() != monitor);
+    let greeting = candidates.map(|address| async move {
+        let greeting = timeout(time_limit, read_client_greeting(dial_address(address), name)).await;
+        greeting.ok().flatten().map(|()| address.port())
     });
-    join_all(greeted).await.into_iter().flatten().next()
+    join_all(greeting).await.into_iter().flatten().next()
 }
 
 /// Returns whether the server `name` accepts clients at `address`.
-pub async fn greets(at: SocketAddr, name: &str, deadline: Duration) -> bool {
-    timeout(deadline, greets_clients(dialable(at), name)).await.ok().flatten().is_some()
+pub async fn accepts_clients(address: SocketAddr, name: &str, time_limit: Duration) -> bool {
+    timeout(time_limit, read_client_greeting(dial_address(address), name)).await.ok().flatten().is_some()
 }
 
 /// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers has
 /// no `client_id`.
-async fn greets_clients(at: SocketAddr, name: &str) -> Option<()> {
+async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<()> {
     let mut line = String::new();
-    let stream = TcpStream::connect(at).await.ok()?;
-    BufReader::new(stream.take(MOST)).read_line(&mut line).await.ok()?;
+    let stream = TcpStream::connect(address).await.ok()?;
+    BufReader::new(stream.take(MAX_INFO_BYTES)).read_line(&mut line).await.ok()?;
     let info: Value = serde_json::from_str(line.strip_prefix("INFO ")?).ok()?;
-    let is_it = info.get("server_name")?.as_str() == Some(name) && info.get("client_id").is_some();
-    is_it.then_some(())
+    let is_client_greeting = info.get("server_name")?.as_str() == Some(name) && info.get("client_id").is_some();
+    is_client_greeting.then_some(())
 }

@@ -10,46 +10,46 @@ use std::time::{Duration, Instant};
 use forest_core::proc::stat;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::engine::said::Since;
+use crate::engine::said::LogCursor;
 
 /// Maximum wait for the server to exit. Closing a large store takes time.
-const PATIENCE: Duration = Duration::from_secs(45);
-const PAUSE: Duration = Duration::from_millis(50);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval for resending the signal. A server that is still starting ignores it (measured on 2.15.1).
-const AGAIN: Duration = Duration::from_millis(500);
+const SIGNAL_RESEND_INTERVAL: Duration = Duration::from_millis(500);
 /// Log line that confirms receipt of the signal.
-const SHOWS: &str = "Entering lame duck mode";
+const LAME_DUCK_LOG_LINE: &str = "Entering lame duck mode";
 /// Log lines at the start and end of closing the store. A server that was a leader starts closing it a second later.
-const CLOSES: &str = "Initiating JetStream Shutdown";
-const CLOSED: &str = "JetStream Shutdown\n";
+const SHUTDOWN_STARTED_LOG_LINE: &str = "Initiating JetStream Shutdown";
+const SHUTDOWN_DONE_LOG_LINE: &str = "JetStream Shutdown\n";
 /// Maximum wait for those lines. They never appear if JetStream is disabled or the log is on a full disk.
-const HANDED_ON: Duration = Duration::from_millis(1500);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Puts the server `pid` into lame duck mode, resending the signal until `log` confirms it. Stops the server once it
 /// has transferred its leaderships, and waits for it to exit. Returns `false` if it is still running or could not be
 /// signalled.
-pub async fn retire(pid: u32, log: &Path) -> bool {
+pub async fn shut_down(pid: u32, log: &Path) -> bool {
     let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
         return false;
     };
-    let (since, begun) = (Since::now(pid, log).await, Instant::now());
-    let (mut told, mut shown, mut ends) = (None::<Instant>, None::<Instant>, false);
-    while begun.elapsed() < PATIENCE {
-        match state(pid) {
+    let (cursor, started_at) = (LogCursor::at_end(pid, log).await, Instant::now());
+    let (mut signalled_at, mut confirmed_at, mut is_stopping) = (None::<Instant>, None::<Instant>, false);
+    while started_at.elapsed() < EXIT_TIMEOUT {
+        match process_state(pid) {
             // A zombie has exited and only remains to be reaped.
             None | Some('Z' | 'X') => return true,
             // A stopped process does not react to any termination signal except SIGKILL.
             Some('T') => return false,
             Some(_) => {}
         }
-        let said = if ends { String::new() } else { since.said().await };
-        if said.contains(SHOWS) {
-            shown.get_or_insert_with(Instant::now);
+        let log_output = if is_stopping { String::new() } else { cursor.read_lines().await };
+        if log_output.contains(LAME_DUCK_LOG_LINE) {
+            confirmed_at.get_or_insert_with(Instant::now);
         }
-        let signal = match shown {
-            None if told.is_none_or(|told| told.elapsed() >= AGAIN) => Some(Signal::USR2),
+        let signal = match confirmed_at {
+            None if signalled_at.is_none_or(|signalled_at| signalled_at.elapsed() >= SIGNAL_RESEND_INTERVAL) => Some(Signal::USR2),
             // A server in lame duck mode ignores SIGTERM.
-            Some(shown) if !ends && has_handed_on(&said, shown.elapsed()) => Some(Signal::INT),
+            Some(confirmed_at) if !is_stopping && has_transferred_leadership(&log_output, confirmed_at.elapsed()) => Some(Signal::INT),
             _ => None,
         };
         if let Some(signal) = signal {
@@ -57,23 +57,23 @@ pub async fn retire(pid: u32, log: &Path) -> bool {
                 tracing::warn!(pid, %err, "failed to signal the engine during lame duck shutdown");
                 return false;
             }
-            (told, ends) = (Some(Instant::now()), signal == Signal::INT);
+            (signalled_at, is_stopping) = (Some(Instant::now()), signal == Signal::INT);
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    tracing::warn!(pid, "lame duck shutdown timed out after {} s; stopping the engine", PATIENCE.as_secs());
+    tracing::warn!(pid, "lame duck shutdown timed out after {} s; stopping the engine", EXIT_TIMEOUT.as_secs());
     false
 }
 
 /// Returns whether the server has transferred its leaderships, given its log output `log_output` and the time spent in lame
 /// duck mode.
-fn has_handed_on(said: &str, lasts: Duration) -> bool {
-    said.contains(CLOSED) || (lasts >= HANDED_ON && !said.contains(CLOSES))
+fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {
+    log_output.contains(SHUTDOWN_DONE_LOG_LINE) || (elapsed >= LEADER_TRANSFER_TIMEOUT && !log_output.contains(SHUTDOWN_STARTED_LOG_LINE))
 }
 
 /// Sends SIGTERM to the process `pid`. This is for processes that no supervisor manages. A supervisor would also kill a
 /// process that does not exit.
-pub fn end(pid: u32) {
+pub fn terminate(pid: u32) {
     if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
         && let Err(err) = kill_process(target, Signal::TERM)
     {
@@ -82,11 +82,11 @@ pub fn end(pid: u32) {
 }
 
 /// Returns whether the process `pid` exists and is not a zombie.
-pub fn lives(pid: u32) -> bool {
-    !matches!(state(pid), None | Some('Z' | 'X'))
+pub fn is_alive(pid: u32) -> bool {
+    !matches!(process_state(pid), None | Some('Z' | 'X'))
 }
 
 /// Returns the state letter of the process from `/proc`, or `None` if it no longer exists.
-fn state(pid: u32) -> Option<char> {
+fn process_state(pid: u32) -> Option<char> {
     stat(pid).ok().map(|stat| stat.state)
 }

@@ -10,21 +10,21 @@ use forest_core::reason::Reason;
 
 use crate::engine::store;
 use crate::fault::Fault;
-use crate::node::Limits;
-use crate::settings::Settings;
-use crate::state::{File, Kept, StateFile};
+use crate::node::JetStreamLimits;
+use crate::settings::AgentSettings;
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-impl Limits {
+impl JetStreamLimits {
     /// Derives the limits from `memory` bytes of RAM and `disk` bytes available to the store: a quarter of the memory
     /// and three quarters of the disk, in whole MiB. Each is at least 32 MiB. The maximums are 4 GiB and 1024 GiB.
     pub fn derive(memory: u64, disk: u64) -> Self {
-        let whole = |bytes: u64| bytes / MIB * MIB;
+        let round_to_mib = |bytes: u64| bytes / MIB * MIB;
         Self {
-            max_memory: whole(memory / 4).clamp(32 * MIB, 4 * GIB),
-            max_file: whole(disk / 4 * 3).clamp(32 * MIB, 1024 * GIB),
+            max_memory: round_to_mib(memory / 4).clamp(32 * MIB, 4 * GIB),
+            max_file: round_to_mib(disk / 4 * 3).clamp(32 * MIB, 1024 * GIB),
         }
     }
 
@@ -32,8 +32,8 @@ impl Limits {
     ///
     /// # Errors
     /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read.
-    pub fn kept(settings: &Settings) -> Result<Option<Self>, Fault> {
-        StateFile::new(settings).look()
+    pub fn load(settings: &AgentSettings) -> Result<Option<Self>, Fault> {
+        StateFile::new(settings).try_read()
     }
 
     /// Returns the persisted limits, or derives new ones for this host. Writes nothing.
@@ -41,12 +41,12 @@ impl Limits {
     /// # Errors
     /// Fails with [`Reason::DataDir`] if the space in `engine.data_dir` cannot be measured, and with
     /// [`Reason::StateDir`] if `limits.json` cannot be read.
-    pub fn kept_or_derived(settings: &Settings) -> Result<Self, Fault> {
+    pub fn load_or_derive(settings: &AgentSettings) -> Result<Self, Fault> {
         let dir = &settings.engine.data_dir;
-        match Self::kept(settings)? {
-            Some(kept) => Ok(kept),
+        match Self::load(settings)? {
+            Some(persisted) => Ok(persisted),
             // Space that streams already occupy is available to them too.
-            None => Ok(Self::derive(memory(), free_space(dir)?.saturating_add(store::size(dir)?))),
+            None => Ok(Self::derive(total_memory(), free_space(dir)?.saturating_add(store::disk_usage(dir)?))),
         }
     }
 
@@ -54,16 +54,16 @@ impl Limits {
     ///
     /// # Errors
     /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read or written.
-    pub fn freeze(self, settings: &Settings) -> Result<(), Fault> {
-        if Self::kept(settings)?.is_some() { Ok(()) } else { StateFile::new(settings).write(&self) }
+    pub fn persist_if_absent(self, settings: &AgentSettings) -> Result<(), Fault> {
+        if Self::load(settings)?.is_some() { Ok(()) } else { StateFile::new(settings).write(&self) }
     }
 }
 
-impl Kept for Limits {
-    const FILE: File = File::Limits;
+impl Persisted for JetStreamLimits {
+    const KIND: StateFileKind = StateFileKind::JetStreamLimits;
 }
 
-fn memory() -> u64 {
+fn total_memory() -> u64 {
     let info = rustix::system::sysinfo();
     info.totalram.saturating_mul(u64::from(info.mem_unit))
 }
@@ -87,7 +87,7 @@ mod tests {
     proptest! {
         #[test]
         fn limits_stay_in_bounds(memory in any::<u64>(), disk in any::<u64>()) {
-            let limits = Limits::derive(memory, disk);
+            let limits = JetStreamLimits::derive(memory, disk);
             prop_assert!((32 * MIB..=4 * GIB).contains(&limits.max_memory));
             prop_assert!((32 * MIB..=1024 * GIB).contains(&limits.max_file));
             prop_assert_eq!(limits.max_memory % MIB + limits.max_file % MIB, 0);
@@ -98,20 +98,20 @@ mod tests {
     fn first_persisted_limits_are_kept_unless_the_file_is_damaged() {
         let dir = tempfile::tempdir().unwrap();
         let settings = settings(dir.path());
-        let kept_or_derived = || Limits::kept_or_derived(&settings).unwrap();
-        let given = Limits { max_memory: 33 * MIB, max_file: 34 * MIB };
-        given.freeze(&settings).unwrap();
-        assert_eq!(kept_or_derived(), given, "persisted limits do not depend on the current free space");
-        Limits { max_file: 35 * MIB, ..given }.freeze(&settings).unwrap();
-        assert_eq!(kept_or_derived(), given, "persisted limits are not overwritten");
+        let load_or_derive = || JetStreamLimits::load_or_derive(&settings).unwrap();
+        let initial = JetStreamLimits { max_memory: 33 * MIB, max_file: 34 * MIB };
+        initial.persist_if_absent(&settings).unwrap();
+        assert_eq!(load_or_derive(), initial, "persisted limits do not depend on the current free space");
+        JetStreamLimits { max_file: 35 * MIB, ..initial }.persist_if_absent(&settings).unwrap();
+        assert_eq!(load_or_derive(), initial, "persisted limits are not overwritten");
         std::fs::write(dir.path().join("limits.json"), "{").unwrap();
-        given.freeze(&settings).unwrap();
-        assert_eq!(kept_or_derived(), given, "a damaged file is replaced");
+        initial.persist_if_absent(&settings).unwrap();
+        assert_eq!(load_or_derive(), initial, "a damaged file is replaced");
     }
 
     #[test]
     fn error_names_the_directory_that_cannot_be_measured() {
-        let fault = Limits::kept_or_derived(&settings(Path::new("/nowhere"))).unwrap_err();
+        let fault = JetStreamLimits::load_or_derive(&settings(Path::new("/nowhere"))).unwrap_err();
         assert_eq!(fault.reason, Reason::DataDir);
         assert!(fault.message.contains("/nowhere"), "{fault}");
     }

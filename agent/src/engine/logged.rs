@@ -3,38 +3,38 @@
 
 use std::io::{self, BufRead, Read as _};
 
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 use memchr::memmem;
 
 /// Marker of the version line, as in `[PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1`.
-const MARK: &str = "  Version:  ";
+const VERSION_MARKER: &str = "  Version:  ";
 /// Chunk size in bytes. Each chunk is extended to the end of its last line.
-const PIECE: u64 = 64 << 10;
+const CHUNK_BYTES: u64 = 64 << 10;
 /// Maximum length of a version line, in bytes.
-const LINE: u64 = 200;
+const MAX_LINE_BYTES: u64 = 200;
 
 /// Returns the timestamp text and the version of each server start in `log`. A read error ends the search.
-pub(super) fn servers(mut log: impl BufRead) -> Vec<(String, Version)> {
-    let (mut servers, mut piece) = (Vec::new(), Vec::new());
-    while next_piece(&mut log, &mut piece).is_ok() && !piece.is_empty() {
-        servers.extend(memmem::find_iter(&piece, MARK).filter_map(|at| server(&piece, at)));
+pub(super) fn find_server_starts(mut log: impl BufRead) -> Vec<(String, NatsVersion)> {
+    let (mut starts, mut chunk) = (Vec::new(), Vec::new());
+    while read_chunk(&mut log, &mut chunk).is_ok() && !chunk.is_empty() {
+        starts.extend(memmem::find_iter(&chunk, VERSION_MARKER).filter_map(|offset| parse_version_line(&chunk, offset)));
     }
-    servers
+    starts
 }
 
-fn next_piece(log: &mut impl BufRead, piece: &mut Vec<u8>) -> io::Result<()> {
-    piece.clear();
-    log.take(PIECE).read_to_end(piece)?;
-    log.take(LINE).read_until(b'\n', piece).map(drop)
+fn read_chunk(log: &mut impl BufRead, chunk: &mut Vec<u8>) -> io::Result<()> {
+    chunk.clear();
+    log.take(CHUNK_BYTES).read_to_end(chunk)?;
+    log.take(MAX_LINE_BYTES).read_until(b'\n', chunk).map(drop)
 }
 
 /// Parses the timestamp text and the version from the line whose marker is at the offset `offset`.
-fn server(piece: &[u8], at: usize) -> Option<(String, Version)> {
-    let start = memchr::memrchr(b'\n', &piece[..at]).map_or(0, |newline| newline + 1);
-    let end = memchr::memchr(b'\n', &piece[at..]).map_or(piece.len(), |length| at + length);
-    let line = String::from_utf8_lossy(&piece[start..end]);
-    let (before, version) = line.split_once(MARK)?;
-    let time = before.split_once("] ").map_or("", |(_, time)| time);
+fn parse_version_line(chunk: &[u8], offset: usize) -> Option<(String, NatsVersion)> {
+    let start = memchr::memrchr(b'\n', &chunk[..offset]).map_or(0, |newline| newline + 1);
+    let end = memchr::memchr(b'\n', &chunk[offset..]).map_or(chunk.len(), |length| offset + length);
+    let line = String::from_utf8_lossy(&chunk[start..end]);
+    let (prefix, version) = line.split_once(VERSION_MARKER)?;
+    let time = prefix.split_once("] ").map_or("", |(_, time)| time);
     Some((time.to_owned(), version.trim().parse().ok()?))
 }
 
@@ -42,15 +42,15 @@ fn server(piece: &[u8], at: usize) -> Option<(String, Version)> {
 mod tests {
     use super::*;
 
-    const SAID: &str = "[7] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1";
+    const VERSION_LINE: &str = "[7] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1";
 
     #[test]
     fn version_line_is_found_at_any_chunk_boundary() {
-        let server = ("2026/11/22 20:16:55.000000 [INF] ".to_owned(), Version::new(2, 15, 1));
-        let rest = format!("\n{SAID}\n  Version:  none\n{SAID}");
-        for before in PIECE - LINE..PIECE + 2 * LINE {
-            let log = io::repeat(0xff).take(before).chain(rest.as_bytes());
-            assert_eq!(servers(io::BufReader::new(log)), [server.clone(), server.clone()], "{before}");
+        let expected = ("2026/11/22 20:16:55.000000 [INF] ".to_owned(), NatsVersion::new(2, 15, 1));
+        let rest = format!("\n{VERSION_LINE}\n  Version:  none\n{VERSION_LINE}");
+        for padding in CHUNK_BYTES - MAX_LINE_BYTES..CHUNK_BYTES + 2 * MAX_LINE_BYTES {
+            let log = io::repeat(0xff).take(padding).chain(rest.as_bytes());
+            assert_eq!(find_server_starts(io::BufReader::new(log)), [expected.clone(), expected.clone()], "{padding}");
         }
     }
 }

@@ -10,58 +10,58 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::secrets::{Credentials, InboxPrefix, Subject, User};
+use forest_core::secrets::{Credentials, InboxPrefix, NatsSubject, ExternalUser};
 
-use crate::engine::certificate::Tls;
-use crate::engine::nats_server::DOOR;
-use crate::jetstream::api::{TAG, node_tag};
-use crate::node::Limits;
+use crate::engine::certificate::TlsFiles;
+use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
+use crate::jetstream::api::{NODE_TAG_PREFIX, node_tag};
+use crate::node::JetStreamLimits;
 
 /// Inputs from which a server's configuration is rendered.
 #[derive(Debug, Clone, Copy)]
 pub struct NatsConfig<'a> {
     pub name: &'a str,
-    pub role: Role<'a>,
+    pub role: ServerRole<'a>,
     /// Listen address for clients.
-    pub client: SocketAddr,
+    pub client_listen: SocketAddr,
     /// JetStream's store directory. nats-server creates `jetstream` inside it.
     pub store_dir: &'a Path,
-    pub limits: Limits,
+    pub limits: JetStreamLimits,
     /// Cluster settings, or `None` for a standalone server.
-    pub cluster: Option<Cluster<'a>>,
+    pub cluster: Option<ClusterConfig<'a>>,
 }
 
 /// Role of a server in the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role<'a> {
+pub enum ServerRole<'a> {
     /// A node's engine, tagged for stream placement.
     Engine {
         monitor: SocketAddr,
         /// Whether new streams may be placed here. A leaving node loses its placement tag.
-        takes_streams: bool,
+        accepts_streams: bool,
         /// Whether the config includes the client gate file, which controls whether clients are admitted.
-        has_door: bool,
+        has_client_gate: bool,
     },
     /// The witness, which votes in the meta group but holds no streams.
     Witness,
     /// The admin server, which has no JetStream and only relays administrative requests.
-    Companion,
+    Admin,
     /// The ingress server, which has no JetStream. It accepts only these external users and presents this certificate.
-    Front { users: &'a [User], tls: &'a Tls },
+    Ingress { users: &'a [ExternalUser], tls: &'a TlsFiles },
 }
 
 /// Credentials with which a server connects to its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Dial<'a> {
+pub struct RouteDialCredentials<'a> {
     /// User and password.
     pub credentials: &'a Credentials,
     /// Suffix of the route URL. A different suffix makes the server treat the URL as new.
-    pub mark: &'static str,
+    pub url_suffix: &'static str,
 }
 
 /// Cluster settings of a server.
 #[derive(Debug, Clone, Copy)]
-pub struct Cluster<'a> {
+pub struct ClusterConfig<'a> {
     /// The cluster name, which is the forest's name.
     pub name: &'a str,
     /// Listen address for routes.
@@ -72,194 +72,194 @@ pub struct Cluster<'a> {
     pub routes: &'a [SocketAddr],
     /// Minimum number of voters that the server should expect if its store is empty. The server derives that number
     /// from the number of route URLs.
-    pub expects: usize,
+    pub expected_voters: usize,
     /// Credentials required of incoming routes. With `None`, any route is accepted, as in NimsForest.
-    pub route: Option<&'a Credentials>,
+    pub route_auth: Option<&'a Credentials>,
     /// Credentials for outgoing routes, with one URL per entry and peer. If empty, routes connect anonymously.
-    pub dial: &'a [Dial<'a>],
+    pub dial_credentials: &'a [RouteDialCredentials<'a>],
     /// Credentials of the system account user.
-    pub sys: &'a Credentials,
+    pub system_user: &'a Credentials,
     /// TLS files for routes, or `None` for unencrypted routes.
-    pub tls: Option<&'a Tls>,
+    pub tls: Option<&'a TlsFiles>,
 }
 
 /// A rendered configuration. The routes are kept separately, because a server handles each one individually on reload.
 /// The type has no `Debug`, because it contains passwords.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Config {
+pub struct RenderedConfig {
     /// The text before and after the route list.
-    pub(crate) rest: (String, String),
+    pub(crate) without_routes: (String, String),
     /// The routes, in the order in which they are listed.
-    pub routes: Vec<Route>,
+    pub routes: Vec<RouteUrl>,
 }
 
 #[derive(Clone, PartialEq, Eq)]
-pub struct Route {
-    pub to: SocketAddr,
+pub struct RouteUrl {
+    pub target: SocketAddr,
     /// The route URL, including user and password.
     pub url: String,
 }
 
-impl Config {
+impl RenderedConfig {
     /// Returns the full text of the config file.
     pub fn text(&self) -> String {
-        let (before, after) = &self.rest;
-        let route = |route: &Route| format!("    {}\n", quote(route.url.as_bytes()));
+        let (before, after) = &self.without_routes;
+        let route = |route: &RouteUrl| format!("    {}\n", quote(route.url.as_bytes()));
         [before.clone(), self.routes.iter().map(route).collect(), after.clone()].concat()
     }
 
     /// Returns the text of the config file without the routes.
-    pub fn rest(&self) -> String {
-        [&*self.rest.0, &self.rest.1].concat()
+    pub fn without_routes(&self) -> String {
+        [&*self.without_routes.0, &self.without_routes.1].concat()
     }
 }
 
 /// Wraps a text that has no routes.
-impl From<String> for Config {
+impl From<String> for RenderedConfig {
     fn from(text: String) -> Self {
-        Self { rest: (text, String::new()), routes: Vec::new() }
+        Self { without_routes: (text, String::new()), routes: Vec::new() }
     }
 }
 
 impl NatsConfig<'_> {
     /// Renders the configuration. The output is deterministic.
-    pub fn render(&self) -> Config {
-        let mut text = Text::default();
+    pub fn render(&self) -> RenderedConfig {
+        let mut text = ConfigWriter::default();
         text.comment("written by forest-agent; changes are overwritten");
         text.value("server_name", &quote(self.name.as_bytes()));
-        text.value("listen", &quote(self.client.to_string().as_bytes()));
-        if let Role::Engine { monitor, takes_streams, has_door } = self.role {
-            if has_door {
-                text.line(&format!("include {}", quote(DOOR.as_bytes())));
+        text.value("listen", &quote(self.client_listen.to_string().as_bytes()));
+        if let ServerRole::Engine { monitor, accepts_streams, has_client_gate } = self.role {
+            if has_client_gate {
+                text.line(&format!("include {}", quote(CLIENT_GATE_FILE_NAME.as_bytes())));
             }
             text.value("http", &quote(monitor.to_string().as_bytes()));
-            let tag = if takes_streams { quote(node_tag(self.name).as_bytes()) } else { String::new() };
+            let tag = if accepts_streams { quote(node_tag(self.name).as_bytes()) } else { String::new() };
             text.value("server_tags", &format!("[{tag}]"));
             text.value("lame_duck_duration", "\"30s\"");
             text.value("lame_duck_grace_period", "\"3s\"");
         }
-        if matches!(self.role, Role::Engine { .. } | Role::Witness) {
+        if matches!(self.role, ServerRole::Engine { .. } | ServerRole::Witness) {
             text.block("jetstream", |block| {
                 block.value("store_dir", &quote(self.store_dir.as_os_str().as_bytes()));
                 block.value("max_memory_store", &self.limits.max_memory.to_string());
                 block.value("max_file_store", &self.limits.max_file.to_string());
                 // NimsForest has no server tags, so `unique_tag` would make stream placement fail in its cluster.
-                if self.cluster.is_some_and(|cluster| cluster.route.is_some()) {
-                    block.value("unique_tag", &quote(TAG.as_bytes()));
+                if self.cluster.is_some_and(|cluster| cluster.route_auth.is_some()) {
+                    block.value("unique_tag", &quote(NODE_TAG_PREFIX.as_bytes()));
                 }
             });
         }
         if let Some(cluster) = &self.cluster {
-            let is_front = if let Role::Front { users, tls } = self.role {
-                outside(&mut text, users, tls);
+            let is_ingress = if let ServerRole::Ingress { users, tls } = self.role {
+                render_external_clients(&mut text, users, tls);
                 true
             } else {
-                let sys = format!("[{{{}}}]", user(cluster.sys));
+                let sys = format!("[{{{}}}]", render_credentials(cluster.system_user));
                 text.block("accounts", |block| block.block("\"$SYS\"", |block| block.value("users", &sys)));
                 false
             };
             text.block("cluster", |block| {
-                if is_front {
+                if is_ingress {
                     // Do not advertise client URLs. The other servers' clients cannot log in here, and external clients
                     // cannot log in there.
                     block.value("no_advertise", "true");
                 }
-                cluster.render(block, self.client.ip());
+                cluster.render(block, self.client_listen.ip());
             });
         }
-        let after = text.text.split_off(text.routes.unwrap_or(text.text.len()));
-        let routes = self.cluster.iter().flat_map(Cluster::routes).collect();
-        Config { rest: (text.text, after), routes }
+        let after = text.text.split_off(text.routes_offset.unwrap_or(text.text.len()));
+        let routes = self.cluster.iter().flat_map(ClusterConfig::routes).collect();
+        RenderedConfig { without_routes: (text.text, after), routes }
     }
 }
 
-impl Cluster<'_> {
-    fn render(&self, block: &mut Text, client: IpAddr) {
+impl ClusterConfig<'_> {
+    fn render(&self, block: &mut ConfigWriter, client_ip: IpAddr) {
         block.value("name", &quote(self.name.as_bytes()));
         block.value("listen", &quote(self.listen.to_string().as_bytes()));
         block.value("advertise", &quote(self.advertise.to_string().as_bytes()));
-        if let Some(route) = self.route {
-            block.value("authorization", &format!("{{{}, timeout: 2}}", user(route)));
-        } else if client.is_loopback() && !self.advertise.ip().is_loopback() {
+        if let Some(route) = self.route_auth {
+            block.value("authorization", &format!("{{{}, timeout: 2}}", render_credentials(route)));
+        } else if client_ip.is_loopback() && !self.advertise.ip().is_loopback() {
             // Do not advertise a loopback address. NimsForest's clients would connect to whatever listens there on
             // their own host.
             block.value("no_advertise", "true");
         }
         if let Some(tls) = self.tls {
-            block.block("tls", |block| tls_files(block, tls));
+            block.block("tls", |block| render_route_tls(block, tls));
         }
         block.line("routes: [");
-        block.routes = Some(block.text.len());
+        block.routes_offset = Some(block.text.len());
         block.line("]");
     }
 
-    fn routes(&self) -> Vec<Route> {
+    fn routes(&self) -> Vec<RouteUrl> {
         let urls = |to: &SocketAddr| {
-            let url = |Dial { credentials: Credentials { user, password }, mark }: &Dial<'_>| {
-                format!("nats://{user}:{}@{to}{mark}", password.expose())
+            let url = |RouteDialCredentials { credentials: Credentials { user, password }, url_suffix }: &RouteDialCredentials<'_>| {
+                format!("nats://{user}:{}@{to}{url_suffix}", password.expose())
             };
-            let urls = if self.dial.is_empty() {
+            let urls = if self.dial_credentials.is_empty() {
                 vec![format!("nats://{to}")]
             } else {
-                self.dial.iter().map(url).collect()
+                self.dial_credentials.iter().map(url).collect()
             };
-            urls.into_iter().map(|url| Route { to: *to, url }).collect::<Vec<_>>()
+            urls.into_iter().map(|url| RouteUrl { target: *to, url }).collect::<Vec<_>>()
         };
         let mut routes: Vec<_> = self.routes.iter().flat_map(urls).collect();
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
         // detects that they lead to itself.
-        let own = routes.iter().find(|route| route.to == self.advertise).cloned();
-        let again = |(number, own): (usize, Route)| Route { url: format!("{}/{number}", own.url), ..own };
-        let missing = self.expects.saturating_sub(routes.len());
-        routes.extend(own.into_iter().cycle().take(missing).enumerate().map(again));
+        let own_route = routes.iter().find(|route| route.target == self.advertise).cloned();
+        let numbered_copy = |(number, own_route): (usize, RouteUrl)| RouteUrl { url: format!("{}/{number}", own_route.url), ..own_route };
+        let missing = self.expected_voters.saturating_sub(routes.len());
+        routes.extend(own_route.into_iter().cycle().take(missing).enumerate().map(numbered_copy));
         routes
     }
 }
 
-fn tls_files(block: &mut Text, tls: &Tls) {
-    own_certificate(block, tls);
-    block.value("ca_file", &path(&tls.authority));
+fn render_route_tls(block: &mut ConfigWriter, tls: &TlsFiles) {
+    render_certificate(block, tls);
+    block.value("ca_file", &quoted_path(&tls.ca_bundle));
     block.value("verify", "true");
 }
 
-fn own_certificate(block: &mut Text, tls: &Tls) {
+fn render_certificate(block: &mut ConfigWriter, tls: &TlsFiles) {
     // The digest makes the config text change with the certificate, which triggers a reload.
     block.comment(&format!("certificate {}", tls.digest));
     for key in ["cert_file", "key_file"] {
-        block.value(key, &path(&tls.own));
+        block.value(key, &quoted_path(&tls.cert_and_key));
     }
     // Allow a generous handshake timeout, because the other host may be busy.
     block.value("timeout", "5");
 }
 
-fn path((path, _): &(PathBuf, Secret)) -> String {
+fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
     quote(path.as_os_str().as_bytes())
 }
 
 /// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
 /// requests to this server.
-fn outside(text: &mut Text, users: &[User], tls: &Tls) {
+fn render_external_clients(text: &mut ConfigWriter, users: &[ExternalUser], tls: &TlsFiles) {
     text.block("authorization", |block| {
         block.line("users: [");
         for user in users {
             let key = quote(user.key.as_str().as_bytes());
-            block.line(&format!("  {{nkey: {key}{}}}", permissions(user)));
+            block.line(&format!("  {{nkey: {key}{}}}", render_permissions(user)));
         }
         block.line("]");
     });
-    text.block("tls", |block| own_certificate(block, tls));
+    text.block("tls", |block| render_certificate(block, tls));
 }
 
 /// Renders the `permissions` field of a user entry, or nothing for an unrestricted user.
 ///
 /// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever its
 /// publish list says. Responders get explicit publish permissions on inbox prefixes instead.
-fn permissions(user: &User) -> String {
-    let Some(lists) = user.permissions.limits() else { return String::new() };
+fn render_permissions(user: &ExternalUser) -> String {
+    let Some(lists) = user.permissions.allow_lists() else { return String::new() };
     let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);
-    let publish = allow_only(lists.publish.iter().map(Subject::to_string).chain(inboxes));
+    let publish = allow_only(lists.publish.iter().map(NatsSubject::to_string).chain(inboxes));
     let subscribe =
-        allow_only(lists.subscribe.iter().map(Subject::to_string).chain([user.inbox().wildcard()]));
+        allow_only(lists.subscribe.iter().map(NatsSubject::to_string).chain([user.inbox().wildcard()]));
     format!(", permissions: {{publish: {publish}, subscribe: {subscribe}}}")
 }
 
@@ -273,21 +273,21 @@ fn allow_only(subjects: impl Iterator<Item = String>) -> String {
     format!("{{allow: [{}]}}", quoted.join(", "))
 }
 
-fn user(credentials: &Credentials) -> String {
+fn render_credentials(credentials: &Credentials) -> String {
     let Credentials { user, password } = credentials;
     format!("user: {}, password: {}", quote(user.as_bytes()), quote(password.expose().as_bytes()))
 }
 
 /// Builder for the config text that indents nested blocks.
 #[derive(Default)]
-struct Text {
+struct ConfigWriter {
     text: String,
     depth: usize,
     /// Byte offset at which the routes are inserted.
-    routes: Option<usize>,
+    routes_offset: Option<usize>,
 }
 
-impl Text {
+impl ConfigWriter {
     fn line(&mut self, line: &str) {
         // Writing to a String cannot fail.
         let _ = writeln!(self.text, "{:indent$}{line}", "", indent = self.depth * 2);

@@ -10,21 +10,21 @@ use forest_core::reason::Reason;
 use tokio::process::Command as Process;
 use tokio::time::timeout;
 
-use crate::account::Account;
-use crate::child::Command;
-use crate::engine::program::Versions;
+use crate::account::ServiceUser;
+use crate::child::ChildCommand;
+use crate::engine::program::VersionCache;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
 
 /// Name of the config file in `runtime_dir`.
-pub const FILE_NAME: &str = "nats-server.conf";
+pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
 
 /// Name of the client gate file, which the config includes from the same directory. It controls whether clients are
 /// admitted.
-pub const DOOR: &str = "client-gate.conf";
+pub const CLIENT_GATE_FILE_NAME: &str = "client-gate.conf";
 
 /// Timeout of `nats-server -t`, which takes milliseconds on a healthy host.
-const CHECK_DEADLINE: Duration = Duration::from_secs(10);
+const CONFIG_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Validates the config at `path` with `-t`, using the binary and user of `command`. No server is started.
 ///
@@ -33,26 +33,26 @@ const CHECK_DEADLINE: Duration = Duration::from_secs(10);
 /// [`Reason::EngineUnsupported`] if the server that rejects it is too old. Fails with [`Reason::EngineMissing`] or
 /// [`Reason::EngineNotExecutable`] if the binary cannot be run, and with [`Reason::EngineUser`] if the user does not
 /// exist or cannot reach the files.
-pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
-    let binary = &command.program;
-    let refused = |message| {
+pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fault> {
+    let binary = &command.binary;
+    let rejected = |message| {
         // nats-server's message may contain addresses of other nodes.
         let fault = Fault::new(Reason::EngineConfigRefused, message);
-        Err(fault.withhold(Reason::EngineConfigRefused.meaning().trim()))
+        Err(fault.with_public_message(Reason::EngineConfigRefused.meaning().trim()))
     };
     let mut child = Process::new(binary);
     child.arg("-t").arg("-c").arg(path).env_clear().stdin(Stdio::null()).kill_on_drop(true);
-    if let Some(account) = Account::of(command.user.as_deref())? {
-        account.reach(binary)?;
-        account.reach(path)?;
+    if let Some(account) = ServiceUser::lookup(command.user.as_deref())? {
+        account.check_access(binary)?;
+        account.check_access(path)?;
         child.current_dir("/").gid(account.gid).uid(account.uid);
     }
-    let output = match timeout(CHECK_DEADLINE, child.output()).await {
+    let output = match timeout(CONFIG_CHECK_TIMEOUT, child.output()).await {
         Ok(Ok(output)) => output,
-        Ok(Err(err)) => return Err(cannot_run(binary, &err)),
+        Ok(Err(err)) => return Err(spawn_fault(binary, &err)),
         Err(_) => {
-            let seconds = CHECK_DEADLINE.as_secs();
-            return refused(format!(
+            let seconds = CONFIG_CHECK_TIMEOUT.as_secs();
+            return rejected(format!(
                 "config check `{} -t -c {}` timed out after {seconds} s",
                 binary.display(),
                 path.display()
@@ -63,19 +63,19 @@ pub async fn check_config(command: &Command, path: &Path) -> Result<(), Fault> {
         return Ok(());
     }
     // An old server may reject a valid configuration. Its version is then the cause to report.
-    let program = binary.clone();
-    let version_check = move || Versions::default().supported(&program, EngineKind::NatsServer);
+    let binary_path = binary.clone();
+    let version_check = move || VersionCache::default().require_supported(&binary_path, EngineKind::NatsServer);
     if let Ok(Err(fault)) = tokio::task::spawn_blocking(version_check).await
         && fault.reason == Reason::EngineUnsupported
     {
         return Err(fault);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let said = said.trim().trim_start_matches("nats-server: ");
-    refused(format!("{} rejected the config {}: {said}", binary.display(), path.display()))
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr = stderr.trim().trim_start_matches("nats-server: ");
+    rejected(format!("{} rejected the config {}: {stderr}", binary.display(), path.display()))
 }
 
-fn cannot_run(binary: &Path, err: &io::Error) -> Fault {
+fn spawn_fault(binary: &Path, err: &io::Error) -> Fault {
     let reason = match err.kind() {
         io::ErrorKind::NotFound => Reason::EngineMissing,
         _ => Reason::EngineNotExecutable,
@@ -84,8 +84,8 @@ fn cannot_run(binary: &Path, err: &io::Error) -> Fault {
 }
 
 /// Returns the command that starts nats-server with the config file `config`. `data_dir` must exist.
-pub fn command(binary: &Path, config: &Path, data_dir: &Path) -> Command {
-    Command::new(binary).args([OsStr::new("-c"), config.as_os_str()]).cwd(data_dir)
+pub fn command(binary: &Path, config: &Path, data_dir: &Path) -> ChildCommand {
+    ChildCommand::new(binary).args([OsStr::new("-c"), config.as_os_str()]).cwd(data_dir)
 }
 
 #[cfg(test)]
@@ -95,10 +95,10 @@ mod tests {
     #[tokio::test]
     async fn config_check_distinguishes_missing_and_non_executable_binaries() {
         let config = Path::new("/dev/null");
-        let fault = check_config(&Command::new("/nowhere/nats-server"), config).await.unwrap_err();
+        let fault = check_config(&ChildCommand::new("/nowhere/nats-server"), config).await.unwrap_err();
         assert_eq!(fault.reason, Reason::EngineMissing);
         assert!(fault.message.contains("/nowhere/nats-server"), "{fault}");
-        let fault = check_config(&Command::new("/dev/null"), config).await.unwrap_err();
+        let fault = check_config(&ChildCommand::new("/dev/null"), config).await.unwrap_err();
         assert_eq!(fault.reason, Reason::EngineNotExecutable);
     }
 }

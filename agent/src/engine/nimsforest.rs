@@ -8,48 +8,48 @@
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::Node;
+use forest_core::registry::PeerNode;
 use serde_json::{Value, json};
 
-use crate::child::Command;
+use crate::child::ChildCommand;
 use crate::fault::Fault;
 use crate::network::kernel;
 
 /// File name of the registry view in `runtime_dir`.
-pub const FILE_NAME: &str = "registry.json";
+pub const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
 
 /// Paths that are passed to NimsForest.
 #[derive(Debug, Clone, Copy)]
-pub struct Paths<'a> {
+pub struct NimsforestPaths<'a> {
     pub binary: &'a Path,
     pub node_info: &'a Path,
-    pub view: &'a Path,
+    pub registry_view: &'a Path,
     /// Existing directory in which NimsForest creates its `jetstream` store.
     pub data_dir: &'a Path,
 }
 
 /// Returns the command that starts NimsForest.
-pub fn command(paths: Paths<'_>) -> Command {
+pub fn command(paths: NimsforestPaths<'_>) -> ChildCommand {
     let env = [
         ("NATS_CLUSTER_NODE_INFO", paths.node_info),
-        ("NATS_CLUSTER_REGISTRY", paths.view),
+        ("NATS_CLUSTER_REGISTRY", paths.registry_view),
         ("JETSTREAM_DIR", paths.data_dir),
     ];
-    let command = Command::new(paths.binary).args(["run"]).cwd(paths.data_dir);
+    let command = ChildCommand::new(paths.binary).args(["run"]).cwd(paths.data_dir);
     env.into_iter().fold(command, |command, (name, path)| command.env(name, path))
 }
 
 /// Whether a node without peers opens its cluster port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lone {
+pub enum SingleNodeMode {
     /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
     /// single server that expects a cluster never elects a meta leader.
     Standalone,
     /// Open the cluster port, by listing `::1` as a peer.
-    Listen,
+    OpenClusterPort,
 }
 
 /// Renders the registry view for `node` and its peers `peers`. `own_address` is the node's address in the registry, and
@@ -57,27 +57,27 @@ pub enum Lone {
 ///
 /// Peers keep their order, and their addresses are normalized. A peer with one of this node's addresses is stale and is
 /// omitted, because NimsForest would connect to itself.
-pub fn view(
+pub fn render_registry_view(
     forest: &ForestId,
     node: &NodeId,
-    own: Address,
-    first: Ipv6Addr,
-    others: &[Node],
-    lone: Lone,
+    own_address: NodeAddress,
+    first_address: Ipv6Addr,
+    peers: &[PeerNode],
+    mode: SingleNodeMode,
 ) -> String {
-    let mut nodes = vec![entry(node.as_str(), forest, &first.to_string())];
-    let is_here = |other: &&Node| other.address == own || other.address.ip() == IpAddr::V6(first);
-    let others = others.iter().filter(|other| !is_here(other));
-    nodes.extend(others.map(|other| entry(other.id.as_str(), forest, &other.address.to_string())));
-    if nodes.len() == 1 && lone == Lone::Listen {
-        nodes.push(entry("loopback", forest, &Ipv6Addr::LOCALHOST.to_string()));
+    let mut nodes = vec![view_entry(node.as_str(), forest, &first_address.to_string())];
+    let has_own_address = |peer: &&PeerNode| peer.address == own_address || peer.address.ip() == IpAddr::V6(first_address);
+    let peers = peers.iter().filter(|peer| !has_own_address(peer));
+    nodes.extend(peers.map(|peer| view_entry(peer.id.as_str(), forest, &peer.address.to_string())));
+    if nodes.len() == 1 && mode == SingleNodeMode::OpenClusterPort {
+        nodes.push(view_entry("loopback", forest, &Ipv6Addr::LOCALHOST.to_string()));
     }
     let mut by_forest = serde_json::Map::new();
     by_forest.insert(forest.to_string(), Value::Array(nodes));
     format!("{:#}\n", json!({ "version": 1, "nodes": by_forest }))
 }
 
-fn entry(id: &str, forest: &ForestId, ip: &str) -> Value {
+fn view_entry(id: &str, forest: &ForestId, ip: &str) -> Value {
     json!({ "id": id, "ip": ip, "forest_id": forest.as_str() })
 }
 
@@ -96,7 +96,7 @@ pub fn first_ipv6(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Ipv6Add
 /// Fails with [`Reason::NimsforestNoAddress`] if there is no such address or the interfaces cannot be listed.
 pub fn own_ipv6() -> Result<Ipv6Addr, Fault> {
     let no_address = |message: String| Fault::new(Reason::NimsforestNoAddress, message);
-    let addresses = kernel::addresses()
+    let addresses = kernel::list_addresses()
         .map_err(|err| no_address(format!("failed to list this machine's addresses: {err}")))?;
     first_ipv6(addresses).ok_or_else(|| {
         no_address("NimsForest needs an IPv6 address, but this machine has none other than loopback".into())
@@ -105,23 +105,23 @@ pub fn own_ipv6() -> Result<Ipv6Addr, Fault> {
 
 #[cfg(test)]
 mod tests {
-    use forest_core::registry::Ports;
+    use forest_core::registry::NodePorts;
 
     use super::*;
 
-    const FIRST: &str = "fe80::1";
+    const FIRST_IPV6: &str = "fe80::1";
 
-    fn view_of(entries: &[(&str, &str)], lone: Lone) -> Vec<(String, String)> {
-        let other = |(id, ip): &(&str, &str)| Node {
+    fn view_of(entries: &[(&str, &str)], mode: SingleNodeMode) -> Vec<(String, String)> {
+        let peer = |(id, ip): &(&str, &str)| PeerNode {
             id: id.parse().unwrap(),
             address: ip.parse().unwrap(),
-            sends_from: Vec::new(),
-            ports: Ports::default(),
+            source_addresses: Vec::new(),
+            ports: NodePorts::default(),
         };
-        let others: Vec<_> = entries.iter().map(other).collect();
+        let peers: Vec<_> = entries.iter().map(peer).collect();
         let (forest, node) = ("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
-        let own = "fd00::2".parse().unwrap();
-        let text = view(&forest, &node, own, FIRST.parse().unwrap(), &others, lone);
+        let own_address = "fd00::2".parse().unwrap();
+        let text = render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers, mode);
         let view: Value = serde_json::from_str(&text).unwrap();
         let text = |node: &Value, key: &str| node[key].as_str().unwrap().to_owned();
         let nodes = view["nodes"]["grove"].as_array().unwrap();
@@ -134,21 +134,21 @@ mod tests {
 
     #[test]
     fn view_lists_this_node_under_its_first_ipv6_and_normalizes_peer_addresses() {
-        let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")], Lone::Listen);
-        let wanted = [("grove-node-1", FIRST), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
-        assert_eq!(view, pairs(&wanted));
+        let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")], SingleNodeMode::OpenClusterPort);
+        let expected = [("grove-node-1", FIRST_IPV6), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
+        assert_eq!(view, pairs(&expected));
     }
 
     #[test]
     fn single_node_view_lists_loopback_only_to_open_the_cluster_port() {
-        assert_eq!(view_of(&[], Lone::Standalone), pairs(&[("grove-node-1", FIRST)]));
-        assert_eq!(view_of(&[], Lone::Listen), pairs(&[("grove-node-1", FIRST), ("loopback", "::1")]));
+        assert_eq!(view_of(&[], SingleNodeMode::Standalone), pairs(&[("grove-node-1", FIRST_IPV6)]));
+        assert_eq!(view_of(&[], SingleNodeMode::OpenClusterPort), pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")]));
     }
 
     #[test]
     fn view_omits_stale_entries_with_an_address_of_this_node() {
-        let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST)], Lone::Standalone);
-        assert_eq!(view, pairs(&[("grove-node-1", FIRST)]));
+        let view = view_of(&[("stale", "fd00::2"), ("stale-too", FIRST_IPV6)], SingleNodeMode::Standalone);
+        assert_eq!(view, pairs(&[("grove-node-1", FIRST_IPV6)]));
     }
 
     #[test]
@@ -160,10 +160,10 @@ mod tests {
 
     #[test]
     fn the_command_names_all_three_paths() {
-        let command = command(Paths {
+        let command = command(NimsforestPaths {
             binary: Path::new("/opt/forest"),
             node_info: Path::new("/etc/node-info.json"),
-            view: Path::new("/run/registry.json"),
+            registry_view: Path::new("/run/registry.json"),
             data_dir: Path::new("/var/js"),
         });
         assert_eq!(command.args, ["run"]);

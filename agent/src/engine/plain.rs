@@ -9,88 +9,88 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use forest_core::reason::Reason;
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 use serde::{Deserialize, Serialize};
 
 use crate::engine::nats_server;
-use crate::engine::program::Versions;
+use crate::engine::program::VersionCache;
 use crate::fault::Fault;
-use crate::settings::{EngineKind, Settings};
-use crate::state::{File, Kept, StateFile};
+use crate::settings::{EngineKind, AgentSettings};
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 /// Attempts to read a command line, which is briefly empty during an exec.
-const EXEC_LOOKS: u32 = 1000;
+const MAX_CMDLINE_READS: u32 = 1000;
 
 /// Returns the kind of the engine process `pid`, read from `/proc`. Returns `None` during an exec, and the caller
 /// should then retry.
-pub fn kind_of(settings: &Settings, pid: u32) -> Option<EngineKind> {
+pub fn process_kind(settings: &AgentSettings, pid: u32) -> Option<EngineKind> {
     if settings.engine.kind == EngineKind::NatsServer {
         return Some(EngineKind::NatsServer);
     }
-    kind_by(
-        &settings.runtime_dir.join(nats_server::FILE_NAME),
+    kind_from_cmdline(
+        &settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME),
         || fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default(),
         || forest_core::proc::stat(pid).is_ok_and(|stat| stat.state != 'Z'),
     )
 }
 
-fn kind_by(config: &Path, arguments: impl Fn() -> Vec<u8>, lives: impl Fn() -> bool) -> Option<EngineKind> {
+fn kind_from_cmdline(config: &Path, read_cmdline: impl Fn() -> Vec<u8>, is_alive: impl Fn() -> bool) -> Option<EngineKind> {
     let config = config.as_os_str().as_encoded_bytes();
-    for _ in 0..EXEC_LOOKS {
-        let line = arguments();
-        if line.is_empty() {
+    for _ in 0..MAX_CMDLINE_READS {
+        let cmdline = read_cmdline();
+        if cmdline.is_empty() {
             std::thread::yield_now();
             continue;
         }
-        let is_plain = line.split(|byte| *byte == 0).any(|arg| arg == config);
-        return Some(if is_plain { EngineKind::NatsServer } else { EngineKind::Nimsforest });
+        let is_standby = cmdline.split(|byte| *byte == 0).any(|arg| arg == config);
+        return Some(if is_standby { EngineKind::NatsServer } else { EngineKind::Nimsforest });
     }
     // Do not guess for a live process. On a busy host an exec can outlast any number of attempts, and a wrong result
     // would be cached until the process exits.
-    (!lives()).then_some(EngineKind::NatsServer)
+    (!is_alive()).then_some(EngineKind::NatsServer)
 }
 
 /// Determines the version of the NATS server embedded in the NimsForest binary.
 #[derive(Debug, Clone)]
-pub struct Inside {
+pub struct EmbeddedVersion {
     binary: PathBuf,
-    note: StateFile<Heard>,
-    versions: Versions,
+    state_file: StateFile<ReportedVersion>,
+    versions: VersionCache,
 }
 
 /// Persisted version that a running NimsForest reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Heard {
-    version: Version,
+pub(crate) struct ReportedVersion {
+    version: NatsVersion,
     /// Identity of the binary that the version belongs to (inode, size and ctime).
     file: String,
 }
 
-impl Kept for Heard {
-    const FILE: File = File::NimsforestVersion;
+impl Persisted for ReportedVersion {
+    const KIND: StateFileKind = StateFileKind::NimsforestVersion;
 }
 
-impl Inside {
+impl EmbeddedVersion {
     /// Creates the lookup for this node's NimsForest binary.
-    pub fn new(settings: &Settings, versions: &Versions) -> Self {
+    pub fn new(settings: &AgentSettings, versions: &VersionCache) -> Self {
         Self {
             binary: settings.engine.binary.clone(),
-            note: StateFile::new(settings),
+            state_file: StateFile::new(settings),
             versions: versions.clone(),
         }
     }
 
     /// Persists the version that the running NimsForest reports.
-    pub fn heard(&self, version: Version) -> Result<(), Fault> {
-        let Some(file) = identity(&self.binary) else { return Ok(()) };
-        self.note.write(&Heard { version, file })
+    pub fn record_reported(&self, version: NatsVersion) -> Result<(), Fault> {
+        let Some(file) = file_fingerprint(&self.binary) else { return Ok(()) };
+        self.state_file.write(&ReportedVersion { version, file })
     }
 
     /// Returns the embedded version, or `None` if it is unknown until NimsForest has run. This call blocks.
-    pub fn version(&self) -> Option<Version> {
-        let told = self.versions.of(&self.binary, EngineKind::Nimsforest).unwrap_or_default();
-        let heard = || self.note.read().filter(|heard| identity(&self.binary).as_ref() == Some(&heard.file));
-        told.or_else(|| heard().map(|heard| heard.version))
+    pub fn version(&self) -> Option<NatsVersion> {
+        let from_build_info = self.versions.version_of(&self.binary, EngineKind::Nimsforest).unwrap_or_default();
+        let recorded = || self.state_file.read().filter(|recorded| file_fingerprint(&self.binary).as_ref() == Some(&recorded.file));
+        from_build_info.or_else(|| recorded().map(|recorded| recorded.version))
     }
 
     /// Checks that the nats-server `standby_binary` is suitable as a standby server. An unknown version passes. This call
@@ -99,45 +99,45 @@ impl Inside {
     /// # Errors
     /// Fails with `nimsforest_no_server` if the minor versions differ, with `engine_not_executable` if `--version`
     /// times out, and with `engine_unsupported` if NimsForest embeds a server that is too old.
-    pub fn admits(&self, program: &Path) -> Result<(), Fault> {
-        self.admits_beside(None, program)
+    pub fn check_standby(&self, standby_binary: &Path) -> Result<(), Fault> {
+        self.check_standby_with_reported(None, standby_binary)
     }
 
     /// Checks `standby_binary` like `check_standby`. The first argument is a version that a running NimsForest has just reported,
     /// which is used if no other is known.
-    pub fn admits_beside(&self, told: Option<Version>, program: &Path) -> Result<(), Fault> {
-        let server = self.versions.of(program, EngineKind::NatsServer)?;
-        let Some(inside) = self.version().or(told) else { return Ok(()) };
-        inside.require_supported(self.binary.display())?;
+    pub fn check_standby_with_reported(&self, reported: Option<NatsVersion>, standby_binary: &Path) -> Result<(), Fault> {
+        let server = self.versions.version_of(standby_binary, EngineKind::NatsServer)?;
+        let Some(embedded) = self.version().or(reported) else { return Ok(()) };
+        embedded.require_supported(self.binary.display())?;
         let Some(server) = server else { return Ok(()) };
-        if inside.is_of_minor(server) {
+        if embedded.has_same_minor(server) {
             return Ok(());
         }
-        let minor = inside.minor();
+        let minor = embedded.minor();
         let message = format!(
-            "{} embeds NATS server {inside}, but the standby server {} is version {server}: the standby \
+            "{} embeds NATS server {embedded}, but the standby server {} is version {server}: the standby \
              server must be a {minor} release",
             self.binary.display(),
-            program.display()
+            standby_binary.display()
         );
-        Err(Fault::new(Reason::NimsforestNoServer, message).advise(advice(inside)))
+        Err(Fault::new(Reason::NimsforestNoServer, message).with_remedy(standby_remedy(embedded)))
     }
 }
 
 /// Returns the remedy for an unsuitable standby server, given NimsForest's embedded version.
-pub fn advice(inside: Version) -> String {
+pub fn standby_remedy(embedded: NatsVersion) -> String {
     format!(
         "install nats-server {} (https://github.com/nats-io/nats-server/releases) and set \
          engine.server.binary to its path; the agent then continues automatically",
-        inside.minor()
+        embedded.minor()
     )
 }
 
-fn identity(path: &Path) -> Option<String> {
+fn file_fingerprint(path: &Path) -> Option<String> {
     use std::os::unix::fs::MetadataExt as _;
 
-    let found = fs::metadata(path).ok()?;
-    Some(format!("{} {} {}.{}", found.ino(), found.size(), found.ctime(), found.ctime_nsec()))
+    let metadata = fs::metadata(path).ok()?;
+    Some(format!("{} {} {}.{}", metadata.ino(), metadata.size(), metadata.ctime(), metadata.ctime_nsec()))
 }
 
 #[cfg(test)]
@@ -149,50 +149,50 @@ mod tests {
     #[test]
     fn standby_server_must_match_the_embedded_minor_version() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
+        let temp_path = |name: &str| dir.path().join(name);
         let text = format!(
             "{{forest_id: f, node_id: n, engine: {{kind: nimsforest, binary: {}}}, state_dir: {}}}",
-            at("forest").display(),
+            temp_path("forest").display(),
             dir.path().display()
         );
-        let settings = Settings::parse(&text, Path::new("agent.yaml")).unwrap();
+        let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
         let server = |version: &str| {
-            fs::write(at(version), format!("#!/bin/sh\necho 'nats-server: v{version}'\n")).unwrap();
-            fs::set_permissions(at(version), fs::Permissions::from_mode(0o755)).unwrap();
-            at(version)
+            fs::write(temp_path(version), format!("#!/bin/sh\necho 'nats-server: v{version}'\n")).unwrap();
+            fs::set_permissions(temp_path(version), fs::Permissions::from_mode(0o755)).unwrap();
+            temp_path(version)
         };
         let (same, other) = (server("2.12.8"), server("2.15.1"));
-        let inside = Inside::new(&settings, &Versions::default());
-        fs::write(at("forest"), "no version info").unwrap();
-        assert_eq!((inside.admits(&same), inside.admits(&other)), (Ok(()), Ok(())));
-        inside.heard(Version::new(2, 12, 3)).unwrap();
-        assert_eq!(inside.admits(&same), Ok(()));
-        let fault = inside.admits(&other).unwrap_err();
+        let embedded = EmbeddedVersion::new(&settings, &VersionCache::default());
+        fs::write(temp_path("forest"), "no version info").unwrap();
+        assert_eq!((embedded.check_standby(&same), embedded.check_standby(&other)), (Ok(()), Ok(())));
+        embedded.record_reported(NatsVersion::new(2, 12, 3)).unwrap();
+        assert_eq!(embedded.check_standby(&same), Ok(()));
+        let fault = embedded.check_standby(&other).unwrap_err();
         assert_eq!(fault.reason, Reason::NimsforestNoServer);
         assert!(fault.message.contains("2.12.3") && fault.remedy().contains("2.12 "), "{fault}");
         // The recorded version does not apply to a replaced binary.
-        fs::write(at("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.15.0\t").unwrap();
-        fs::rename(at("next"), at("forest")).unwrap();
-        assert_eq!(inside.admits(&other), Ok(()));
-        assert!(inside.admits(&same).is_err());
-        fs::write(at("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.11.4\t").unwrap();
-        fs::rename(at("next"), at("forest")).unwrap();
-        assert_eq!(inside.admits(&same).unwrap_err().reason, Reason::EngineUnsupported);
+        fs::write(temp_path("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.15.0\t").unwrap();
+        fs::rename(temp_path("next"), temp_path("forest")).unwrap();
+        assert_eq!(embedded.check_standby(&other), Ok(()));
+        assert!(embedded.check_standby(&same).is_err());
+        fs::write(temp_path("next"), "\tgithub.com/nats-io/nats-server/v2\tv2.11.4\t").unwrap();
+        fs::rename(temp_path("next"), temp_path("forest")).unwrap();
+        assert_eq!(embedded.check_standby(&same).unwrap_err().reason, Reason::EngineUnsupported);
     }
 
     #[test]
     fn process_is_identified_as_nimsforest_only_on_a_nimsforest_node() {
-        let settings = Settings::parse("{forest_id: f, node_id: n}", Path::new("agent.yaml")).unwrap();
-        assert_eq!(kind_of(&settings, std::process::id()), Some(EngineKind::NatsServer));
+        let settings = AgentSettings::parse("{forest_id: f, node_id: n}", Path::new("agent.yaml")).unwrap();
+        assert_eq!(process_kind(&settings, std::process::id()), Some(EngineKind::NatsServer));
         let text = "{forest_id: f, node_id: n, engine: {kind: nimsforest}}";
-        let settings = Settings::parse(text, Path::new("agent.yaml")).unwrap();
-        assert_eq!(kind_of(&settings, std::process::id()), Some(EngineKind::Nimsforest));
+        let settings = AgentSettings::parse(text, Path::new("agent.yaml")).unwrap();
+        assert_eq!(process_kind(&settings, std::process::id()), Some(EngineKind::Nimsforest));
     }
 
     #[test]
     fn process_kind_is_unknown_during_a_slow_exec() {
         let config = Path::new("/run/nats.conf");
-        assert_eq!(kind_by(config, Vec::new, || true), None);
-        assert_eq!(kind_by(config, Vec::new, || false), Some(EngineKind::NatsServer));
+        assert_eq!(kind_from_cmdline(config, Vec::new, || true), None);
+        assert_eq!(kind_from_cmdline(config, Vec::new, || false), Some(EngineKind::NatsServer));
     }
 }

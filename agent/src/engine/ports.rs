@@ -11,7 +11,7 @@ use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 
 /// The process that listens on a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Holder {
+pub enum PortOwner {
     /// An identified process.
     Process {
         pid: u32,
@@ -19,65 +19,65 @@ pub enum Holder {
         name: String,
     },
     /// A process that the agent has no permission to identify.
-    Hidden,
+    Unidentified,
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for PortOwner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Process { pid, name } => write!(f, "pid {pid} ({name})"),
-            Self::Hidden => f.write_str("a process of another user"),
+            Self::Unidentified => f.write_str("a process of another user"),
         }
     }
 }
 
 /// Returns the process that listens on `port` at an address that conflicts with `ip`, if any. Without an `ip`, every
 /// address conflicts. Blocks for a few milliseconds.
-pub fn holder(ip: Option<IpAddr>, port: u16) -> Option<Holder> {
-    let is_it = |(at, _): &(SocketAddr, u64)| at.port() == port && overlaps(at.ip(), ip);
-    let inodes: HashSet<u64> = listeners().filter(is_it).map(|(_, inode)| inode).collect();
+pub fn find_owner(ip: Option<IpAddr>, port: u16) -> Option<PortOwner> {
+    let conflicts = |(address, _): &(SocketAddr, u64)| address.port() == port && overlaps(address.ip(), ip);
+    let inodes: HashSet<u64> = listeners().filter(conflicts).map(|(_, inode)| inode).collect();
     if inodes.is_empty() {
         return None;
     }
-    let holds = |process: &Process| !sockets(process).is_disjoint(&inodes);
-    let process = all_processes().into_iter().flatten().flatten().find(holds);
-    Some(process.map_or(Holder::Hidden, |process| {
+    let owns_socket = |process: &Process| !socket_inodes(process).is_disjoint(&inodes);
+    let process = all_processes().into_iter().flatten().flatten().find(owns_socket);
+    Some(process.map_or(PortOwner::Unidentified, |process| {
         let name = process.stat().map(|stat| stat.comm).unwrap_or_default();
-        Holder::Process { pid: process.pid.unsigned_abs(), name: name.escape_default().to_string() }
+        PortOwner::Process { pid: process.pid.unsigned_abs(), name: name.escape_default().to_string() }
     }))
 }
 
 /// Returns the listen addresses of the process `pid` and its direct children. Blocks for a few milliseconds.
-pub fn of_process(pid: u32) -> Vec<SocketAddr> {
+pub fn listen_addresses(pid: u32) -> Vec<SocketAddr> {
     let process = |pid: u32| Process::new(i32::try_from(pid).ok()?).ok();
     let Some(parent) = process(pid) else { return Vec::new() };
     let children = parent.tasks().into_iter().flatten().flatten().filter_map(|task| task.children().ok());
     let children: Vec<_> = children.flatten().filter_map(process).collect();
-    let held: HashSet<u64> = children.iter().chain([&parent]).flat_map(sockets).collect();
-    listeners().filter(|(_, inode)| held.contains(inode)).map(|(at, _)| at).collect()
+    let inodes: HashSet<u64> = children.iter().chain([&parent]).flat_map(socket_inodes).collect();
+    listeners().filter(|(_, inode)| inodes.contains(inode)).map(|(address, _)| address).collect()
 }
 
 /// Returns the address and inode of every listening TCP socket.
 fn listeners() -> impl Iterator<Item = (SocketAddr, u64)> {
-    let all = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
-    let all = all.filter(|socket| socket.state == TcpState::Listen);
-    all.map(|socket| {
-        let at = socket.local_address;
-        (SocketAddr::new(at.ip().to_canonical(), at.port()), socket.inode)
+    let all_sockets = [procfs::net::tcp(), procfs::net::tcp6()].into_iter().flatten().flatten();
+    let all_sockets = all_sockets.filter(|socket| socket.state == TcpState::Listen);
+    all_sockets.map(|socket| {
+        let address = socket.local_address;
+        (SocketAddr::new(address.ip().to_canonical(), address.port()), socket.inode)
     })
 }
 
 /// Returns the inodes of the sockets that a process has open.
-fn sockets(process: &Process) -> HashSet<u64> {
-    let inode = |open: FDInfo| match open.target {
+fn socket_inodes(process: &Process) -> HashSet<u64> {
+    let inode = |fd: FDInfo| match fd.target {
         FDTarget::Socket(inode) => Some(inode),
         _ => None,
     };
     process.fd().into_iter().flatten().flatten().filter_map(inode).collect()
 }
 
-fn overlaps(held: IpAddr, wanted: Option<IpAddr>) -> bool {
-    wanted.is_none_or(|wanted| held.is_unspecified() || wanted.is_unspecified() || held == wanted)
+fn overlaps(bound: IpAddr, requested: Option<IpAddr>) -> bool {
+    requested.is_none_or(|requested| bound.is_unspecified() || requested.is_unspecified() || bound == requested)
 }
 
 #[cfg(test)]
@@ -91,12 +91,12 @@ mod tests {
         for address in ["127.0.0.1:0", "[::1]:0", "0.0.0.0:0"] {
             let socket = TcpListener::bind(address).unwrap();
             let bound = socket.local_addr().unwrap();
-            let Some(Holder::Process { pid, name }) = holder(Some(bound.ip()), bound.port()) else {
+            let Some(PortOwner::Process { pid, name }) = find_owner(Some(bound.ip()), bound.port()) else {
                 panic!("no owning process found for {address}")
             };
             assert_eq!(pid, std::process::id());
             assert!(!name.is_empty());
-            assert!(of_process(pid).contains(&bound));
+            assert!(listen_addresses(pid).contains(&bound));
         }
     }
 
@@ -104,7 +104,7 @@ mod tests {
     fn listener_on_another_address_does_not_conflict() {
         let socket = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = socket.local_addr().unwrap().port();
-        assert_eq!(holder(Some("127.0.0.2".parse().unwrap()), port), None);
-        assert!(holder(Some("0.0.0.0".parse().unwrap()), port).is_some());
+        assert_eq!(find_owner(Some("127.0.0.2".parse().unwrap()), port), None);
+        assert!(find_owner(Some("0.0.0.0".parse().unwrap()), port).is_some());
     }
 }

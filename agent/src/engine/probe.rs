@@ -7,13 +7,13 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 
 use crate::engine::client_port;
-use crate::jetstream::client::{Link, RoundTrip};
-use crate::jetstream::monitor::{Monitor, Unanswered, Varz, dialable};
-use crate::jetstream::signs::{self, Sound};
-use crate::node::EngineObservation;
+use crate::jetstream::client::{CachedClient, RoundTripResult};
+use crate::jetstream::monitor::{MonitoringClient, RequestError, Varz, dial_address};
+use crate::jetstream::signs::{self, PortStatus};
+use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Target {
+pub struct ProbeTarget {
     pub node: NodeId,
     /// Monitoring address. An unspecified address is probed on loopback.
     pub monitor: SocketAddr,
@@ -23,96 +23,96 @@ pub struct Target {
 
 /// Probes one engine repeatedly and reuses its connections.
 #[derive(Debug)]
-pub struct Probe {
-    monitor: Monitor,
-    link: Link,
+pub struct EngineProbe {
+    monitor: MonitoringClient,
+    nats_client: CachedClient,
     /// Last known client address.
-    client: Option<SocketAddr>,
+    client_address: Option<SocketAddr>,
     /// Pid of the probed process.
-    process: Option<u32>,
+    pid: Option<u32>,
     /// Cached pid and client port of a process whose `/varz` reports port 0.
-    found: Option<(u32, u16)>,
+    discovered_port: Option<(u32, u16)>,
 }
 
-impl Probe {
+impl EngineProbe {
     /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times that.
-    pub fn new(deadline: Duration) -> Result<Self, reqwest::Error> {
-        let (monitor, link) = (Monitor::new(deadline)?, Link::default());
-        Ok(Self { monitor, link, client: None, process: None, found: None })
+    pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
+        let (monitor, nats_client) = (MonitoringClient::new(request_timeout)?, CachedClient::default());
+        Ok(Self { monitor, nats_client, client_address: None, pid: None, discovered_port: None })
     }
 
     /// Sets the pid that the next probe refers to.
-    pub fn looks_at(&mut self, process: Option<u32>) {
-        self.process = process;
+    pub fn set_pid(&mut self, process: Option<u32>) {
+        self.pid = process;
     }
 
     /// Runs all requests and returns their results. Cancel safe.
     ///
     /// `/varz` is requested only once the server listens, because the server caches the client port of its first
     /// response. Other callers may still have requested it too early.
-    pub async fn look(&mut self, target: &Target) -> EngineObservation {
-        let at = target.monitor;
-        let healthz = self.monitor.healthz(at).await;
+    pub async fn run(&mut self, target: &ProbeTarget) -> EngineProbeResult {
+        let monitor_address = target.monitor;
+        let healthz = self.monitor.healthz(monitor_address).await;
         let varz = async {
             match &healthz {
-                Ok(health) if health.is_starting() => Err(starting(&health.error)),
-                Ok(_) => self.monitor.varz(at).await,
+                Ok(health) if health.is_starting() => Err(starting_error(&health.error)),
+                Ok(_) => self.monitor.varz(monitor_address).await,
                 Err(err) => Err(err.clone()),
             }
         };
         // Skip the other requests if `/healthz` failed, because their timeouts would make the probe too slow.
-        let answers = || healthz.as_ref().map(|_| at).map_err(Clone::clone);
-        let jsz = async { self.monitor.jsz(answers()?).await };
-        let routez = async { self.monitor.routez(answers()?).await };
-        let client = target.client.or(self.client).map(dialable);
-        let sound = async {
+        let address_if_responding = || healthz.as_ref().map(|_| monitor_address).map_err(Clone::clone);
+        let jsz = async { self.monitor.jsz(address_if_responding()?).await };
+        let routez = async { self.monitor.routez(address_if_responding()?).await };
+        let client = target.client.or(self.client_address).map(dial_address);
+        let port_status = async {
             match &healthz {
-                Ok(_) => Sound::Heard,
-                Err(_) => signs::listen(dialable(at), client, self.monitor.deadline()).await,
+                Ok(_) => PortStatus::Responding,
+                Err(_) => signs::probe_ports(dial_address(monitor_address), client, self.monitor.request_timeout()).await,
             }
         };
-        let (mut varz, jsz, routez, sound) = tokio::join!(varz, jsz, routez, sound);
+        let (mut varz, jsz, routez, port_status) = tokio::join!(varz, jsz, routez, port_status);
         if let Ok(varz) = &mut varz
             && varz.port == 0
         {
-            varz.port = self.port(target).await.unwrap_or_default();
+            varz.port = self.discover_client_port(target).await.unwrap_or_default();
         }
-        let address = client_address(target, &varz);
-        let led = jsz.as_ref().is_ok_and(|jsz| !jsz.lacks_leader());
+        let address = resolve_client_address(target, &varz);
+        let has_leader = jsz.as_ref().is_ok_and(|jsz| !jsz.lacks_meta_leader());
         let (round_trip, api) = match address {
-            Some(address) => self.ask_as_client(address, led).await,
-            None => (Err(not_asked()), Err(not_asked())),
+            Some(address) => self.probe_as_client(address, has_leader).await,
+            None => (Err(skipped_error()), Err(skipped_error())),
         };
-        self.client = address.or(self.client);
-        EngineObservation { node: target.node.clone(), varz, healthz, jsz, routez, round_trip, api, sound }
+        self.client_address = address.or(self.client_address);
+        EngineProbeResult { node: target.node.clone(), varz, healthz, jsz, routez, round_trip, api, port_status }
     }
 
     /// Finds the client port among the process's sockets, for when `/varz` reports 0.
-    async fn port(&mut self, target: &Target) -> Option<u16> {
-        let pid = self.process?;
-        if self.found.is_none_or(|(known, _)| known != pid) {
+    async fn discover_client_port(&mut self, target: &ProbeTarget) -> Option<u16> {
+        let pid = self.pid?;
+        if self.discovered_port.is_none_or(|(cached_pid, _)| cached_pid != pid) {
             let (name, monitor) = (target.node.as_str(), target.monitor.port());
-            let port = client_port::of_process(pid, name, monitor, self.monitor.deadline()).await?;
-            self.found = Some((pid, port));
+            let port = client_port::find_for_process(pid, name, monitor, self.monitor.request_timeout()).await?;
+            self.discovered_port = Some((pid, port));
         }
-        self.found.map(|(_, port)| port)
+        self.discovered_port.map(|(_, port)| port)
     }
 
     /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader (`has_leader`),
     /// because it would get no response and delay the detection of a new leader by the full timeout.
-    async fn ask_as_client(
+    async fn probe_as_client(
         &mut self,
         address: SocketAddr,
-        led: bool,
-    ) -> (Result<RoundTrip, Unanswered>, Result<(), Unanswered>) {
-        let deadline = self.monitor.deadline();
-        let asked = async {
-            let api = self.link.to(address, None, deadline).await?;
-            Ok::<_, Unanswered>((api.round_trip(deadline).await?, api))
+        has_leader: bool,
+    ) -> (Result<RoundTripResult, RequestError>, Result<(), RequestError>) {
+        let request_timeout = self.monitor.request_timeout();
+        let request = async {
+            let api = self.nats_client.get_or_connect(address, None, request_timeout).await?;
+            Ok::<_, RequestError>((api.round_trip(request_timeout).await?, api))
         };
-        match asked.await {
-            Ok((round_trip, _)) if !led => (Ok(round_trip), Err(leaderless())),
-            Ok((round_trip, api)) => (Ok(round_trip), api.is_ready(deadline).await),
+        match request.await {
+            Ok((round_trip, _)) if !has_leader => (Ok(round_trip), Err(no_leader_error())),
+            Ok((round_trip, api)) => (Ok(round_trip), api.check_api_ready(request_timeout).await),
             Err(err) => (Err(err.clone()), Err(err)),
         }
     }
@@ -120,7 +120,7 @@ impl Probe {
 
 /// Returns the client address. Returns `None` unless the expected server responded, because the port is otherwise
 /// unknown or belongs to another server.
-fn client_address(target: &Target, varz: &Result<Varz, Unanswered>) -> Option<SocketAddr> {
+fn resolve_client_address(target: &ProbeTarget, varz: &Result<Varz, RequestError>) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
     Some(target.client.unwrap_or_else(|| {
         let host = varz.host.parse().unwrap_or(target.monitor.ip());
@@ -128,17 +128,17 @@ fn client_address(target: &Target, varz: &Result<Varz, Unanswered>) -> Option<So
     }))
 }
 
-fn starting(error: &str) -> Unanswered {
-    Unanswered { what: "/healthz".to_owned(), why: error.to_owned() }
+fn starting_error(error: &str) -> RequestError {
+    RequestError { request: "/healthz".to_owned(), cause: error.to_owned() }
 }
 
-fn leaderless() -> Unanswered {
-    Unanswered { what: "$JS.API".to_owned(), why: "skipped because /jsz reports no meta leader".to_owned() }
+fn no_leader_error() -> RequestError {
+    RequestError { request: "$JS.API".to_owned(), cause: "skipped because /jsz reports no meta leader".to_owned() }
 }
 
-fn not_asked() -> Unanswered {
-    Unanswered {
-        what: "client round trip".to_owned(),
-        why: "skipped because this node's server did not respond on the monitoring port".to_owned(),
+fn skipped_error() -> RequestError {
+    RequestError {
+        request: "client round trip".to_owned(),
+        cause: "skipped because this node's server did not respond on the monitoring port".to_owned(),
     }
 }

@@ -4,19 +4,19 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::{File, Kept, StateFile};
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 /// The processes to restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Restart {
+pub struct RestartRequest {
     /// Pid of the engine.
     pub engine: u32,
     /// Pid of the witness, which is restarted once the new engine is healthy.
     pub witness: Option<u32>,
 }
 
-impl Kept for Restart {
-    const FILE: File = File::Restart;
+impl Persisted for RestartRequest {
+    const KIND: StateFileKind = StateFileKind::RestartRequest;
 }
 
-pub type RestartFile = StateFile<Restart>;
+pub type RestartRequestFile = StateFile<RestartRequest>;

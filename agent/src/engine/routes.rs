@@ -15,73 +15,73 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use forest_core::program::Sha256;
-use forest_core::secrets::{Credentials, Record};
+use forest_core::secrets::{Credentials, ClusterRecord};
 
-use crate::engine::nats_config::{Config, Dial, Route};
+use crate::engine::nats_config::{RenderedConfig, RouteDialCredentials, RouteUrl};
 
 /// Suffix of URLs with the new credentials while the old ones are still listed. It is an empty path and has no other
 /// effect.
-const MARK: &str = "/";
+const NEW_URL_SUFFIX: &str = "/";
 
 /// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old password had
 /// stopped being accepted.
-pub fn dials(record: &Record, renewed: bool) -> Vec<Dial<'_>> {
-    let dial = |credentials, mark| Dial { credentials, mark };
+pub fn engine_dial_credentials(record: &ClusterRecord, new_password_only: bool) -> Vec<RouteDialCredentials<'_>> {
+    let dial = |credentials, url_suffix| RouteDialCredentials { credentials, url_suffix };
     let Some(rotation) = &record.rotation else { return vec![dial(&record.route, "")] };
-    let accepted = record.in_force().accept == &rotation.route;
-    if accepted && renewed {
+    let accepted = record.active_credentials().accept == &rotation.route;
+    if accepted && new_password_only {
         return vec![dial(&rotation.route, "")];
     }
-    vec![dial(&record.route, ""), dial(&rotation.route, MARK)]
+    vec![dial(&record.route, ""), dial(&rotation.route, NEW_URL_SUFFIX)]
 }
 
 /// Returns the credentials for a witness's routes. A witness is restarted when the password changes, and retries if its
 /// peers are not ready yet.
-pub fn dials_of_witness(record: &Record) -> Vec<Dial<'_>> {
-    let accept = record.in_force().accept;
+pub fn witness_dial_credentials(record: &ClusterRecord) -> Vec<RouteDialCredentials<'_>> {
+    let accept = record.active_credentials().accept;
     let offered = record.rotation.as_ref().map(|rotation| &rotation.route).filter(|new| *new != accept);
     let both = std::iter::once(accept).chain(offered);
-    both.map(|credentials| Dial { credentials, mark: "" }).collect()
+    both.map(|credentials| RouteDialCredentials { credentials, url_suffix: "" }).collect()
 }
 
 /// Returns the target addresses of the routes in `config`.
-fn ends(config: &Config) -> BTreeSet<SocketAddr> {
-    config.routes.iter().map(|route| route.to).collect()
+fn route_targets(config: &RenderedConfig) -> BTreeSet<SocketAddr> {
+    config.routes.iter().map(|route| route.target).collect()
 }
 
 /// Returns whether a server that has loaded `loaded` must reload to get `desired`. The flag is whether it has a route
 /// to every node.
-pub fn is_due(loaded: &Config, planned: &Config, all_stand: bool) -> bool {
-    let same = loaded.rest() == planned.rest() && ends(loaded) == ends(planned);
-    loaded != planned && !(same && all_stand)
+pub fn needs_reload(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> bool {
+    let differs_only_in_urls = loaded.without_routes() == desired.without_routes() && route_targets(loaded) == route_targets(desired);
+    loaded != desired && !(differs_only_in_urls && all_routes_up)
 }
 
 /// Returns a transitional config to load instead of `desired`, which keeps the URLs from `loaded` so that no connected
 /// route is closed. It is on disk only for the duration of the reload.
-pub fn passing(loaded: &Config, planned: &Config, all_stand: bool) -> Config {
+pub fn transitional_config(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> RenderedConfig {
     // Find the routes whose target stays but whose URL changes.
-    let due = ends(planned);
-    let is_replaced = |route: &&Route| !planned.routes.contains(route) && due.contains(&route.to);
-    let keeps: BTreeSet<_> = loaded.routes.iter().filter(is_replaced).map(|route| route.to).collect();
-    if keeps.is_empty() || !all_stand {
-        return planned.clone();
+    let desired_targets = route_targets(desired);
+    let is_replaced = |route: &&RouteUrl| !desired.routes.contains(route) && desired_targets.contains(&route.target);
+    let retained_targets: BTreeSet<_> = loaded.routes.iter().filter(is_replaced).map(|route| route.target).collect();
+    if retained_targets.is_empty() || !all_routes_up {
+        return desired.clone();
     }
-    let go_on = loaded.routes.iter().filter(|route| keeps.contains(&route.to));
-    let others = planned.routes.iter().filter(|route| !keeps.contains(&route.to));
-    Config { routes: go_on.chain(others).cloned().collect(), ..planned.clone() }
+    let retained_routes = loaded.routes.iter().filter(|route| retained_targets.contains(&route.target));
+    let others = desired.routes.iter().filter(|route| !retained_targets.contains(&route.target));
+    RenderedConfig { routes: retained_routes.chain(others).cloned().collect(), ..desired.clone() }
 }
 
 /// Returns whether a reload from `loaded` to `desired` keeps all routes to the remaining nodes.
-pub fn are_kept(loaded: &Config, planned: &Config) -> bool {
-    let due = ends(planned);
-    loaded.routes.iter().all(|route| planned.routes.contains(route) || !due.contains(&route.to))
+pub fn reload_keeps_routes(loaded: &RenderedConfig, desired: &RenderedConfig) -> bool {
+    let desired_targets = route_targets(desired);
+    loaded.routes.iter().all(|route| desired.routes.contains(route) || !desired_targets.contains(&route.target))
 }
 
 /// Returns a digest of the route and system credentials that a witness accepts, for change detection.
-pub fn digest(route: &Credentials, sys: &Credentials) -> String {
+pub fn credentials_digest(route: &Credentials, sys: &Credentials) -> String {
     let Credentials { user, password } = route;
     let text = format!("{user} {} {} {}", password.expose(), sys.user, sys.password.expose());
-    Sha256::of(text).prefix(16)
+    Sha256::digest(text).hex_prefix(16)
 }
 
 #[cfg(test)]

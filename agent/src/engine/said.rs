@@ -8,36 +8,36 @@ use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 /// Maximum number of bytes to read.
-const MAX_READ: u64 = 1 << 20;
+const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// A position in a log file.
 #[derive(Debug)]
-pub struct Since {
+pub struct LogCursor {
     log: PathBuf,
-    from: u64,
+    offset: u64,
 }
 
-impl Since {
+impl LogCursor {
     /// Returns a cursor at the current end of the log of the server `pid`. It prefers the server's open stdout to the
     /// path `log`, because the server keeps writing to a deleted file.
-    pub async fn now(pid: u32, log: &Path) -> Self {
-        let held = PathBuf::from(format!("/proc/{pid}/fd/1"));
-        let log = if held.is_file() { held } else { log.to_owned() };
-        let from = tokio::fs::metadata(&log).await.map_or(0, |metadata| metadata.len());
-        Self { log, from }
+    pub async fn at_end(pid: u32, log: &Path) -> Self {
+        let stdout_path = PathBuf::from(format!("/proc/{pid}/fd/1"));
+        let log = if stdout_path.is_file() { stdout_path } else { log.to_owned() };
+        let offset = tokio::fs::metadata(&log).await.map_or(0, |metadata| metadata.len());
+        Self { log, offset }
     }
 
     /// Returns the complete lines written after the cursor. If the log has become shorter through rotation, it is read
     /// from the start. Returns an empty string if the log cannot be read.
-    pub async fn said(&self) -> String {
+    pub async fn read_lines(&self) -> String {
         let read = async {
             let mut file = File::open(&self.log).await?;
-            let from = if file.metadata().await?.len() < self.from { 0 } else { self.from };
+            let from = if file.metadata().await?.len() < self.offset { 0 } else { self.offset };
             file.seek(SeekFrom::Start(from)).await?;
             let mut bytes = Vec::new();
-            file.take(MAX_READ).read_to_end(&mut bytes).await?;
-            let whole = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-            Ok::<_, io::Error>(String::from_utf8_lossy(&bytes[..whole]).into_owned())
+            file.take(MAX_READ_BYTES).read_to_end(&mut bytes).await?;
+            let complete_len = bytes.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
+            Ok::<_, io::Error>(String::from_utf8_lossy(&bytes[..complete_len]).into_owned())
         };
         read.await.unwrap_or_default()
     }
@@ -51,13 +51,13 @@ mod tests {
     async fn cursor_returns_complete_lines_and_restarts_after_log_rotation() {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("log");
-        let begins = Since { log: log.clone(), from: 0 };
-        assert_eq!(begins.said().await, "");
+        let at_start = LogCursor { log: log.clone(), offset: 0 };
+        assert_eq!(at_start.read_lines().await, "");
         std::fs::write(&log, "0123\n5678\n9").unwrap();
-        assert_eq!(begins.said().await, "0123\n5678\n");
-        let later = Since { log: log.clone(), from: 5 };
-        assert_eq!(later.said().await, "5678\n");
-        let set_aside = Since { log, from: 40 };
-        assert_eq!(set_aside.said().await, "0123\n5678\n");
+        assert_eq!(at_start.read_lines().await, "0123\n5678\n");
+        let later = LogCursor { log: log.clone(), offset: 5 };
+        assert_eq!(later.read_lines().await, "5678\n");
+        let after_rotation = LogCursor { log, offset: 40 };
+        assert_eq!(after_rotation.read_lines().await, "0123\n5678\n");
     }
 }

@@ -4,31 +4,31 @@
 use forest_core::program::Sha256;
 use serde::{Deserialize, Serialize};
 
-use crate::child::Command;
+use crate::child::ChildCommand;
 use crate::fault::Fault;
-use crate::settings::Settings;
-use crate::state::{File, Kept, StateFile};
+use crate::settings::AgentSettings;
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 /// The launch digest of the current configuration, and the file that records the digest of the running engine.
 #[derive(Debug, Clone)]
-pub struct Started {
-    file: StateFile<Note>,
+pub struct LaunchDigest {
+    file: StateFile<LaunchDigestRecord>,
     digest: String,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Note {
+pub(crate) struct LaunchDigestRecord {
     pid: u32,
     digest: String,
 }
 
-impl Kept for Note {
-    const FILE: File = File::EngineStarted;
+impl Persisted for LaunchDigestRecord {
+    const KIND: StateFileKind = StateFileKind::LaunchDigest;
 }
 
-impl Started {
-    pub fn new(settings: &Settings, command: &Command) -> Self {
-        let Settings { forest, node, listen, engine, .. } = settings;
+impl LaunchDigest {
+    pub fn new(settings: &AgentSettings, command: &ChildCommand) -> Self {
+        let AgentSettings { forest, node, listen, engine, .. } = settings;
         let mut text = format!(
             "{forest} {node} {} {} {} {} {:?} {:?} {:?}",
             listen.client,
@@ -36,23 +36,23 @@ impl Started {
             listen.monitor,
             engine.kind.as_str(),
             engine.data_dir,
-            command.program,
+            command.binary,
             command.args
         );
-        text.extend(command.gifts.digest());
-        Self { file: StateFile::new(settings), digest: Sha256::of(text).to_string() }
+        text.extend(command.launch_options.digest());
+        Self { file: StateFile::new(settings), digest: Sha256::digest(text).to_string() }
     }
 
     /// Returns whether the process `pid` was started with the current configuration. A process without a record is
     /// assumed to match.
-    pub fn fits(&self, pid: u32) -> Result<bool, Fault> {
-        let noted = self.file.look()?.filter(|noted| noted.pid == pid);
-        Ok(noted.is_none_or(|noted| noted.digest == self.digest))
+    pub fn matches_process(&self, pid: u32) -> Result<bool, Fault> {
+        let recorded = self.file.try_read()?.filter(|recorded| recorded.pid == pid);
+        Ok(recorded.is_none_or(|recorded| recorded.digest == self.digest))
     }
 
     /// Records that the process `pid` was started with the current configuration.
-    pub fn note(&self, pid: u32) -> Result<(), Fault> {
-        self.file.write(&Note { pid, digest: self.digest.clone() })
+    pub fn record(&self, pid: u32) -> Result<(), Fault> {
+        self.file.write(&LaunchDigestRecord { pid, digest: self.digest.clone() })
     }
 }
 
@@ -65,21 +65,21 @@ mod tests {
     #[test]
     fn config_change_is_detected_only_for_the_recorded_process() {
         let dir = tempfile::tempdir().unwrap();
-        let started = |port: u16| {
+        let digest_for = |port: u16| {
             let text = format!(
                 "forest_id: grove\nnode_id: n\nruntime_dir: {}\nlisten: {{ client: \"127.0.0.1:{port}\" }}\n",
                 dir.path().display()
             );
-            let settings = Settings::parse(&text, Path::new("agent.yaml")).unwrap();
-            let program = Path::new("/opt/nats-server");
+            let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
+            let binary = Path::new("/opt/nats-server");
             let command =
-                super::super::nats_server::command(program, Path::new("/run/x"), Path::new("/var/x"));
-            Started::new(&settings, &command)
+                super::super::nats_server::command(binary, Path::new("/run/x"), Path::new("/var/x"));
+            LaunchDigest::new(&settings, &command)
         };
-        assert_eq!(started(5222).fits(7), Ok(true), "a process without a record is assumed to match");
-        started(4222).note(7).unwrap();
-        assert_eq!(started(4222).fits(7), Ok(true));
-        assert_eq!(started(5222).fits(7), Ok(false), "same process, different configuration");
-        assert_eq!(started(5222).fits(8), Ok(true), "different process");
+        assert_eq!(digest_for(5222).matches_process(7), Ok(true), "a process without a record is assumed to match");
+        digest_for(4222).record(7).unwrap();
+        assert_eq!(digest_for(4222).matches_process(7), Ok(true));
+        assert_eq!(digest_for(5222).matches_process(7), Ok(false), "same process, different configuration");
+        assert_eq!(digest_for(5222).matches_process(8), Ok(true), "different process");
     }
 }

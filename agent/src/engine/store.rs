@@ -11,18 +11,18 @@ use forest_core::reason::Reason;
 use crate::fault::Fault;
 
 /// Subdirectory that a server creates in its `store_dir`.
-const ROOT: &str = "jetstream";
+const STORE_SUBDIR: &str = "jetstream";
 /// Location of the meta group's data, relative to `store_dir`.
-const META: &str = "jetstream/$SYS/_js_/_meta_";
+const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
 
 /// The kind of data in a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Store {
+pub enum StoreKind {
     /// No streams and no meta group data.
     Empty,
     /// Initialized by a server in cluster mode, but with no meta group log or snapshot. The server never joined, or a
     /// power cut lost its last writes.
-    Begun,
+    NeverJoined,
     /// The store of a meta group member.
     Clustered,
     /// Streams of a standalone server. A clustered server would delete them.
@@ -33,66 +33,66 @@ pub enum Store {
 ///
 /// # Errors
 /// Fails with `data_dir` if the store cannot be read, because it must not be mistaken for an empty one.
-pub fn look(dir: &Path) -> Result<Store, Fault> {
-    let root = dir.join(ROOT);
-    let meta = dir.join(META);
-    if fs::exists(&meta).map_err(|err| unreadable(&root, &err))? {
-        let joined = holds_bytes(&meta.join("msgs"))? || holds_bytes(&meta.join("snapshots"))?;
-        return Ok(if joined { Store::Clustered } else { Store::Begun });
+pub fn classify(dir: &Path) -> Result<StoreKind, Fault> {
+    let root = dir.join(STORE_SUBDIR);
+    let meta = dir.join(META_GROUP_SUBDIR);
+    if fs::exists(&meta).map_err(|err| unreadable_fault(&root, &err))? {
+        let joined = has_raft_data(&meta.join("msgs"))? || has_raft_data(&meta.join("snapshots"))?;
+        return Ok(if joined { StoreKind::Clustered } else { StoreKind::NeverJoined });
     }
-    Ok(if streams(dir)?.is_empty() { Store::Empty } else { Store::Standalone })
+    Ok(if streams_by_account(dir)?.is_empty() { StoreKind::Empty } else { StoreKind::Standalone })
 }
 
 /// Renames the store of a stopped server to an unused name that contains `label`. Returns the new path, or `None` if
 /// there was nothing to move.
-pub fn set_aside(dir: &Path, why: &str) -> Result<Option<PathBuf>, Fault> {
-    if children(&dir.join(ROOT))?.is_empty() {
+pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
+    if list_dir(&dir.join(STORE_SUBDIR))?.is_empty() {
         return Ok(None);
     }
-    let aside = free_name(dir, why);
-    move_to(dir, &aside)?;
-    Ok(Some(aside))
+    let destination = unused_path(dir, label);
+    move_to(dir, &destination)?;
+    Ok(Some(destination))
 }
 
 /// Returns an unused path to which a store can be moved.
-pub fn free_name(dir: &Path, why: &str) -> PathBuf {
-    let names = (0..).map(|n| dir.join(format!("{ROOT}.{why}-{n}")));
+pub fn unused_path(dir: &Path, label: &str) -> PathBuf {
+    let names = (0..).map(|n| dir.join(format!("{STORE_SUBDIR}.{label}-{n}")));
     names.into_iter().find(|path| !path.exists()).unwrap_or_default()
 }
 
 /// Durably renames the store of a stopped server to `destination`, which must be in the same directory.
-pub fn move_to(dir: &Path, aside: &Path) -> Result<(), Fault> {
-    let root = dir.join(ROOT);
-    let failed = |err: io::Error| {
-        let message = format!("failed to move {} to {}: {err}", root.display(), aside.display());
+pub fn move_to(dir: &Path, destination: &Path) -> Result<(), Fault> {
+    let root = dir.join(STORE_SUBDIR);
+    let to_fault = |err: io::Error| {
+        let message = format!("failed to move {} to {}: {err}", root.display(), destination.display());
         Fault::new(Reason::DataDir, message)
     };
-    fs::rename(&root, aside).map_err(failed)?;
-    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)
+    fs::rename(&root, destination).map_err(to_fault)?;
+    fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(to_fault)
 }
 
 /// Returns the names of the streams in a store, by account. The system account `$SYS` is excluded.
-pub fn streams(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
+pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String>>, Fault> {
     let name = |path: &Path| path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    let mut found = BTreeMap::new();
-    for account in children(&dir.join(ROOT))? {
+    let mut by_account = BTreeMap::new();
+    for account in list_dir(&dir.join(STORE_SUBDIR))? {
         let streams: BTreeSet<String> =
-            children(&account.join("streams"))?.iter().map(|stream| name(stream)).collect();
+            list_dir(&account.join("streams"))?.iter().map(|stream| name(stream)).collect();
         if name(&account) != "$SYS" && !streams.is_empty() {
-            found.insert(name(&account), streams);
+            by_account.insert(name(&account), streams);
         }
     }
-    Ok(found)
+    Ok(by_account)
 }
 
 /// Returns the disk usage of a store, in bytes.
-pub fn size(dir: &Path) -> Result<u64, Fault> {
-    let (mut bytes, mut due) = (0, vec![dir.join(ROOT)]);
-    while let Some(dir) = due.pop() {
-        for path in children(&dir)? {
+pub fn disk_usage(dir: &Path) -> Result<u64, Fault> {
+    let (mut bytes, mut pending_dirs) = (0, vec![dir.join(STORE_SUBDIR)]);
+    while let Some(dir) = pending_dirs.pop() {
+        for path in list_dir(&dir)? {
             match fs::symlink_metadata(&path) {
-                Ok(found) if found.is_dir() => due.push(path),
-                Ok(found) => bytes += found.blocks() * 512,
+                Ok(metadata) if metadata.is_dir() => pending_dirs.push(path),
+                Ok(metadata) => bytes += metadata.blocks() * 512,
                 // A running server may delete files at any time.
                 Err(_) => {}
             }
@@ -102,32 +102,32 @@ pub fn size(dir: &Path) -> Result<u64, Fault> {
 }
 
 /// Returns whether `dir` contains a non-empty log block or snapshot.
-fn holds_bytes(dir: &Path) -> Result<bool, Fault> {
-    for path in children(dir)? {
-        let named =
+fn has_raft_data(dir: &Path) -> Result<bool, Fault> {
+    for path in list_dir(dir)? {
+        let is_raft_file =
             path.extension().is_some_and(|extension| extension == "blk") || dir.ends_with("snapshots");
         // Ignore a file that has been deleted since the directory was listed.
-        if named && fs::metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
+        if is_raft_file && fs::metadata(&path).is_ok_and(|metadata| metadata.len() > 0) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-fn children(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
+fn list_dir(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     match fs::read_dir(dir) {
         Ok(entries) => {
             let paths = entries.map(|entry| entry.map(|entry| entry.path()));
-            paths.collect::<Result<_, _>>().map_err(|err| unreadable(dir, &err))
+            paths.collect::<Result<_, _>>().map_err(|err| unreadable_fault(dir, &err))
         }
         Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
             Ok(Vec::new())
         }
-        Err(err) => Err(unreadable(dir, &err)),
+        Err(err) => Err(unreadable_fault(dir, &err)),
     }
 }
 
-fn unreadable(path: &Path, err: &io::Error) -> Fault {
+fn unreadable_fault(path: &Path, err: &io::Error) -> Fault {
     Fault::new(Reason::DataDir, format!("failed to read the store directory {}: {err}", path.display()))
 }
 
@@ -138,21 +138,21 @@ mod tests {
     #[test]
     fn store_is_classified_as_empty_standalone_initialized_or_clustered() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(look(&dir.path().join("nothing")), Ok(Store::Empty));
+        assert_eq!(classify(&dir.path().join("nothing")), Ok(StoreKind::Empty));
         fs::create_dir_all(dir.path().join("jetstream/$G/streams")).unwrap();
-        assert_eq!(look(dir.path()), Ok(Store::Empty), "an account without streams");
+        assert_eq!(classify(dir.path()), Ok(StoreKind::Empty), "an account without streams");
         fs::create_dir(dir.path().join("jetstream/$G/streams/ORDERS")).unwrap();
-        assert_eq!(look(dir.path()), Ok(Store::Standalone));
-        let found = streams(dir.path()).unwrap();
-        assert_eq!(found, [("$G".to_owned(), ["ORDERS".to_owned()].into())].into());
-        let log = dir.path().join(META).join("msgs");
+        assert_eq!(classify(dir.path()), Ok(StoreKind::Standalone));
+        let by_account = streams_by_account(dir.path()).unwrap();
+        assert_eq!(by_account, [("$G".to_owned(), ["ORDERS".to_owned()].into())].into());
+        let log = dir.path().join(META_GROUP_SUBDIR).join("msgs");
         fs::create_dir_all(&log).unwrap();
         fs::write(log.join("1.blk"), "").unwrap();
         fs::write(log.join("index.db"), "x").unwrap();
-        assert_eq!(look(dir.path()), Ok(Store::Begun));
+        assert_eq!(classify(dir.path()), Ok(StoreKind::NeverJoined));
         fs::write(log.join("1.blk"), "x").unwrap();
-        assert_eq!(look(dir.path()), Ok(Store::Clustered));
+        assert_eq!(classify(dir.path()), Ok(StoreKind::Clustered));
         fs::write(log.join("2.blk"), vec![1; 1 << 20]).unwrap();
-        assert!((1 << 20..2 << 20).contains(&size(dir.path()).unwrap()));
+        assert!((1 << 20..2 << 20).contains(&disk_usage(dir.path()).unwrap()));
     }
 }

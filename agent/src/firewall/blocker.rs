@@ -7,13 +7,13 @@ use std::net::IpAddr;
 
 use serde_json::Value;
 
-use super::packet::{BaseChain, Fate, Packet, Ruleset};
-use super::policy::{Policy, Who};
+use super::packet::{BaseChain, PacketVerdict, SimulatedPacket, NftRuleset};
+use super::policy::{FirewallPolicy, PortAccess};
 use super::table;
 
 /// A third-party chain that drops traffic which the policy allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Blocker {
+pub struct BlockingChain {
     pub family: String,
     pub table: String,
     pub chain: String,
@@ -26,24 +26,24 @@ pub struct Blocker {
 ///
 /// The agent's own table, `own_table`, is skipped. `own_ip` is the node's address. It selects the IP family of the
 /// simulated packets whose source is unknown.
-pub fn find(
+pub fn find_blocking_chain(
     listing: &str,
-    ours: &str,
-    policy: &Policy,
-    own: Option<IpAddr>,
-) -> Result<Option<Blocker>, serde_json::Error> {
+    own_table: &str,
+    policy: &FirewallPolicy,
+    own_ip: Option<IpAddr>,
+) -> Result<Option<BlockingChain>, serde_json::Error> {
     let listing: Value = serde_json::from_str(listing)?;
-    let ruleset = Ruleset::of(listing["nftables"].as_array().into_iter().flatten());
-    let packets = wanted(policy, own);
+    let ruleset = NftRuleset::from_objects(listing["nftables"].as_array().into_iter().flatten());
+    let packets = required_packets(policy, own_ip);
     let foreign =
-        ruleset.inputs().iter().filter(|chain| chain.table != ours || chain.family != table::FAMILY);
-    let blockers = foreign.map(|chain| blocker(&ruleset, chain, &packets));
+        ruleset.input_chains().iter().filter(|chain| chain.table != own_table || chain.family != table::TABLE_FAMILY);
+    let blockers = foreign.map(|chain| blocked_ports_of(&ruleset, chain, &packets));
     Ok(blockers.into_iter().find(|blocker| !blocker.ports.is_empty()))
 }
 
-fn blocker(ruleset: &Ruleset<'_>, chain: &BaseChain<'_>, packets: &[Packet]) -> Blocker {
-    let dropped = packets.iter().filter(|packet| ruleset.fate(chain, packet) == Fate::DROPPED);
-    Blocker {
+fn blocked_ports_of(ruleset: &NftRuleset<'_>, chain: &BaseChain<'_>, packets: &[SimulatedPacket]) -> BlockingChain {
+    let dropped = packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == PacketVerdict::DROPPED);
+    BlockingChain {
         family: chain.family.to_owned(),
         table: chain.table.to_owned(),
         chain: chain.name.to_owned(),
@@ -53,20 +53,20 @@ fn blocker(ruleset: &Ruleset<'_>, chain: &BaseChain<'_>, packets: &[Packet]) -> 
 
 /// Returns the packets that must be accepted: from each peer on restricted ports, and from an unknown source on open
 /// ports.
-fn wanted(policy: &Policy, own: Option<IpAddr>) -> Vec<Packet> {
+fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<SimulatedPacket> {
     let from_peers = policy.peers.iter().map(|ip| (ip.is_ipv6(), Some(*ip)));
-    let somewhere = own.map(|own| (own.is_ipv6(), None));
+    let unknown_source = own_ip.map(|own_ip| (own_ip.is_ipv6(), None));
     let mut packets = Vec::new();
-    for gate in &policy.gates {
-        let sources: Vec<_> = match &gate.who {
-            Who::Nobody => continue,
-            Who::Anyone => somewhere.into_iter().collect(),
+    for rule in &policy.rules {
+        let sources: Vec<_> = match &rule.sources {
+            PortAccess::LoopbackOnly => continue,
+            PortAccess::Any => unknown_source.into_iter().collect(),
             // Check a node without peers too, so that the conflict is reported before peers join.
-            Who::PeersAnd(_) if policy.peers.is_empty() => somewhere.into_iter().collect(),
-            Who::PeersAnd(_) => from_peers.clone().collect(),
+            PortAccess::PeersAndNetworks(_) if policy.peers.is_empty() => unknown_source.into_iter().collect(),
+            PortAccess::PeersAndNetworks(_) => from_peers.clone().collect(),
         };
         for (v6, from) in sources {
-            packets.extend(gate.ports.iter().map(|port| Packet { port: *port, v6, from }));
+            packets.extend(rule.ports.iter().map(|port| SimulatedPacket { port: *port, v6, from }));
         }
     }
     packets

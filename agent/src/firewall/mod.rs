@@ -22,6 +22,6 @@ pub mod ufw;
 /// Returns the tag that identifies the agent's rules: the name of the nftables table and the comment on its ufw rules.
 ///
 /// Each installation has its own tag, so that two agents on one machine do not change each other's rules.
-pub fn tag(instance: &str) -> String {
+pub fn rule_tag(instance: &str) -> String {
     format!("forest_agent_{instance}")
 }

@@ -11,11 +11,11 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 /// The kernel's maximum depth of nested jumps.
-const MOST_JUMPS: usize = 16;
+const MAX_JUMP_DEPTH: usize = 16;
 
 /// The first packet of a TCP connection from another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Packet {
+pub struct SimulatedPacket {
     /// The destination port.
     pub port: u16,
     /// Whether the packet is IPv6.
@@ -26,7 +26,7 @@ pub struct Packet {
 
 /// The set of possible verdicts for a packet. More than one flag is set if the outcome is uncertain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Fate {
+pub struct PacketVerdict {
     /// The packet may be accepted.
     pub accepted: bool,
     /// The packet may be dropped or rejected.
@@ -37,7 +37,7 @@ pub struct Fate {
     returned: bool,
 }
 
-impl Fate {
+impl PacketVerdict {
     const NONE: Self = Self { accepted: false, dropped: false, passed: false, returned: false };
     /// The packet is certain to be dropped.
     pub const DROPPED: Self = Self { dropped: true, ..Self::NONE };
@@ -47,7 +47,7 @@ impl Fate {
     const RETURNED: Self = Self { returned: true, ..Self::NONE };
     const UNKNOWN: Self = Self { accepted: true, dropped: true, passed: true, returned: true };
 
-    fn or(self, other: Self) -> Self {
+    fn union(self, other: Self) -> Self {
         Self {
             accepted: self.accepted || other.accepted,
             dropped: self.dropped || other.dropped,
@@ -58,17 +58,17 @@ impl Fate {
 
     /// Combines this verdict with that of the next rule, if the packet can reach it.
     fn then(self, next: Self) -> Self {
-        if self.passed { Self { passed: false, ..self }.or(next) } else { self }
+        if self.passed { Self { passed: false, ..self }.union(next) } else { self }
     }
 
     /// Converts the verdict of a whole chain into the verdict of the rule that jumped to it.
-    fn at_the_end(self) -> Self {
+    fn after_chain(self) -> Self {
         Self { passed: self.passed || self.returned, returned: false, ..self }
     }
 }
 
 /// Whether a condition matches, or `None` if that cannot be determined.
-type Match = Option<bool>;
+type MatchResult = Option<bool>;
 
 /// A chain that is attached to a netfilter hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,19 +80,19 @@ pub struct BaseChain<'a> {
     policy: &'a str,
 }
 
-type Place<'a> = (&'a str, &'a str, &'a str);
+type ObjectKey<'a> = (&'a str, &'a str, &'a str);
 
 /// The output of `nft -j list ruleset`, indexed for lookups.
 #[derive(Debug, Default)]
-pub struct Ruleset<'a> {
-    rules: HashMap<Place<'a>, Vec<&'a Value>>,
-    sets: HashMap<Place<'a>, &'a Value>,
-    inputs: Vec<BaseChain<'a>>,
+pub struct NftRuleset<'a> {
+    rules: HashMap<ObjectKey<'a>, Vec<&'a Value>>,
+    sets: HashMap<ObjectKey<'a>, &'a Value>,
+    input_chains: Vec<BaseChain<'a>>,
 }
 
-impl<'a> Ruleset<'a> {
+impl<'a> NftRuleset<'a> {
     /// Builds the index from the objects of the listing's `nftables` array.
-    pub fn of(objects: impl IntoIterator<Item = &'a Value>) -> Self {
+    pub fn from_objects(objects: impl IntoIterator<Item = &'a Value>) -> Self {
         let mut ruleset = Self::default();
         for object in objects {
             let Some((kind, inner)) = object.as_object().and_then(|object| object.iter().next()) else {
@@ -108,7 +108,7 @@ impl<'a> Ruleset<'a> {
                     ruleset.sets.insert((family, table, name), &inner["elem"]);
                 }
                 "chain" if text("hook") == "input" && text("type") == "filter" => {
-                    ruleset.inputs.push(BaseChain { family, table, name, policy: text("policy") });
+                    ruleset.input_chains.push(BaseChain { family, table, name, policy: text("policy") });
                 }
                 _ => {}
             }
@@ -117,97 +117,97 @@ impl<'a> Ruleset<'a> {
     }
 
     /// Returns the filter chains on the input hook.
-    pub fn inputs(&self) -> &[BaseChain<'a>] {
-        &self.inputs
+    pub fn input_chains(&self) -> &[BaseChain<'a>] {
+        &self.input_chains
     }
 
-    pub fn fate(&self, chain: &BaseChain<'a>, packet: &Packet) -> Fate {
-        let seen = match chain.family {
+    pub fn evaluate(&self, chain: &BaseChain<'a>, packet: &SimulatedPacket) -> PacketVerdict {
+        let applies = match chain.family {
             "inet" => true,
             "ip" => !packet.v6,
             "ip6" => packet.v6,
             _ => false,
         };
-        if !seen {
-            return Fate::ACCEPTED;
+        if !applies {
+            return PacketVerdict::ACCEPTED;
         }
-        let end = if chain.policy == "drop" { Fate::DROPPED } else { Fate::ACCEPTED };
-        self.chain((chain.family, chain.table, chain.name), packet, 0).then(end)
+        let default_verdict = if chain.policy == "drop" { PacketVerdict::DROPPED } else { PacketVerdict::ACCEPTED };
+        self.evaluate_chain((chain.family, chain.table, chain.name), packet, 0).then(default_verdict)
     }
 
-    fn chain(&self, place: Place<'a>, packet: &Packet, depth: usize) -> Fate {
-        if depth > MOST_JUMPS {
-            return Fate::UNKNOWN;
+    fn evaluate_chain(&self, chain_key: ObjectKey<'a>, packet: &SimulatedPacket, depth: usize) -> PacketVerdict {
+        if depth > MAX_JUMP_DEPTH {
+            return PacketVerdict::UNKNOWN;
         }
-        let rules = self.rules.get(&place).into_iter().flatten();
-        let fate = rules.fold(Fate::PASSED, |fate, expr| {
-            if fate.passed { fate.then(self.rule(place, expr, packet, depth)) } else { fate }
+        let rules = self.rules.get(&chain_key).into_iter().flatten();
+        let result = rules.fold(PacketVerdict::PASSED, |result, expr| {
+            if result.passed { result.then(self.evaluate_rule(chain_key, expr, packet, depth)) } else { result }
         });
-        fate.at_the_end()
+        result.after_chain()
     }
 
     /// Evaluates one rule's statements from left to right, until one does not match or gives a verdict.
-    fn rule(&self, place: Place<'a>, expr: &'a Value, packet: &Packet, depth: usize) -> Fate {
+    fn evaluate_rule(&self, chain_key: ObjectKey<'a>, expr: &'a Value, packet: &SimulatedPacket, depth: usize) -> PacketVerdict {
         let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
-        let alone = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
+        let is_only_condition = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
         let mut matched = Some(true);
         for statement in statements {
             let Some((kind, inner)) = statement.as_object().and_then(|object| object.iter().next()) else {
-                return Fate::UNKNOWN;
+                return PacketVerdict::UNKNOWN;
             };
             let jump = || {
                 let target = inner["target"].as_str().unwrap_or_default();
-                self.chain((place.0, place.1, target), packet, depth + 1)
+                self.evaluate_chain((chain_key.0, chain_key.1, target), packet, depth + 1)
             };
-            let one = match kind.as_str() {
+            let statement_matches = match kind.as_str() {
                 "counter" | "log" | "comment" => Some(true),
-                "match" => self.matches(place, inner, packet),
+                "match" => self.matches(chain_key, inner, packet),
                 // nft shows only the name of an iptables state match, not its states. As the only condition of a rule,
                 // it is assumed to match established or invalid packets, and so not a new connection.
-                "xt" if alone && matches!(inner["name"].as_str(), Some("conntrack" | "state")) => Some(false),
-                "accept" => return given(matched, Fate::ACCEPTED),
-                "drop" | "reject" => return given(matched, Fate::DROPPED),
-                "return" => return given(matched, Fate::RETURNED),
-                "jump" => return given(matched, jump()),
+                "xt" if is_only_condition && matches!(inner["name"].as_str(), Some("conntrack" | "state")) => Some(false),
+                "accept" => return verdict_if(matched, PacketVerdict::ACCEPTED),
+                "drop" | "reject" => return verdict_if(matched, PacketVerdict::DROPPED),
+                "return" => return verdict_if(matched, PacketVerdict::RETURNED),
+                "jump" => return verdict_if(matched, jump()),
                 "goto" => {
-                    let fate = jump();
-                    return given(matched, Fate { passed: false, returned: fate.passed, ..fate });
+                    let result = jump();
+                    return verdict_if(matched, PacketVerdict { passed: false, returned: result.passed, ..result });
                 }
-                "vmap" => return given(matched, self.map(place, inner, packet, depth)),
+                "vmap" => return verdict_if(matched, self.evaluate_verdict_map(chain_key, inner, packet, depth)),
                 _ => None,
             };
-            match one {
-                Some(false) => return Fate::PASSED,
+            match statement_matches {
+                Some(false) => return PacketVerdict::PASSED,
                 Some(true) => {}
                 None => matched = None,
             }
         }
-        Fate::PASSED
+        PacketVerdict::PASSED
     }
 
     /// Evaluates a verdict map.
-    fn map(&self, place: Place<'a>, map: &'a Value, packet: &Packet, depth: usize) -> Fate {
-        let Some(pairs) = map["data"]["set"].as_array() else { return Fate::UNKNOWN };
-        let mut fate = Fate::PASSED;
+    fn evaluate_verdict_map(&self, chain_key: ObjectKey<'a>, map: &'a Value, packet: &SimulatedPacket, depth: usize) -> PacketVerdict {
+        let Some(pairs) = map["data"]["set"].as_array() else { return PacketVerdict::UNKNOWN };
+        let mut result = PacketVerdict::PASSED;
         for pair in pairs {
             let (value, verdict) = (&pair[0], &pair[1]);
             let outcome = match verdict.as_object().and_then(|object| object.iter().next()) {
-                Some((kind, _)) if kind == "accept" => Fate::ACCEPTED,
-                Some((kind, _)) if kind == "drop" => Fate::DROPPED,
+                Some((kind, _)) if kind == "accept" => PacketVerdict::ACCEPTED,
+                Some((kind, _)) if kind == "drop" => PacketVerdict::DROPPED,
                 Some((kind, inner)) if kind == "jump" => {
-                    let target = (place.0, place.1, inner["target"].as_str().unwrap_or_default());
-                    self.chain(target, packet, depth + 1)
+                    let target = (chain_key.0, chain_key.1, inner["target"].as_str().unwrap_or_default());
+                    self.evaluate_chain(target, packet, depth + 1)
                 }
-                _ => Fate::UNKNOWN,
+                _ => PacketVerdict::UNKNOWN,
             };
-            let matched = self.equals(place, &map["key"], value, packet);
-            fate = fate.then(given(matched, outcome));
+            let matched = self.equals(chain_key, &map["key"], value, packet);
+            result = result.then(verdict_if(matched, outcome));
         }
-        fate
+        result
     }
 
-    fn matches(&self, place: Place<'a>, inner: &'a Value, packet: &Packet) -> Match {
-        let equal = self.equals(place, &inner["left"], &inner["right"], packet);
+    fn matches(&self, chain_key: ObjectKey<'a>, inner: &'a Value, packet: &SimulatedPacket) -> MatchResult {
+        let equal = self.equals(chain_key, &inner["left"], &inner["right"], packet);
         match inner["op"].as_str() {
             Some("==" | "in") => equal,
             Some("!=") => equal.map(|equal| !equal),
@@ -215,14 +215,14 @@ impl<'a> Ruleset<'a> {
         }
     }
 
-    fn equals(&self, place: Place<'a>, left: &Value, right: &'a Value, packet: &Packet) -> Match {
-        let is = |test: &dyn Fn(&Value) -> Match| self.any(place, right, test);
-        let text = |wanted: &'static str| is(&|value| Some(value == wanted));
+    fn equals(&self, chain_key: ObjectKey<'a>, left: &Value, right: &'a Value, packet: &SimulatedPacket) -> MatchResult {
+        let any_matches = |test: &dyn Fn(&Value) -> MatchResult| self.any_element_matches(chain_key, right, test);
+        let text = |expected: &'static str| any_matches(&|value| Some(value == expected));
         if let Some(key) = left["meta"]["key"].as_str() {
             return match key {
                 // The packet comes from another machine, so the interface is unknown but is not loopback.
-                "iif" | "iifname" => is(&|value| if value == "lo" { Some(false) } else { None }),
-                "l4proto" => is(&|value| Some(value == "tcp" || *value == 6)),
+                "iif" | "iifname" => any_matches(&|value| if value == "lo" { Some(false) } else { None }),
+                "l4proto" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
                 "nfproto" => text(if packet.v6 { "ipv6" } else { "ipv4" }),
                 _ => None,
             };
@@ -232,13 +232,13 @@ impl<'a> Ruleset<'a> {
         }
         let field = left["payload"]["field"].as_str().unwrap_or_default();
         match left["payload"]["protocol"].as_str()? {
-            "tcp" | "th" if field == "dport" => is(&|value| number(value, packet.port)),
+            "tcp" | "th" if field == "dport" => any_matches(&|value| matches_port(value, packet.port)),
             "tcp" | "th" => None,
             "ip" if packet.v6 => Some(false),
             "ip6" if !packet.v6 => Some(false),
             "ip" | "ip6" => match field {
-                "saddr" => is(&|value| source(value, packet.from)),
-                "protocol" | "nexthdr" => is(&|value| Some(value == "tcp" || *value == 6)),
+                "saddr" => any_matches(&|value| matches_source(value, packet.from)),
+                "protocol" | "nexthdr" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
                 _ => None,
             },
             "udp" | "udplite" | "sctp" | "dccp" | "icmp" | "icmpv6" | "igmp" | "esp" | "ah" => Some(false),
@@ -247,11 +247,11 @@ impl<'a> Ruleset<'a> {
     }
 
     /// Returns whether any value in `right` passes `test`.
-    fn any(&self, place: Place<'a>, right: &'a Value, test: &dyn Fn(&Value) -> Match) -> Match {
+    fn any_element_matches(&self, chain_key: ObjectKey<'a>, right: &'a Value, test: &dyn Fn(&Value) -> MatchResult) -> MatchResult {
         let list = match right {
             Value::Array(list) => list.as_slice(),
             Value::String(name) if name.starts_with('@') => {
-                match self.sets.get(&(place.0, place.1, &name[1..])).copied() {
+                match self.sets.get(&(chain_key.0, chain_key.1, &name[1..])).copied() {
                     Some(Value::Array(list)) => list.as_slice(),
                     Some(Value::Null) => &[],
                     _ => return None,
@@ -262,24 +262,24 @@ impl<'a> Ruleset<'a> {
                 None => return test(right),
             },
         };
-        let mut found = Some(false);
+        let mut result = Some(false);
         for value in list {
             // An element with a comment or a timeout is nested one level deeper.
             match test(value["elem"].get("val").unwrap_or(value)) {
                 Some(true) => return Some(true),
                 Some(false) => {}
-                None => found = None,
+                None => result = None,
             }
         }
-        found
+        result
     }
 }
 
-fn given(matched: Match, fate: Fate) -> Fate {
+fn verdict_if(matched: MatchResult, result: PacketVerdict) -> PacketVerdict {
     match matched {
-        Some(true) => fate,
-        Some(false) => Fate::PASSED,
-        None => fate.or(Fate::PASSED),
+        Some(true) => result,
+        Some(false) => PacketVerdict::PASSED,
+        None => result.union(PacketVerdict::PASSED),
     }
 }
 
@@ -287,14 +287,14 @@ fn is_condition(statement: &Value) -> bool {
     ["match", "xt", "limit", "vmap"].iter().any(|kind| statement.get(kind).is_some())
 }
 
-fn number(value: &Value, wanted: u16) -> Match {
+fn matches_port(value: &Value, expected: u16) -> MatchResult {
     if let [low, high] = value["range"].as_array().map_or(&[][..], Vec::as_slice) {
-        return Some((low.as_u64()?..=high.as_u64()?).contains(&wanted.into()));
+        return Some((low.as_u64()?..=high.as_u64()?).contains(&expected.into()));
     }
-    Some(value.as_u64()? == u64::from(wanted))
+    Some(value.as_u64()? == u64::from(expected))
 }
 
-fn source(value: &Value, from: Option<IpAddr>) -> Match {
+fn matches_source(value: &Value, from: Option<IpAddr>) -> MatchResult {
     let from = from?;
     if let Some(prefix) = value.get("prefix") {
         let net =

@@ -4,90 +4,90 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
-use forest_core::registry::{Followed, Registry};
+use forest_core::registry::{PeerSet, Registry};
 use ipnet::IpNet;
 
-use crate::settings::{EngineKind, ServerListen, Settings, Sources};
+use crate::settings::{EngineKind, AuxServerAddresses, AgentSettings, AllowedSources};
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.
-const MOST_MORE: usize = 1024;
+const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
 
 /// The sources that may connect to a port. Loopback is always allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Who {
-    Anyone,
+pub enum PortAccess {
+    Any,
     /// The forest's other nodes, plus these networks.
-    PeersAnd(Vec<IpNet>),
-    Nobody,
+    PeersAndNetworks(Vec<IpNet>),
+    LoopbackOnly,
 }
 
 /// A set of ports and the sources that may connect to them. Each port is in at most one set.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Gate {
+pub struct PortRule {
     /// The purpose of the ports, used as the comment on the generated rules.
     pub name: &'static str,
     pub ports: BTreeSet<u16>,
-    pub who: Who,
+    pub sources: PortAccess,
 }
 
 /// The complete policy that the firewall enforces.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Policy {
-    pub gates: Vec<Gate>,
+pub struct FirewallPolicy {
+    pub rules: Vec<PortRule>,
     /// All source addresses that the forest's other nodes may use.
     pub peers: BTreeSet<IpAddr>,
 }
 
-impl Policy {
+impl FirewallPolicy {
     /// Builds this node's policy, with the peers listed in `registry`. `engine_port` is the client port that the engine
     /// reports.
-    pub fn of(settings: &Settings, registry: Option<&Registry>, engine_port: Option<u16>) -> Self {
+    pub fn for_node(settings: &AgentSettings, registry: Option<&Registry>, engine_port: Option<u16>) -> Self {
         let (listen, witness) = (settings.listen, settings.witness_listen());
-        let (monitors, watched) = match &settings.firewall.monitoring_from {
-            Sources::Any => (Who::Anyone, vec![listen.monitor, listen.health]),
-            Sources::Nets(nets) => (Who::PeersAnd(nets.clone()), vec![listen.monitor, listen.health]),
+        let (monitoring_sources, monitoring_addrs) = match &settings.firewall.monitoring_from {
+            AllowedSources::Any => (PortAccess::Any, vec![listen.monitor, listen.health]),
+            AllowedSources::Nets(nets) => (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor, listen.health]),
             // The health port stays open, so callers that cannot query the engine still get the agent's report.
-            Sources::Peers(nets) => (Who::PeersAnd(nets.clone()), vec![listen.monitor]),
+            AllowedSources::Peers(nets) => (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor]),
         };
         // NimsForest chooses its own client port, listens on all addresses and requires no password. That port
         // therefore gets the same access as the configured client port.
         let engine = engine_port.filter(|_| settings.engine.kind == EngineKind::Nimsforest);
         let engine = engine.map(|port| SocketAddr::new(listen.client.ip(), port));
         let clients = [Some(listen.client), Some(witness.client), engine].into_iter().flatten();
-        let (closed, open): (Vec<_>, Vec<_>) = clients.partition(|at| at.ip().is_loopback());
+        let (closed, open): (Vec<_>, Vec<_>) = clients.partition(|addr| addr.ip().is_loopback());
         let port = SocketAddr::port;
         let ports = |list: &[SocketAddr]| list.iter().map(port).collect();
-        let gates = [
+        let rules = [
             (
                 "routes",
                 [listen.cluster, witness.cluster].iter().map(port).collect(),
-                Who::PeersAnd(Vec::new()),
+                PortAccess::PeersAndNetworks(Vec::new()),
             ),
-            ("monitoring", ports(&watched), monitors),
+            ("monitoring", ports(&monitoring_addrs), monitoring_sources),
             // If the monitoring rule above includes the health port, that rule takes precedence.
-            ("health", ports(&[listen.health]), Who::Anyone),
-            ("clients", ports(&closed), Who::Nobody),
-            ("clients", ports(&open), Who::Anyone),
+            ("health", ports(&[listen.health]), PortAccess::Any),
+            ("clients", ports(&closed), PortAccess::LoopbackOnly),
+            ("clients", ports(&open), PortAccess::Any),
         ];
         Self {
-            gates: apart(gates),
+            rules: dedup_ports(rules),
             peers: registry
-                .map(|registry| peers(&registry.followed(&settings.forest, &settings.node)))
+                .map(|registry| peer_addresses(&registry.peer_set(&settings.forest, &settings.node)))
                 .unwrap_or_default(),
         }
     }
 
     /// Adds the ports of the ingress server. External clients may connect from the networks in `from`, or from anywhere
     /// if it is `None`.
-    pub fn with_front(mut self, front: ServerListen, from: Option<&[String]>) -> Self {
+    pub fn with_ingress(mut self, ingress: AuxServerAddresses, from: Option<&[String]>) -> Self {
         let network =
             |text: &String| text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
-        let who = from.map_or(Who::Anyone, |from| Who::PeersAnd(from.iter().filter_map(network).collect()));
-        let gates = [("routes", front.cluster, Who::PeersAnd(Vec::new())), ("clients", front.client, who)];
-        for (name, at, who) in gates {
-            if !self.gates.iter().any(|gate| gate.ports.contains(&at.port())) {
-                self.gates.push(Gate { name, ports: [at.port()].into(), who });
+        let sources = from.map_or(PortAccess::Any, |from| PortAccess::PeersAndNetworks(from.iter().filter_map(network).collect()));
+        let rules = [("routes", ingress.cluster, PortAccess::PeersAndNetworks(Vec::new())), ("clients", ingress.client, sources)];
+        for (name, addr, sources) in rules {
+            if !self.rules.iter().any(|rule| rule.ports.contains(&addr.port())) {
+                self.rules.push(PortRule { name, ports: [addr.port()].into(), sources });
             }
         }
         self
@@ -96,40 +96,40 @@ impl Policy {
     /// Returns every port that the policy covers.
     #[cfg(test)]
     pub fn ports(&self) -> BTreeSet<u16> {
-        self.gates.iter().flat_map(|gate| gate.ports.iter().copied()).collect()
+        self.rules.iter().flat_map(|rule| rule.ports.iter().copied()).collect()
     }
 }
 
 /// Assigns each port to the first rule that lists it, because servers on different addresses may share a port.
-fn apart<const N: usize>(gates: [(&'static str, BTreeSet<u16>, Who); N]) -> Vec<Gate> {
+fn dedup_ports<const N: usize>(rules: [(&'static str, BTreeSet<u16>, PortAccess); N]) -> Vec<PortRule> {
     let mut taken = BTreeSet::new();
-    let fresh = |(name, mut ports, who): (_, BTreeSet<u16>, _)| {
+    let keep_unassigned = |(name, mut ports, sources): (_, BTreeSet<u16>, _)| {
         ports.retain(|port| taken.insert(*port));
-        (!ports.is_empty()).then_some(Gate { name, ports, who })
+        (!ports.is_empty()).then_some(PortRule { name, ports, sources })
     };
-    gates.into_iter().filter_map(fresh).collect()
+    rules.into_iter().filter_map(keep_unassigned).collect()
 }
 
 /// Returns the allowed source addresses of the other nodes: each node's primary address, plus additional addresses up
 /// to a limit.
-pub fn peers(followed: &Followed) -> BTreeSet<IpAddr> {
-    let others = &followed.others;
-    let more = others.iter().flat_map(|node| &node.sends_from).take(MOST_MORE);
-    others.iter().map(|node| &node.address).chain(more).map(|address| address.ip()).collect()
+pub fn peer_addresses(peer_set: &PeerSet) -> BTreeSet<IpAddr> {
+    let others = &peer_set.peers;
+    let extra = others.iter().flat_map(|node| &node.source_addresses).take(MAX_EXTRA_PEER_ADDRESSES);
+    others.iter().map(|node| &node.address).chain(extra).map(|address| address.ip()).collect()
 }
 
 #[cfg(test)]
 pub(crate) mod tests {
     use std::path::Path;
 
-    use forest_core::registry::Document;
+    use forest_core::registry::SharedDocument;
 
     use super::*;
 
     /// Returns the configuration of `grove-node-1`, with the lines in `extra` appended.
-    pub(crate) fn settings(more: &str) -> Settings {
-        let text = format!("forest_id: grove\nnode_id: grove-node-1\n{more}");
-        Settings::parse(&text, Path::new("agent.yaml")).unwrap()
+    pub(crate) fn settings(extra: &str) -> AgentSettings {
+        let text = format!("forest_id: grove\nnode_id: grove-node-1\n{extra}");
+        AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap()
     }
 
     /// Returns a registry in which the forest `grove` has these (id, IP address) nodes.
@@ -142,87 +142,87 @@ pub(crate) mod tests {
         Registry::parse(text.as_bytes()).unwrap()
     }
 
-    fn gate(policy: &Policy, port: u16) -> Who {
-        policy.gates.iter().find(|gate| gate.ports.contains(&port)).unwrap().who.clone()
+    fn sources_for_port(policy: &FirewallPolicy, port: u16) -> PortAccess {
+        policy.rules.iter().find(|rule| rule.ports.contains(&port)).unwrap().sources.clone()
     }
 
     #[test]
     fn defaults_open_routes_to_peers_and_monitoring_to_all_and_close_client_ports() {
         let registry =
             registry(&[("grove-node-1", "fd00::1"), ("grove-node-2", "FD00::02"), ("x", "garbage")]);
-        let policy = Policy::of(&settings(""), Some(&registry), Some(4222));
+        let policy = FirewallPolicy::for_node(&settings(""), Some(&registry), Some(4222));
         assert_eq!(policy.peers, BTreeSet::from(["fd00::2".parse().unwrap()]));
         assert_eq!(policy.ports(), BTreeSet::from([4222, 4223, 6222, 6223, 8222, 8223]));
-        for (ports, who) in [
-            ([6222, 6223], Who::PeersAnd(Vec::new())),
-            ([8222, 8223], Who::Anyone),
-            ([4222, 4223], Who::Nobody),
+        for (ports, sources) in [
+            ([6222, 6223], PortAccess::PeersAndNetworks(Vec::new())),
+            ([8222, 8223], PortAccess::Any),
+            ([4222, 4223], PortAccess::LoopbackOnly),
         ] {
-            assert_eq!(ports.map(|port| gate(&policy, port)), [who.clone(), who]);
+            assert_eq!(ports.map(|port| sources_for_port(&policy, port)), [sources.clone(), sources]);
         }
     }
 
     #[test]
     fn additional_peer_addresses_are_allowed_up_to_a_limit() {
         let entry = |n: u16| {
-            let more: Vec<_> = (0..20).map(|m| format!("fd00::{n:x}:{m:x}")).collect();
-            let metadata = serde_json::json!({"addresses": more.join(",")});
+            let extra: Vec<_> = (0..20).map(|m| format!("fd00::{n:x}:{m:x}")).collect();
+            let metadata = serde_json::json!({"addresses": extra.join(",")});
             serde_json::json!({"id": format!("n{n}"), "ip": format!("fd00::{n:x}"), "metadata": metadata})
         };
         let peers = |count: u16| {
             let entries: Vec<_> = (1..=count).map(entry).collect();
             let text = serde_json::json!({"nodes": {"grove": entries}}).to_string();
-            Policy::of(&settings(""), Some(&Registry::parse(text.as_bytes()).unwrap()), None).peers
+            FirewallPolicy::for_node(&settings(""), Some(&Registry::parse(text.as_bytes()).unwrap()), None).peers
         };
-        assert_eq!(peers(1).len(), forest_core::registry::MOST_ADDRESSES);
+        assert_eq!(peers(1).len(), forest_core::registry::MAX_SOURCE_ADDRESSES);
         assert!(peers(1).contains(&"fd00::1:e".parse().unwrap()));
         let many = peers(255);
-        assert_eq!(many.len(), 255 + MOST_MORE);
+        assert_eq!(many.len(), 255 + MAX_EXTRA_PEER_ADDRESSES);
         assert!(many.contains(&"fd00::ff".parse().unwrap()), "primary addresses are always allowed");
     }
 
     #[test]
     fn health_port_stays_open_when_monitoring_is_restricted_to_peers() {
-        let of = |list: &str| {
+        let sources_with = |list: &str| {
             let text = format!("firewall: {{ monitoring_from: [{list}] }}\n");
-            let policy = Policy::of(&settings(&text), None, None);
-            [8222, 8223].map(|port| gate(&policy, port))
+            let policy = FirewallPolicy::for_node(&settings(&text), None, None);
+            [8222, 8223].map(|port| sources_for_port(&policy, port))
         };
-        let net = Who::PeersAnd(vec!["10.0.0.0/8".parse().unwrap()]);
-        assert_eq!(of("peers"), [Who::PeersAnd(Vec::new()), Who::Anyone]);
-        assert_eq!(of("peers, 10.0.0.0/8"), [net.clone(), Who::Anyone]);
-        assert_eq!(of("10.0.0.0/8"), [net.clone(), net]);
+        let net = PortAccess::PeersAndNetworks(vec!["10.0.0.0/8".parse().unwrap()]);
+        assert_eq!(sources_with("peers"), [PortAccess::PeersAndNetworks(Vec::new()), PortAccess::Any]);
+        assert_eq!(sources_with("peers, 10.0.0.0/8"), [net.clone(), PortAccess::Any]);
+        assert_eq!(sources_with("10.0.0.0/8"), [net.clone(), net]);
     }
 
     #[test]
     fn client_ports_are_open_when_listening_on_all_addresses() {
-        let policy = Policy::of(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
-        assert_eq!([4222, 4223].map(|port| gate(&policy, port)), [Who::Anyone, Who::Anyone]);
+        let policy = FirewallPolicy::for_node(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
+        assert_eq!([4222, 4223].map(|port| sources_for_port(&policy, port)), [PortAccess::Any, PortAccess::Any]);
         assert!(!policy.ports().contains(&40001));
     }
 
     #[test]
     fn ingress_allows_clients_from_listed_networks_and_routes_from_peers() {
         let (settings, nets) = (settings(""), ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned));
-        let policy = |from| Policy::of(&settings, None, None).with_front(settings.front_listen(), from);
-        assert_eq!(gate(&policy(None), 4224), Who::Anyone);
-        let known = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
-        assert_eq!(gate(&policy(Some(&nets)), 4224), Who::PeersAnd(known.to_vec()));
-        assert_eq!(gate(&policy(Some(&[])), 4224), Who::PeersAnd(Vec::new()), "peers only");
-        assert_eq!(gate(&policy(None), 6224), Who::PeersAnd(Vec::new()));
+        let policy = |from| FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), from);
+        assert_eq!(sources_for_port(&policy(None), 4224), PortAccess::Any);
+        let networks = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
+        assert_eq!(sources_for_port(&policy(Some(&nets)), 4224), PortAccess::PeersAndNetworks(networks.to_vec()));
+        assert_eq!(sources_for_port(&policy(Some(&[])), 4224), PortAccess::PeersAndNetworks(Vec::new()), "peers only");
+        assert_eq!(sources_for_port(&policy(None), 6224), PortAccess::PeersAndNetworks(Vec::new()));
     }
 
     #[test]
     fn port_chosen_by_nimsforest_is_treated_as_a_client_port() {
-        let policy = Policy::of(&settings("engine: { kind: nimsforest }\n"), None, Some(40001));
-        assert_eq!(gate(&policy, 40001), Who::Nobody);
+        let policy = FirewallPolicy::for_node(&settings("engine: { kind: nimsforest }\n"), None, Some(40001));
+        assert_eq!(sources_for_port(&policy, 40001), PortAccess::LoopbackOnly);
     }
 
     #[test]
     fn port_shared_by_two_listeners_gets_only_the_first_rule() {
         let text = "listen: { client: \"127.0.0.1:6222\", cluster: \"10.0.0.1:6222\" }\n";
-        let policy = Policy::of(&settings(text), None, None);
-        assert_eq!(gate(&policy, 6222), Who::PeersAnd(Vec::new()));
-        assert_eq!(policy.gates.iter().filter(|gate| gate.ports.contains(&6222)).count(), 1);
+        let policy = FirewallPolicy::for_node(&settings(text), None, None);
+        assert_eq!(sources_for_port(&policy, 6222), PortAccess::PeersAndNetworks(Vec::new()));
+        assert_eq!(policy.rules.iter().filter(|rule| rule.ports.contains(&6222)).count(), 1);
     }
 }

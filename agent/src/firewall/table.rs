@@ -9,44 +9,44 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::policy::{Gate, Policy, Who};
+use super::policy::{PortRule, FirewallPolicy, PortAccess};
 
 /// The table's family: both IPv4 and IPv6.
-pub const FAMILY: &str = "inet";
+pub const TABLE_FAMILY: &str = "inet";
 /// Address and port of the cloud metadata service. It serves the machine's user data, which contains secrets.
-const METADATA: (&str, u16) = ("169.254.169.254", 80);
+const METADATA_ENDPOINT: (&str, u16) = ("169.254.169.254", 80);
 
 /// A complete nftables table in normalized form.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Table {
+pub struct NftTable {
     name: String,
     pub(super) objects: Vec<Value>,
 }
 
-impl Table {
+impl NftTable {
     /// Builds the table `name` that enforces `policy`.
-    pub fn of(name: &str, policy: &Policy) -> Self {
-        let mut objects = vec![set(name, "peers4", policy, false), set(name, "peers6", policy, true)];
+    pub fn from_policy(name: &str, policy: &FirewallPolicy) -> Self {
+        let mut objects = vec![peer_set(name, "peers4", policy, false), peer_set(name, "peers6", policy, true)];
         for hook in ["input", "output", "forward"] {
-            objects.push(json!({"chain": {"family": FAMILY, "table": name, "name": hook, "type": "filter",
+            objects.push(json!({"chain": {"family": TABLE_FAMILY, "table": name, "name": hook, "type": "filter",
                 "hook": hook, "prio": 0, "policy": "accept"}}));
         }
-        let here = matches("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
-        objects.push(rule(name, "input", "loopback", vec![here], "accept"));
-        for gate in &policy.gates {
-            objects.extend(gate_rules(name, gate));
+        let from_loopback = match_expr("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
+        objects.push(rule(name, "input", "loopback", vec![from_loopback], "accept"));
+        for port_rule in &policy.rules {
+            objects.extend(render_port_rule(name, port_rule));
         }
-        let (address, port) = METADATA;
+        let (address, port) = METADATA_ENDPOINT;
         let metadata = vec![
-            matches("==", &payload("ip", "daddr"), &json!(address)),
-            matches("==", &payload("tcp", "dport"), &json!(port)),
+            match_expr("==", &payload("ip", "daddr"), &json!(address)),
+            match_expr("==", &payload("tcp", "dport"), &json!(port)),
         ];
-        let stranger = matches("!=", &json!({"meta": {"key": "skuid"}}), &json!(0));
-        let strangers = metadata.iter().cloned().chain([stranger]).collect();
-        objects.push(rule(name, "output", "metadata service: root only", strangers, "drop"));
+        let not_root = match_expr("!=", &json!({"meta": {"key": "skuid"}}), &json!(0));
+        let non_root_conditions = metadata.iter().cloned().chain([not_root]).collect();
+        objects.push(rule(name, "output", "metadata service: root only", non_root_conditions, "drop"));
         // Packets from containers and virtual machines on this host are forwarded and have no local user id.
         objects.push(rule(name, "forward", "metadata service: no containers or VMs", metadata, "drop"));
-        Self { name: name.to_owned(), objects: canonical(objects) }
+        Self { name: name.to_owned(), objects: normalize_objects(objects) }
     }
 
     /// Parses the table `name` from the output of `nft -j list`. Returns `None` if the output has no such table.
@@ -58,16 +58,16 @@ impl Table {
             let Some((kind, inner)) = object.as_object().and_then(|object| object.iter().next()) else {
                 continue;
             };
-            found |= kind == "table" && inner["name"] == name && inner["family"] == FAMILY;
-            if inner["table"] == name && inner["family"] == FAMILY {
+            found |= kind == "table" && inner["name"] == name && inner["family"] == TABLE_FAMILY;
+            if inner["table"] == name && inner["family"] == TABLE_FAMILY {
                 objects.push(object.clone());
             }
         }
-        Ok(found.then(|| Self { name: name.to_owned(), objects: canonical(objects) }))
+        Ok(found.then(|| Self { name: name.to_owned(), objects: normalize_objects(objects) }))
     }
 
     /// Returns the number of rules in the table.
-    pub fn rules(&self) -> usize {
+    pub fn rule_count(&self) -> usize {
         self.objects.iter().filter(|object| object.get("rule").is_some()).count()
     }
 
@@ -78,33 +78,33 @@ impl Table {
     }
 
     /// Returns a transaction that atomically replaces any table of the same name with this one.
-    pub fn transaction(&self) -> String {
+    pub fn replace_transaction(&self) -> String {
         let objects = self.objects.iter().map(|object| json!({"add": object}));
         let commands: Vec<_> =
-            replaced(&self.name).into_iter().chain([add_table(&self.name)]).chain(objects).collect();
+            delete_commands(&self.name).into_iter().chain([add_table(&self.name)]).chain(objects).collect();
         json!({"nftables": commands}).to_string()
     }
 }
 
 /// Returns a transaction that deletes the table `name`. It also succeeds if the table does not exist.
-pub fn removal(name: &str) -> String {
-    json!({"nftables": replaced(name)}).to_string()
+pub fn delete_transaction(name: &str) -> String {
+    json!({"nftables": delete_commands(name)}).to_string()
 }
 
 /// Returns the commands that delete a table. They add it first, because deleting a missing table fails.
-fn replaced(name: &str) -> [Value; 2] {
-    [add_table(name), json!({"delete": {"table": {"family": FAMILY, "name": name}}})]
+fn delete_commands(name: &str) -> [Value; 2] {
+    [add_table(name), json!({"delete": {"table": {"family": TABLE_FAMILY, "name": name}}})]
 }
 
 fn add_table(name: &str) -> Value {
-    json!({"add": {"table": {"family": FAMILY, "name": name}}})
+    json!({"add": {"table": {"family": TABLE_FAMILY, "name": name}}})
 }
 
-fn set(table: &str, name: &str, policy: &Policy, v6: bool) -> Value {
+fn peer_set(table: &str, name: &str, policy: &FirewallPolicy, v6: bool) -> Value {
     let kind = if v6 { "ipv6_addr" } else { "ipv4_addr" };
     let peers: Vec<_> =
         policy.peers.iter().filter(|ip| ip.is_ipv6() == v6).map(ToString::to_string).collect();
-    let mut set = json!({"family": FAMILY, "table": table, "name": name, "type": kind});
+    let mut set = json!({"family": TABLE_FAMILY, "table": table, "name": name, "type": kind});
     if !peers.is_empty() {
         set["elem"] = json!(peers);
     }
@@ -113,26 +113,26 @@ fn set(table: &str, name: &str, policy: &Policy, v6: bool) -> Value {
 
 /// Returns the rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open to all
 /// get no rules.
-fn gate_rules(table: &str, gate: &Gate) -> Vec<Value> {
-    let ports = || matches("==", &payload("tcp", "dport"), &json!({"set": gate.ports}));
-    let rule = |who: Option<Value>, verdict| {
-        let expr = [Some(ports()), who].into_iter().flatten().collect();
-        rule(table, "input", gate.name, expr, verdict)
+fn render_port_rule(table: &str, port_rule: &PortRule) -> Vec<Value> {
+    let ports = || match_expr("==", &payload("tcp", "dport"), &json!({"set": port_rule.ports}));
+    let rule = |source: Option<Value>, verdict| {
+        let expr = [Some(ports()), source].into_iter().flatten().collect();
+        rule(table, "input", port_rule.name, expr, verdict)
     };
-    let nets = match &gate.who {
-        Who::Anyone => return Vec::new(),
-        Who::Nobody => return vec![rule(None, "drop")],
-        Who::PeersAnd(nets) => nets,
+    let nets = match &port_rule.sources {
+        PortAccess::Any => return Vec::new(),
+        PortAccess::LoopbackOnly => return vec![rule(None, "drop")],
+        PortAccess::PeersAndNetworks(nets) => nets,
     };
     let peers = [("ip", "@peers4"), ("ip6", "@peers6")];
-    let peers = peers.map(|(protocol, set)| matches("==", &payload(protocol, "saddr"), &json!(set)));
-    let accepted = peers.into_iter().chain(nets.iter().map(from_net));
-    let mut rules: Vec<_> = accepted.map(|who| rule(Some(who), "accept")).collect();
+    let peers = peers.map(|(protocol, set)| match_expr("==", &payload(protocol, "saddr"), &json!(set)));
+    let accepted = peers.into_iter().chain(nets.iter().map(match_source_network));
+    let mut rules: Vec<_> = accepted.map(|source| rule(Some(source), "accept")).collect();
     rules.push(rule(None, "drop"));
     rules
 }
 
-fn from_net(net: &IpNet) -> Value {
+fn match_source_network(net: &IpNet) -> Value {
     let protocol = if net.addr().is_ipv4() { "ip" } else { "ip6" };
     let address = net.network().to_string();
     let right = if net.prefix_len() == net.max_prefix_len() {
@@ -140,26 +140,26 @@ fn from_net(net: &IpNet) -> Value {
     } else {
         json!({"prefix": {"addr": address, "len": net.prefix_len()}})
     };
-    matches("==", &payload(protocol, "saddr"), &right)
+    match_expr("==", &payload(protocol, "saddr"), &right)
 }
 
 fn rule(table: &str, chain: &str, comment: &str, mut expr: Vec<Value>, verdict: &str) -> Value {
     expr.push(json!({verdict: null}));
-    json!({"rule": {"family": FAMILY, "table": table, "chain": chain, "comment": comment, "expr": expr}})
+    json!({"rule": {"family": TABLE_FAMILY, "table": table, "chain": chain, "comment": comment, "expr": expr}})
 }
 
 fn payload(protocol: &str, field: &str) -> Value {
     json!({"payload": {"protocol": protocol, "field": field}})
 }
 
-fn matches(op: &str, left: &Value, right: &Value) -> Value {
+fn match_expr(op: &str, left: &Value, right: &Value) -> Value {
     json!({"match": {"op": op, "left": left, "right": right}})
 }
 
 /// Normalizes the objects and sorts them: sets, chains, rules, then any other kind. Rules keep their order within a
 /// chain.
-fn canonical(objects: Vec<Value>) -> Vec<Value> {
-    let mut objects: Vec<Value> = objects.into_iter().map(plain).collect();
+fn normalize_objects(objects: Vec<Value>) -> Vec<Value> {
+    let mut objects: Vec<Value> = objects.into_iter().map(normalize_value).collect();
     objects.sort_by_cached_key(|object| {
         let rank = ["set", "chain", "rule"].iter().position(|kind| object.get(kind).is_some()).unwrap_or(3);
         let inner = object.as_object().and_then(|object| object.values().next()).unwrap_or(&Value::Null);
@@ -170,11 +170,11 @@ fn canonical(objects: Vec<Value>) -> Vec<Value> {
 }
 
 /// Normalizes a value: removes handles, sorts unordered lists and rewrites addresses in canonical form.
-fn plain(value: Value) -> Value {
+fn normalize_value(value: Value) -> Value {
     match value {
         Value::Object(map) => {
-            let kept = map.into_iter().filter(|(key, _)| key != "handle");
-            let mut map: serde_json::Map<_, _> = kept.map(|(key, value)| (key, plain(value))).collect();
+            let entries = map.into_iter().filter(|(key, _)| key != "handle");
+            let mut map: serde_json::Map<_, _> = entries.map(|(key, value)| (key, normalize_value(value))).collect();
             for key in ["elem", "set"] {
                 if let Some(Value::Array(list)) = map.get_mut(key) {
                     list.sort_by_cached_key(Value::to_string);
@@ -186,7 +186,7 @@ fn plain(value: Value) -> Value {
                 _ => Value::Object(map),
             }
         }
-        Value::Array(list) => list.into_iter().map(plain).collect(),
+        Value::Array(list) => list.into_iter().map(normalize_value).collect(),
         Value::String(text) => {
             let ip = text.parse::<IpAddr>();
             Value::String(ip.map_or(text, |ip| ip.to_string()))

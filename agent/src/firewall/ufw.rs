@@ -9,10 +9,10 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::policy::{Policy, Who};
+use super::policy::{FirewallPolicy, PortAccess};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Rule {
+pub struct UfwRule {
     pub ports: BTreeSet<u16>,
     /// The source network, or `None` for any source.
     pub from: Option<IpNet>,
@@ -20,58 +20,58 @@ pub struct Rule {
 
 /// The rules to add to and delete from ufw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Plan {
-    pub add: BTreeSet<Rule>,
+pub struct UfwPlan {
+    pub add: BTreeSet<UfwRule>,
     /// The agent's rules that must be deleted.
-    pub delete: BTreeSet<Rule>,
+    pub delete: BTreeSet<UfwRule>,
 }
 
 /// The current rules of ufw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct UfwRules {
     /// Rules that have the agent's comment.
-    pub ours: BTreeSet<Rule>,
+    pub managed: BTreeSet<UfwRule>,
     /// Rules that do not have the agent's comment.
-    pub others: BTreeSet<Rule>,
+    pub unmanaged: BTreeSet<UfwRule>,
 }
 
-impl Standing {
+impl UfwRules {
     /// Parses the text of `user.rules` and `user6.rules`. Rules with the comment `tag` belong to the agent.
     pub fn parse(text: &str, tag: &str) -> Self {
         let comment = const_hex::encode(tag);
-        let mut standing = Self::default();
+        let mut observed = Self::default();
         for line in text.lines() {
-            let Some((rule, said)) = line.strip_prefix("### tuple ### ").and_then(parse) else { continue };
-            let list = if said == Some(comment.as_str()) { &mut standing.ours } else { &mut standing.others };
+            let Some((rule, rule_comment)) = line.strip_prefix("### tuple ### ").and_then(parse_tuple) else { continue };
+            let list = if rule_comment == Some(comment.as_str()) { &mut observed.managed } else { &mut observed.unmanaged };
             list.insert(rule);
         }
-        standing
+        observed
     }
 
     /// Returns the changes that add the missing rules of `desired` and delete all other rules of the agent.
-    pub fn plan(&self, wanted: &BTreeSet<Rule>) -> Plan {
-        let add = wanted.iter().filter(|rule| !self.ours.contains(rule) && !self.others.contains(rule));
-        Plan { add: add.cloned().collect(), delete: self.ours.difference(wanted).cloned().collect() }
+    pub fn plan(&self, desired: &BTreeSet<UfwRule>) -> UfwPlan {
+        let add = desired.iter().filter(|rule| !self.managed.contains(rule) && !self.unmanaged.contains(rule));
+        UfwPlan { add: add.cloned().collect(), delete: self.managed.difference(desired).cloned().collect() }
     }
 }
 
-impl Plan {
+impl UfwPlan {
     pub fn is_empty(&self) -> bool {
         self.add.is_empty() && self.delete.is_empty()
     }
 
     /// Returns the arguments of each `ufw` command to run. Additions come before deletions.
     pub fn commands(&self, tag: &str) -> Vec<Vec<String>> {
-        let words = |text: String| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
-        let add = self.add.iter().map(|rule| words(format!("{} comment {tag}", rule.words())));
-        let delete = self.delete.iter().map(|rule| words(format!("delete {}", rule.words())));
+        let split_args = |text: String| text.split(' ').map(str::to_owned).collect::<Vec<_>>();
+        let add = self.add.iter().map(|rule| split_args(format!("{} comment {tag}", rule.to_ufw_syntax())));
+        let delete = self.delete.iter().map(|rule| split_args(format!("delete {}", rule.to_ufw_syntax())));
         add.chain(delete).collect()
     }
 }
 
-impl Rule {
+impl UfwRule {
     /// Formats the rule in ufw syntax. Only numbers and addresses are interpolated.
-    fn words(&self) -> String {
+    fn to_ufw_syntax(&self) -> String {
         let ports: Vec<_> = self.ports.iter().map(ToString::to_string).collect();
         let from = self.from.map_or_else(|| "any".to_owned(), |net| net.to_string());
         format!("allow proto tcp from {from} to any port {}", ports.join(","))
@@ -79,17 +79,17 @@ impl Rule {
 }
 
 /// Returns the ufw rules that allow the sources which `policy` allows.
-pub fn wanted(policy: &Policy) -> BTreeSet<Rule> {
+pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
     let mut rules = BTreeSet::new();
-    for gate in &policy.gates {
-        let from: Vec<_> = match &gate.who {
-            Who::Anyone => vec![None],
-            Who::Nobody => Vec::new(),
-            Who::PeersAnd(nets) => {
+    for port_rule in &policy.rules {
+        let from: Vec<_> = match &port_rule.sources {
+            PortAccess::Any => vec![None],
+            PortAccess::LoopbackOnly => Vec::new(),
+            PortAccess::PeersAndNetworks(nets) => {
                 policy.peers.iter().map(|ip| IpNet::from(*ip)).chain(nets.iter().copied()).map(Some).collect()
             }
         };
-        rules.extend(from.into_iter().map(|from| Rule { ports: gate.ports.clone(), from }));
+        rules.extend(from.into_iter().map(|from| UfwRule { ports: port_rule.ports.clone(), from }));
     }
     rules
 }
@@ -99,9 +99,9 @@ pub fn wanted(policy: &Policy) -> BTreeSet<Rule> {
 ///
 /// Returns `None` for a form of rule that the agent does not create. ufw stores a rule for any source twice, once per
 /// IP family. Either line counts as the rule.
-fn parse(tuple: &str) -> Option<(Rule, Option<&str>)> {
-    let words: Vec<_> = tuple.split_whitespace().collect();
-    let ["allow", "tcp", ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = words.as_slice() else {
+fn parse_tuple(tuple: &str) -> Option<(UfwRule, Option<&str>)> {
+    let fields: Vec<_> = tuple.split_whitespace().collect();
+    let ["allow", "tcp", ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = fields.as_slice() else {
         return None;
     };
     let ports = ports.split(',').map(str::parse).collect::<Result<_, _>>().ok()?;
@@ -110,7 +110,7 @@ fn parse(tuple: &str) -> Option<(Rule, Option<&str>)> {
         net => Some(net.parse().ok().or_else(|| Some(net.parse::<IpAddr>().ok()?.into()))?),
     };
     let comment = rest.first().and_then(|word| word.strip_prefix("comment="));
-    Some((Rule { ports, from }, comment))
+    Some((UfwRule { ports, from }, comment))
 }
 
 #[cfg(test)]
@@ -122,7 +122,7 @@ mod tests {
 
     const TAG: &str = "forest_agent_ab";
     /// A rule file as written by ufw 0.36.2.
-    const RULES: &str = "*filter
+    const RULES_FILE: &str = "*filter
 ### RULES ###
 
 ### tuple ### deny any 77 0.0.0.0/0 any 0.0.0.0/0 in
@@ -136,26 +136,26 @@ mod tests {
 ### tuple ### allow tcp 6222 ::/0 any ::/0 in comment=78
 ";
 
-    fn rule(ports: &[u16], from: &str) -> Rule {
-        Rule { ports: ports.iter().copied().collect(), from: from.parse().ok() }
+    fn rule(ports: &[u16], from: &str) -> UfwRule {
+        UfwRule { ports: ports.iter().copied().collect(), from: from.parse().ok() }
     }
 
     #[test]
     fn parse_separates_agent_rules_from_third_party_rules() {
-        let standing = Standing::parse(RULES, TAG);
+        let observed = UfwRules::parse(RULES_FILE, TAG);
         let ours = [rule(&[8222, 8223], "10.0.0.0/8"), rule(&[6222, 6223], "fd00::7/128")];
-        assert_eq!(standing.ours, BTreeSet::from(ours));
-        assert_eq!(standing.others, BTreeSet::from([rule(&[6222], "any")]));
-        assert_eq!(Standing::parse(RULES, "forest_agent_a").ours, BTreeSet::new());
+        assert_eq!(observed.managed, BTreeSet::from(ours));
+        assert_eq!(observed.unmanaged, BTreeSet::from([rule(&[6222], "any")]));
+        assert_eq!(UfwRules::parse(RULES_FILE, "forest_agent_a").managed, BTreeSet::new());
     }
 
     #[test]
     fn plan_neither_adds_nor_deletes_a_rule_that_the_operator_created() {
-        let standing = Standing::parse(RULES, TAG);
-        let wanted = BTreeSet::from([rule(&[6222], "any"), rule(&[6222, 6223], "fd00::8/128")]);
-        let plan = standing.plan(&wanted);
+        let observed = UfwRules::parse(RULES_FILE, TAG);
+        let desired = BTreeSet::from([rule(&[6222], "any"), rule(&[6222, 6223], "fd00::8/128")]);
+        let plan = observed.plan(&desired);
         let commands = plan.commands(TAG);
-        let lines: Vec<_> = commands.iter().map(|words| words.join(" ")).collect();
+        let lines: Vec<_> = commands.iter().map(|args| args.join(" ")).collect();
         assert_eq!(
             lines,
             [
@@ -164,7 +164,7 @@ mod tests {
                 "delete allow proto tcp from 10.0.0.0/8 to any port 8222,8223",
             ]
         );
-        assert_eq!(standing.plan(&BTreeSet::new()).add, BTreeSet::new());
+        assert_eq!(observed.plan(&BTreeSet::new()).add, BTreeSet::new());
     }
 
     proptest! {
@@ -174,17 +174,17 @@ mod tests {
             let nodes: Vec<_> =
                 peers.iter().enumerate().map(|(n, ip)| (format!("n-{n}"), ip.to_string())).collect();
             let nodes: Vec<_> = nodes.iter().map(|(id, ip)| (id.as_str(), ip.as_str())).collect();
-            let policy = Policy::of(&settings(""), Some(&registry(&nodes)), None);
-            let wanted = wanted(&policy);
-            prop_assert!(wanted.iter().all(|rule| rule.ports.is_subset(&policy.ports())));
+            let policy = FirewallPolicy::for_node(&settings(""), Some(&registry(&nodes)), None);
+            let desired = desired_rules(&policy);
+            prop_assert!(desired.iter().all(|rule| rule.ports.is_subset(&policy.ports())));
             for peer in &policy.peers {
-                let reaches = |rule: &Rule| {
+                let allows_peer = |rule: &UfwRule| {
                     rule.ports.contains(&6222) && rule.from.is_none_or(|net| net.contains(peer))
                 };
-                prop_assert!(wanted.iter().any(reaches), "{peer}");
+                prop_assert!(desired.iter().any(allows_peer), "{peer}");
             }
-            let standing = Standing { ours: wanted.clone(), ..Standing::default() };
-            prop_assert!(standing.plan(&wanted).is_empty());
+            let observed = UfwRules { managed: desired.clone(), ..UfwRules::default() };
+            prop_assert!(observed.plan(&desired).is_empty());
         }
     }
 }

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The proxy runs on its own thread, so that heavy traffic cannot delay the agent. It listens only while NimsForest
-//! runs. [`Release`] frees the port before another process is started in its place.
+//! runs. [`PortReleaseHandle`] frees the port before another process is started in its place.
 
 mod carry;
 mod port;
@@ -22,68 +22,68 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use self::port::{Limits, Port};
-use crate::node::Snapshot;
+use self::port::{ProxyLimits, ProxyListener};
+use crate::node::NodeSnapshot;
 
 /// The reason why the proxy cannot accept clients. It is `None` if the proxy works or has no target.
-pub type Trouble = watch::Receiver<Option<Arc<str>>>;
+pub type ProxyErrorReceiver = watch::Receiver<Option<Arc<str>>>;
 
-type Orders = mpsc::UnboundedReceiver<oneshot::Sender<()>>;
+type ReleaseRequests = mpsc::UnboundedReceiver<oneshot::Sender<()>>;
 
 #[derive(Debug)]
-pub struct Forwarder {
+pub struct ClientProxy {
     thread: JoinHandle<()>,
-    orders: mpsc::UnboundedSender<oneshot::Sender<()>>,
-    trouble: Trouble,
+    release_tx: mpsc::UnboundedSender<oneshot::Sender<()>>,
+    listen_error: ProxyErrorReceiver,
 }
 
 /// Handle for making the proxy release its port.
 #[derive(Debug, Clone)]
-pub struct Release(mpsc::UnboundedSender<oneshot::Sender<()>>);
+pub struct PortReleaseHandle(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
-impl Forwarder {
+impl ClientProxy {
     /// Starts the proxy thread, which relays from `listen` to the target in the latest snapshot until `stop` is
     /// cancelled.
     pub fn start(
         listen: SocketAddr,
-        snapshots: watch::Receiver<Arc<Snapshot>>,
+        snapshots: watch::Receiver<Arc<NodeSnapshot>>,
         stop: CancellationToken,
     ) -> io::Result<Self> {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let (orders, inbox) = mpsc::unbounded_channel();
-        let (complain, trouble) = watch::channel(None);
-        let port = Port { listen, limits: Limits::of_process(), trouble: complain };
+        let (release_tx, release_rx) = mpsc::unbounded_channel();
+        let (error_tx, listen_error) = watch::channel(None);
+        let listener = ProxyListener { listen, limits: ProxyLimits::for_current_process(), error_tx: error_tx };
         let thread = std::thread::Builder::new().name("clients".to_owned()).spawn(move || {
             runtime.block_on(async {
                 tokio::select! {
-                    () = keep(&port, snapshots, inbox) => {}
+                    () = run_proxy(&listener, snapshots, release_rx) => {}
                     () = stop.cancelled() => {}
                 }
             });
         })?;
-        Ok(Self { thread, orders, trouble })
+        Ok(Self { thread, release_tx, listen_error })
     }
 
     /// Returns a handle for making the proxy release its port.
-    pub fn release(&self) -> Release {
-        Release(self.orders.clone())
+    pub fn release_handle(&self) -> PortReleaseHandle {
+        PortReleaseHandle(self.release_tx.clone())
     }
 
-    pub fn trouble(&self) -> Trouble {
-        self.trouble.clone()
+    pub fn listen_error(&self) -> ProxyErrorReceiver {
+        self.listen_error.clone()
     }
 
     /// Waits for the proxy thread to exit, which it does as soon as `stop` is cancelled.
-    pub async fn stopped(self) {
+    pub async fn join(self) {
         // A panic has already been printed, and the thread has ended either way.
         let _ = tokio::task::spawn_blocking(|| self.thread.join()).await;
     }
 }
 
-impl Release {
+impl PortReleaseHandle {
     /// Blocks until the proxy has closed its port, which takes no longer than one of its tasks runs. The port stays
     /// closed until a new NimsForest process accepts clients.
-    pub fn wait(&self) {
+    pub fn release_blocking(&self) {
         let (done, released) = oneshot::channel();
         // A proxy that has exited holds no port.
         if self.0.send(done).is_ok() {
@@ -93,23 +93,23 @@ impl Release {
 }
 
 /// Runs the proxy, listening whenever there is a target. Returns when the reconciler exits.
-async fn keep(port: &Port, mut snapshots: watch::Receiver<Arc<Snapshot>>, mut orders: Orders) {
+async fn run_proxy(listener: &ProxyListener, mut snapshots: watch::Receiver<Arc<NodeSnapshot>>, mut release_rx: ReleaseRequests) {
     // Pid for which the port was released. It is ignored even if a stale snapshot still names it.
     let mut released = None;
     loop {
-        let told = snapshots.borrow_and_update().onward;
-        let onward = told.filter(|onward| Some(onward.pid) != released);
+        let published = snapshots.borrow_and_update().proxy_target;
+        let target = published.filter(|target| Some(target.pid) != released);
         // `select!` drops the forwarding future before it runs a branch, so the port is closed by then.
-        let order = tokio::select! {
-            never = port.forward(onward) => match never {},
-            changed = snapshots.wait_for(|snapshot| snapshot.onward != told) => match changed {
+        let request = tokio::select! {
+            never = listener.forward(target) => match never {},
+            changed = snapshots.wait_for(|snapshot| snapshot.proxy_target != published) => match changed {
                 Ok(_) => None,
                 Err(_) => return,
             },
-            order = orders.recv() => order,
+            request = release_rx.recv() => request,
         };
-        if let Some(done) = order {
-            released = told.map(|onward| onward.pid).or(released);
+        if let Some(done) = request {
+            released = published.map(|target| target.pid).or(released);
             // The requester may no longer be waiting.
             let _ = done.send(());
         }

@@ -12,69 +12,69 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::carry::{Patience, carry};
-use crate::node::Onward;
+use super::carry::{RelayTimeouts, relay};
+use crate::node::ProxyTarget;
 
 /// Listen backlog.
-const WAITING: u32 = 1024;
+const LISTEN_BACKLOG: u32 = 1024;
 /// Interval between attempts to bind a port that is in use.
-const RETRY: Duration = Duration::from_millis(250);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Delay after a failed accept, which usually means a temporary shortage of resources.
-const PAUSE: Duration = Duration::from_millis(500);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The error that a NATS server sends at its connection limit. Clients recognize it.
-const FULL: &[u8] = b"-ERR 'maximum connections exceeded'\r\n";
+const MAX_CONNECTIONS_ERROR: &[u8] = b"-ERR 'maximum connections exceeded'\r\n";
 
 /// Limits of the listener.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(super) struct ProxyLimits {
     /// Maximum number of concurrent connections. Each uses two file descriptors, and buffers only data in flight.
-    pub(super) connections: usize,
+    pub(super) max_connections: usize,
     /// Timeouts of each connection.
-    pub(super) patience: Patience,
+    pub(super) timeouts: RelayTimeouts,
 }
 
-impl Limits {
+impl ProxyLimits {
     /// Returns the limits for a process with at most `descriptors` open files. Three quarters of them are left for
     /// other uses.
-    fn with(descriptors: u64) -> Self {
-        let connections = usize::try_from(descriptors / 8).unwrap_or(usize::MAX).clamp(1, 2048);
-        Self { connections, patience: Patience::default() }
+    fn for_fd_limit(descriptors: u64) -> Self {
+        let max_connections = usize::try_from(descriptors / 8).unwrap_or(usize::MAX).clamp(1, 2048);
+        Self { max_connections, timeouts: RelayTimeouts::default() }
     }
 
     /// Returns the limits for this process, derived from `RLIMIT_NOFILE`.
-    pub(super) fn of_process() -> Self {
-        Self::with(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+    pub(super) fn for_current_process() -> Self {
+        Self::for_fd_limit(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
 }
 
 /// The port to which clients connect.
 #[derive(Debug)]
-pub(super) struct Port {
+pub(super) struct ProxyListener {
     pub(super) listen: SocketAddr,
-    pub(super) limits: Limits,
-    pub(super) trouble: watch::Sender<Option<Arc<str>>>,
+    pub(super) limits: ProxyLimits,
+    pub(super) error_tx: watch::Sender<Option<Arc<str>>>,
 }
 
-impl Port {
+impl ProxyListener {
     /// Accepts clients and relays them to `target` indefinitely. Dropping the future closes the port and all
     /// connections.
-    pub(super) async fn forward(&self, onward: Option<Onward>) -> Infallible {
-        let Some(onward) = onward else {
-            self.trouble.send_if_modified(|trouble| trouble.take().is_some());
+    pub(super) async fn forward(&self, target: Option<ProxyTarget>) -> Infallible {
+        let Some(target) = target else {
+            self.error_tx.send_if_modified(|error| error.take().is_some());
             return std::future::pending().await;
         };
-        let listener = self.open().await;
-        tracing::info!(listen = %self.listen, upstream = %onward.at, "proxying clients to NimsForest");
-        self.trouble.send_replace(None);
-        let mut guests = JoinSet::new();
+        let listener = self.bind_with_retry().await;
+        tracing::info!(listen = %self.listen, upstream = %target.address, "proxying clients to NimsForest");
+        self.error_tx.send_replace(None);
+        let mut connections = JoinSet::new();
         loop {
             tokio::select! {
-                taken = listener.accept() => match taken {
-                    Ok((client, _)) if guests.len() >= self.limits.connections => refuse(&client),
+                accepted = listener.accept() => match accepted {
+                    Ok((client, _)) if connections.len() >= self.limits.max_connections => reject_client(&client),
                     Ok((client, from)) => {
-                        let patience = self.limits.patience;
-                        guests.spawn(async move {
-                            if let Err(err) = serve(client, onward.at, patience).await {
+                        let timeouts = self.limits.timeouts;
+                        connections.spawn(async move {
+                            if let Err(err) = serve_client(client, target.address, timeouts).await {
                                 tracing::debug!(client = %from, %err, "proxied connection failed");
                             }
                         });
@@ -83,54 +83,54 @@ impl Port {
                     Err(err) if err.kind() == io::ErrorKind::ConnectionAborted => {}
                     Err(err) => {
                         tracing::warn!(listen = %self.listen, %err, "failed to accept a client; retrying");
-                        sleep(PAUSE).await;
+                        sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
-                Some(_) = guests.join_next() => {}
+                Some(_) = connections.join_next() => {}
             }
         }
     }
 
     /// Binds the port, retrying until it succeeds.
-    async fn open(&self) -> TcpListener {
+    async fn bind_with_retry(&self) -> TcpListener {
         loop {
-            match listen(self.listen) {
+            match bind_listener(self.listen) {
                 Ok(listener) => return listener,
                 Err(err) => {
-                    let why: Arc<str> = format!("{} (listen.client): {err}", self.listen).into();
-                    let is_news = self.trouble.send_if_modified(|trouble| {
-                        let is_news = trouble.as_ref() != Some(&why);
-                        *trouble = Some(Arc::clone(&why));
-                        is_news
+                    let cause: Arc<str> = format!("{} (listen.client): {err}", self.listen).into();
+                    let changed = self.error_tx.send_if_modified(|error| {
+                        let changed = error.as_ref() != Some(&cause);
+                        *error = Some(Arc::clone(&cause));
+                        changed
                     });
-                    if is_news {
-                        tracing::warn!(error = %why, "failed to bind the client port; retrying");
+                    if changed {
+                        tracing::warn!(error = %cause, "failed to bind the client port; retrying");
                     }
                 }
             }
-            sleep(RETRY).await;
+            sleep(BIND_RETRY_INTERVAL).await;
         }
     }
 }
 
-fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+fn bind_listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     // Earlier connections may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(WAITING)
+    socket.listen(LISTEN_BACKLOG)
 }
 
-fn refuse(client: &TcpStream) {
+fn reject_client(client: &TcpStream) {
     // If the write fails, the client just sees the connection close.
-    let _ = client.try_write(FULL);
+    let _ = client.try_write(MAX_CONNECTIONS_ERROR);
 }
 
-async fn serve(mut client: TcpStream, engine: SocketAddr, patience: Patience) -> io::Result<()> {
-    let connected = tokio::time::timeout(patience.connect, TcpStream::connect(engine)).await;
+async fn serve_client(mut client: TcpStream, engine: SocketAddr, timeouts: RelayTimeouts) -> io::Result<()> {
+    let connected = tokio::time::timeout(timeouts.connect, TcpStream::connect(engine)).await;
     let mut engine = connected.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??;
     client.set_nodelay(true)?;
     engine.set_nodelay(true)?;
     rustix::net::sockopt::set_socket_keepalive(&client, true)?;
-    carry(&mut client, &mut engine, patience).await
+    relay(&mut client, &mut engine, timeouts).await
 }

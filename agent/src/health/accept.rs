@@ -21,41 +21,41 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::guests::{Guests, Places, Room};
-use super::patience::{Patience, Patient};
-use super::tls::{HANDSHAKE, Tls};
+use super::guests::{ConnLimiter, ConnLimits, AdmitDecision};
+use super::patience::{ConnTimeouts, TimeoutStream};
+use super::tls::{TLS_HANDSHAKE_BYTE, TlsAcceptorCache};
 
 /// Maximum size of a request head, in bytes.
-const HEAD: usize = 16 << 10;
+const MAX_REQUEST_HEAD_BYTES: usize = 16 << 10;
 
 /// Listen backlog. The kernel may cap it at a lower value.
-const WAITING: u32 = 4096;
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Delay after an accept error that may be a temporary shortage of resources.
-const PAUSE: Duration = Duration::from_secs(1);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Connection limits and timeouts of the port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Limits {
-    places: Places,
-    patience: Patience,
+pub(super) struct ListenerLimits {
+    connections: ConnLimits,
+    timeouts: ConnTimeouts,
 }
 
-impl Limits {
+impl ListenerLimits {
     /// Returns the limits for a process that may open `descriptors` descriptors. At least half are reserved for the
     /// engine, the share and the registry, however many clients request `/health`.
-    fn with(descriptors: u64) -> Self {
+    fn for_descriptor_limit(descriptors: u64) -> Self {
         let half = usize::try_from(descriptors / 2).unwrap_or(usize::MAX);
         Self {
-            places: Places { all: half.clamp(1, 256), each: 32 },
-            patience: Patience { request: Duration::from_secs(5), idle: Duration::from_secs(30) },
+            connections: ConnLimits { max_total: half.clamp(1, 256), max_per_address: 32 },
+            timeouts: ConnTimeouts { request: Duration::from_secs(5), idle: Duration::from_secs(30) },
         }
     }
 
     /// Returns the limits for this process's descriptor limit.
-    pub(super) fn of_process() -> Self {
+    pub(super) fn for_process() -> Self {
         // `None` means unlimited.
-        Self::with(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
+        Self::for_descriptor_limit(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
 }
 
@@ -65,111 +65,111 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
     // Connections of the previous agent may still be in `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
-    socket.listen(WAITING)
+    socket.listen(LISTEN_BACKLOG)
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
-pub(super) async fn accept(listener: TcpListener, app: Router, tls: Tls, limits: Limits) -> Infallible {
-    let mut port = Port::new(limits, app, tls);
+pub(super) async fn accept(listener: TcpListener, app: Router, tls: TlsAcceptorCache, limits: ListenerLimits) -> Infallible {
+    let mut connections = ConnectionTasks::new(limits, app, tls);
     loop {
         tokio::select! {
-            taken = listener.accept() => match taken {
-                Ok((stream, from)) => port.take(stream, from).await,
-                Err(err) if is_of_the_caller(&err) => {}
+            accepted = listener.accept() => match accepted {
+                Ok((stream, peer)) => connections.admit(stream, peer).await,
+                Err(err) if is_client_disconnect(&err) => {}
                 Err(err) => {
                     tracing::warn!(%err, "failed to accept a connection on the health port; retrying");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
-            Some(ended) = port.tasks.join_next_with_id() => port.ended(ended),
+            Some(finished) = connections.tasks.join_next_with_id() => connections.remove_finished(finished),
         }
     }
 }
 
 /// Returns whether an accept error means that the client disconnected before it was accepted.
-fn is_of_the_caller(err: &io::Error) -> bool {
+fn is_client_disconnect(err: &io::Error) -> bool {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset};
     matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
 /// The open connections and the tasks that serve them.
-struct Port {
-    guests: Guests<Id>,
+struct ConnectionTasks {
+    limiter: ConnLimiter<Id>,
     handles: HashMap<Id, AbortHandle>,
     tasks: JoinSet<()>,
-    limits: Limits,
+    limits: ListenerLimits,
     app: Router,
-    tls: Tls,
+    tls: TlsAcceptorCache,
 }
 
-impl Port {
-    fn new(limits: Limits, app: Router, tls: Tls) -> Self {
-        let guests = Guests::new(limits.places);
-        Self { guests, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
+impl ConnectionTasks {
+    fn new(limits: ListenerLimits, app: Router, tls: TlsAcceptorCache) -> Self {
+        let limiter = ConnLimiter::new(limits.connections);
+        Self { limiter, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
     }
 
     /// Serves a new connection, closing another one if a limit is reached.
-    async fn take(&mut self, stream: TcpStream, from: SocketAddr) {
-        while let Some(ended) = self.tasks.try_join_next_with_id() {
-            self.ended(ended);
+    async fn admit(&mut self, stream: TcpStream, peer: SocketAddr) {
+        while let Some(finished) = self.tasks.try_join_next_with_id() {
+            self.remove_finished(finished);
         }
-        match self.guests.room(from.ip()) {
-            Room::Free => {}
-            Room::InPlaceOf(other) => {
-                if let Some(handle) = self.handles.get(&other) {
+        match self.limiter.decide(peer.ip()) {
+            AdmitDecision::Admit => {}
+            AdmitDecision::Evict(evicted) => {
+                if let Some(handle) = self.handles.get(&evicted) {
                     handle.abort();
                 }
-                self.guests.leave(other);
+                self.limiter.remove(evicted);
             }
         }
         // Wait until the evicted connection has released its descriptor.
-        while self.tasks.len() >= self.limits.places.all {
-            let Some(ended) = self.tasks.join_next_with_id().await else { break };
-            self.ended(ended);
+        while self.tasks.len() >= self.limits.connections.max_total {
+            let Some(finished) = self.tasks.join_next_with_id().await else { break };
+            self.remove_finished(finished);
         }
         let handle =
-            self.tasks.spawn(serve(stream, from, self.app.clone(), self.tls.clone(), self.limits.patience));
-        self.guests.enter(handle.id(), from.ip());
+            self.tasks.spawn(serve_connection(stream, peer, self.app.clone(), self.tls.clone(), self.limits.timeouts));
+        self.limiter.insert(handle.id(), peer.ip());
         self.handles.insert(handle.id(), handle);
     }
 
-    fn ended(&mut self, ended: Result<(Id, ()), JoinError>) {
-        let id = ended.map_or_else(|err| err.id(), |(id, ())| id);
-        self.guests.leave(id);
+    fn remove_finished(&mut self, finished: Result<(Id, ()), JoinError>) {
+        let id = finished.map_or_else(|err| err.id(), |(id, ())| id);
+        self.limiter.remove(id);
         self.handles.remove(&id);
     }
 }
 
-async fn serve(stream: TcpStream, from: SocketAddr, app: Router, tls: Tls, patience: Patience) {
-    let mut first = [0];
+async fn serve_connection(stream: TcpStream, peer: SocketAddr, app: Router, tls: TlsAcceptorCache, timeouts: ConnTimeouts) {
+    let mut first_byte = [0];
     // A client that sends nothing gets the idle timeout.
-    let begins = timeout(patience.idle, stream.peek(&mut first)).await;
-    if !matches!(begins, Ok(Ok(1))) {
+    let peek_result = timeout(timeouts.idle, stream.peek(&mut first_byte)).await;
+    if !matches!(peek_result, Ok(Ok(1))) {
         return;
     }
-    let stream = Patient::new(stream, patience);
-    if first != [HANDSHAKE] {
-        return speak(stream, from, app).await;
+    let stream = TimeoutStream::new(stream, timeouts);
+    if first_byte != [TLS_HANDSHAKE_BYTE] {
+        return serve_http(stream, peer, app).await;
     }
-    let Some(acceptor) = tls.acceptor() else { return };
+    let Some(acceptor) = tls.current_acceptor() else { return };
     match acceptor.accept(stream).await {
-        Ok(stream) => speak(stream, from, app).await,
-        Err(err) => tracing::trace!(peer = %from, %err, "TLS handshake failed on the health port"),
+        Ok(stream) => serve_http(stream, peer, app).await,
+        Err(err) => tracing::trace!(peer = %peer, %err, "TLS handshake failed on the health port"),
     }
 }
 
-async fn speak(stream: impl AsyncRead + AsyncWrite + Unpin, from: SocketAddr, app: Router) {
+async fn serve_http(stream: impl AsyncRead + AsyncWrite + Unpin, peer: SocketAddr, app: Router) {
     let app = TowerToHyperService::new(app);
     let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(ConnectInfo(from));
+        request.extensions_mut().insert(ConnectInfo(peer));
         app.call(request)
     });
     let mut http = http1::Builder::new();
     // Disable hyper's header timeout, because it includes idle time. The stream wrapper times the two separately.
-    http.max_buf_size(HEAD).header_read_timeout(None);
-    let served = http.serve_connection(TokioIo::new(stream), service).await;
-    if let Err(err) = served {
-        tracing::trace!(peer = %from, %err, "connection to the health port failed");
+    http.max_buf_size(MAX_REQUEST_HEAD_BYTES).header_read_timeout(None);
+    let result = http.serve_connection(TokioIo::new(stream), service).await;
+    if let Err(err) = result {
+        tracing::trace!(peer = %peer, %err, "connection to the health port failed");
     }
 }
 

@@ -2,160 +2,160 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use axum::routing::get;
-use forest_core::authority::{Authority, LIFETIME};
+use forest_core::authority::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
 use jiff::Timestamp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::*;
-use crate::jetstream::monitor::install_crypto;
+use crate::jetstream::monitor::install_crypto_provider;
 
 /// A timeout that only a hung test reaches.
-const HANG: Duration = Duration::from_secs(60);
-const ASK: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
+const GET_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 
 /// A test server with configurable limits and timeouts.
-struct Served {
-    at: SocketAddr,
+struct TestServer {
+    address: SocketAddr,
     task: tokio::task::JoinHandle<Infallible>,
 }
 
-impl Served {
-    async fn new(all: usize, each: usize, patience: Patience) -> Self {
-        Self::certified(all, each, patience, "/nowhere".into()).await
+impl TestServer {
+    async fn new(max_total: usize, max_per_address: usize, patience: ConnTimeouts) -> Self {
+        Self::with_certificate(max_total, max_per_address, patience, "/nowhere".into()).await
     }
 
     /// Starts a server that uses the certificate in the given file.
-    async fn certified(all: usize, each: usize, patience: Patience, certificate: PathBuf) -> Self {
+    async fn with_certificate(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts, certificate: PathBuf) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let at = listener.local_addr().unwrap();
+        let address = listener.local_addr().unwrap();
         let app = Router::new()
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
-        let limits = Limits { places: Places { all, each }, patience };
-        Self { at, task: tokio::spawn(accept(listener, app, Tls::new(certificate), limits)) }
+        let limits = ListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
+        Self { address, task: tokio::spawn(accept(listener, app, TlsAcceptorCache::new(certificate), limits)) }
     }
 
-    async fn from(&self, last: u8) -> TcpStream {
+    async fn connect_from(&self, last_octet: u8) -> TcpStream {
         let socket = TcpSocket::new_v4().unwrap();
-        socket.bind((Ipv4Addr::new(127, 0, 0, last), 0).into()).unwrap();
-        socket.connect(self.at).await.unwrap()
+        socket.bind((Ipv4Addr::new(127, 0, 0, last_octet), 0).into()).unwrap();
+        socket.connect(self.address).await.unwrap()
     }
 }
 
-impl Drop for Served {
+impl Drop for TestServer {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-fn patience(request: Duration, idle: Duration) -> Patience {
-    Patience { request, idle }
+fn connection_timeouts(request: Duration, idle: Duration) -> ConnTimeouts {
+    ConnTimeouts { request, idle }
 }
 
 /// Reads until the server closes or resets the connection.
-async fn rest(mut stream: TcpStream) -> String {
+async fn read_until_closed(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
-    let _ = timeout(HANG, stream.read_to_end(&mut bytes)).await.expect("the server should close the connection");
+    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("the server should close the connection");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// Sends one request and returns the response, leaving the connection open.
-async fn asked(stream: &mut TcpStream) -> String {
-    stream.write_all(ASK).await.unwrap();
+async fn send_request(stream: &mut TcpStream) -> String {
+    stream.write_all(GET_REQUEST).await.unwrap();
     let mut bytes = [0; 1024];
-    let count = timeout(HANG, stream.read(&mut bytes)).await.expect("the server should respond").unwrap();
+    let count = timeout(TEST_TIMEOUT, stream.read(&mut bytes)).await.expect("the server should respond").unwrap();
     String::from_utf8_lossy(&bytes[..count]).into_owned()
 }
 
 #[tokio::test]
 async fn connection_serves_multiple_requests_and_exposes_the_client_address() {
-    let port = Served::new(4, 4, patience(HANG, HANG)).await;
-    let mut stream = port.from(7).await;
+    let server = TestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let mut stream = server.connect_from(7).await;
     for _ in 0..3 {
-        let answer = asked(&mut stream).await;
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("127.0.0.7:"), "{answer}");
+        let response = send_request(&mut stream).await;
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("127.0.0.7:"), "{response}");
     }
 }
 
 #[tokio::test]
 async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
-    install_crypto();
+    install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
     let (file, forest, now) = (dir.path().join("routes.pem"), "grove".parse().unwrap(), Timestamp::now());
-    let [ours, others] = [1, 2].map(|_| Authority::generate(&forest, now).unwrap());
-    let port = Served::certified(9, 9, patience(HANG, HANG), file.clone()).await;
-    let asked_by = async |authority: &Authority| {
-        let root = reqwest::Certificate::from_pem(authority.certificate.as_bytes()).unwrap();
-        let client = reqwest::Client::builder().no_proxy().tls_certs_only([root]).resolve("n1", port.at);
-        client.build().unwrap().get(format!("https://n1:{}/", port.at.port())).send().await
+    let [forest_ca, foreign_ca] = [1, 2].map(|_| CertificateAuthority::generate(&forest, now).unwrap());
+    let server = TestServer::with_certificate(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), file.clone()).await;
+    let get_with_ca = async |ca: &CertificateAuthority| {
+        let root = reqwest::Certificate::from_pem(ca.certificate.as_bytes()).unwrap();
+        let client = reqwest::Client::builder().no_proxy().tls_certs_only([root]).resolve("n1", server.address);
+        client.build().unwrap().get(format!("https://n1:{}/", server.address.port())).send().await
     };
-    asked_by(&ours).await.expect_err("TLS should fail before a certificate exists");
-    let made = ours.issue(&forest, &"n1".parse().unwrap(), &[], now, LIFETIME).unwrap();
-    std::fs::write(&file, made.certificate + made.key.expose()).unwrap();
-    assert!(asked_by(&ours).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
-    asked_by(&others).await.expect_err("another forest's CA should reject the certificate");
-    assert!(asked(&mut port.from(7).await).await.contains("200"), "plain HTTP should still work");
+    get_with_ca(&forest_ca).await.expect_err("TLS should fail before a certificate exists");
+    let issued = forest_ca.issue(&forest, &"n1".parse().unwrap(), &[], now, DEFAULT_CERTIFICATE_TTL).unwrap();
+    std::fs::write(&file, issued.certificate + issued.key.expose()).unwrap();
+    assert!(get_with_ca(&forest_ca).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
+    get_with_ca(&foreign_ca).await.expect_err("another forest's CA should reject the certificate");
+    assert!(send_request(&mut server.connect_from(7).await).await.contains("200"), "plain HTTP should still work");
 }
 
 #[tokio::test]
 async fn connection_over_the_limit_evicts_an_older_one() {
-    let port = Served::new(3, 2, patience(HANG, HANG)).await;
-    let (mut first, mut second) = (port.from(1).await, port.from(1).await);
-    assert!(asked(&mut first).await.contains("200") && asked(&mut second).await.contains("200"));
+    let server = TestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let (mut first, mut second) = (server.connect_from(1).await, server.connect_from(1).await);
+    assert!(send_request(&mut first).await.contains("200") && send_request(&mut second).await.contains("200"));
     // The address is at its limit, so its new connection replaces its oldest one.
-    let mut more = port.from(1).await;
-    assert!(asked(&mut more).await.contains("200"));
-    assert_eq!(rest(first).await, "");
-    let mut other = port.from(2).await;
-    assert!(asked(&mut other).await.contains("200"));
+    let mut replacement = server.connect_from(1).await;
+    assert!(send_request(&mut replacement).await.contains("200"));
+    assert_eq!(read_until_closed(first).await, "");
+    let mut other = server.connect_from(2).await;
+    assert!(send_request(&mut other).await.contains("200"));
     // The port is full, so the oldest connection of the busiest address is closed. The others stay open.
-    let mut third = port.from(3).await;
-    assert!(asked(&mut third).await.contains("200"));
-    assert_eq!(rest(second).await, "");
-    assert!(asked(&mut more).await.contains("200") && asked(&mut other).await.contains("200"));
+    let mut third = server.connect_from(3).await;
+    assert!(send_request(&mut third).await.contains("200"));
+    assert_eq!(read_until_closed(second).await, "");
+    assert!(send_request(&mut replacement).await.contains("200") && send_request(&mut other).await.contains("200"));
 }
 
 #[tokio::test]
 async fn partial_requests_and_idle_connections_have_separate_timeouts() {
     // Long enough for a response on a busy machine.
     let (short, long) = (Duration::from_secs(1), Duration::from_millis(400));
-    let port = Served::new(9, 9, patience(short, HANG)).await;
-    let mut half = port.from(1).await;
-    half.write_all(&ASK[..20]).await.unwrap();
-    assert_eq!(rest(half).await, "");
+    let server = TestServer::new(9, 9, connection_timeouts(short, TEST_TIMEOUT)).await;
+    let mut partial = server.connect_from(1).await;
+    partial.write_all(&GET_REQUEST[..20]).await.unwrap();
+    assert_eq!(read_until_closed(partial).await, "");
     // Sending one byte at a time does not extend the timeout.
-    let mut dripping = port.from(1).await;
-    let dripped = timeout(HANG, async {
-        while dripping.write_all(b"x").await.is_ok() {
+    let mut slow_client = server.connect_from(1).await;
+    let slow_writes = timeout(TEST_TIMEOUT, async {
+        while slow_client.write_all(b"x").await.is_ok() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
-    dripped.await.expect("the server should close the connection");
-    let mut patient = port.from(1).await;
+    slow_writes.await.expect("the server should close the connection");
+    let mut idle_client = server.connect_from(1).await;
     tokio::time::sleep(2 * short).await;
-    assert!(asked(&mut patient).await.contains("200"), "an idle connection should outlast the request timeout");
+    assert!(send_request(&mut idle_client).await.contains("200"), "an idle connection should outlast the request timeout");
 
-    let port = Served::new(9, 9, patience(HANG, long)).await;
-    assert_eq!(rest(port.from(1).await).await, "");
+    let server = TestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, long)).await;
+    assert_eq!(read_until_closed(server.connect_from(1).await).await, "");
 }
 
 #[tokio::test]
 async fn oversized_request_head_and_http_2_are_rejected() {
-    let port = Served::new(4, 4, patience(HANG, HANG)).await;
-    let mut large = port.from(1).await;
-    let head = format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(HEAD));
+    let server = TestServer::new(4, 4, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
+    let mut large = server.connect_from(1).await;
+    let head = format!("GET / HTTP/1.1\r\nX: {}", "x".repeat(MAX_REQUEST_HEAD_BYTES));
     large.write_all(head.as_bytes()).await.unwrap();
-    let answer = rest(large).await;
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 431"), "{answer}");
-    let mut newer = port.from(1).await;
-    newer.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
-    let answer = rest(newer).await;
-    assert!(answer.is_empty() || answer.starts_with("HTTP/1.1 4"), "{answer}");
+    let response = read_until_closed(large).await;
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 431"), "{response}");
+    let mut http2_client = server.connect_from(1).await;
+    http2_client.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    let response = read_until_closed(http2_client).await;
+    assert!(response.is_empty() || response.starts_with("HTTP/1.1 4"), "{response}");
 }
 
 #[test]
 fn connection_limit_reserves_half_of_the_descriptors() {
-    let all = |descriptors| Limits::with(descriptors).places.all;
-    assert_eq!([65_536, 1024, 256, 64, 0].map(all), [256, 256, 128, 32, 1]);
-    assert_eq!(all(u64::MAX), 256);
+    let max_total_for = |descriptors| ListenerLimits::for_descriptor_limit(descriptors).connections.max_total;
+    assert_eq!([65_536, 1024, 256, 64, 0].map(max_total_for), [256, 256, 128, 32, 1]);
+    assert_eq!(max_total_for(u64::MAX), 256);
 }

@@ -4,42 +4,42 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use forest_core::health::Status;
+use forest_core::health::HealthStatus;
 use jiff::Timestamp;
 
-use crate::health::{Audience, report};
-use crate::node::Snapshot;
+use crate::health::{CallerTrust, report};
+use crate::node::NodeSnapshot;
 
 /// Lifetime of a cached body. For a given snapshot only the ages change, and they are reported in whole seconds.
-const MOMENT: Duration = Duration::from_millis(100);
+const CACHE_TTL: Duration = Duration::from_millis(100);
 
 /// The most recent response for each audience.
 #[derive(Default)]
-pub(super) struct Answers {
-    trusted: Mutex<Option<Answer>>,
-    stranger: Mutex<Option<Answer>>,
+pub(super) struct ReportCache {
+    trusted: Mutex<Option<CachedReport>>,
+    untrusted: Mutex<Option<CachedReport>>,
 }
 
-struct Answer {
-    of: Arc<Snapshot>,
-    at: Instant,
-    said: (Status, Bytes),
+struct CachedReport {
+    snapshot: Arc<NodeSnapshot>,
+    rendered_at: Instant,
+    response: (HealthStatus, Bytes),
 }
 
-impl Answers {
+impl ReportCache {
     /// Returns the overall status and the JSON report. A cached response is used only for the same snapshot.
-    pub(super) fn of(&self, snapshot: &Arc<Snapshot>, audience: Audience, now: Instant) -> (Status, Bytes) {
-        let last = match audience {
-            Audience::Trusted => &self.trusted,
-            Audience::Stranger => &self.stranger,
+    pub(super) fn get_or_render(&self, snapshot: &Arc<NodeSnapshot>, audience: CallerTrust, now: Instant) -> (HealthStatus, Bytes) {
+        let slot = match audience {
+            CallerTrust::Trusted => &self.trusted,
+            CallerTrust::Untrusted => &self.untrusted,
         };
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-        last.take_if(|answer| !Arc::ptr_eq(&answer.of, snapshot) || now >= answer.at + MOMENT);
-        let anew = || {
-            let report = report(snapshot, audience, now, Timestamp::now());
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        slot.take_if(|cached| !Arc::ptr_eq(&cached.snapshot, snapshot) || now >= cached.rendered_at + CACHE_TTL);
+        let render = || {
+            let report = build_report(snapshot, audience, now, Timestamp::now());
             let body = serde_json::to_vec(&report).unwrap_or_default();
-            Answer { of: Arc::clone(snapshot), at: now, said: (report.status, body.into()) }
+            CachedReport { snapshot: Arc::clone(snapshot), rendered_at: now, response: (report.status, body.into()) }
         };
-        last.get_or_insert_with(anew).said.clone()
+        slot.get_or_insert_with(render).response.clone()
     }
 }

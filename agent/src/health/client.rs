@@ -10,25 +10,25 @@ use serde::Deserialize;
 use crate::node::EventRecord;
 
 /// Request timeout. It is short because the agent responds from memory.
-const DEADLINE: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
-const MAX_ANSWER: usize = 1 << 20;
+const MAX_RESPONSE_BYTES: usize = 1 << 20;
 /// Maximum size in bytes of a `/forest` response.
-const MAX_FOREST: usize = 16 << 20;
+const MAX_FOREST_RESPONSE_BYTES: usize = 16 << 20;
 
 /// Error for a request that got no valid response from an agent. It includes the URL.
 #[derive(Debug, thiserror::Error)]
 #[error("failed to query the agent at {url}: {cause}")]
-pub struct NoAnswer {
+pub struct AgentRequestError {
     url: String,
     cause: String,
     /// Whether the request timed out, as opposed to being refused or getting an invalid response.
-    is_silence: bool,
+    is_timeout: bool,
 }
 
 /// Identity of an agent, as returned by `/livez`.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Identity {
+pub struct AgentIdentity {
     /// Id of the agent's forest.
     pub forest_id: String,
     /// Id of the agent's node.
@@ -44,56 +44,56 @@ pub struct Identity {
 /// Returns the health report of the agent at `address`, whatever its status.
 ///
 /// # Errors
-/// Returns [`NoAnswer`] if no valid report arrives in time.
-pub async fn health(address: SocketAddr) -> Result<HealthReport, NoAnswer> {
-    get(address, "health", MAX_ANSWER).await
+/// Returns [`AgentRequestError`] if no valid report arrives in time.
+pub async fn fetch_health(address: SocketAddr) -> Result<HealthReport, AgentRequestError> {
+    get(address, "health", MAX_RESPONSE_BYTES).await
 }
 
 /// Returns the recent events of the agent at `address`, oldest first.
 ///
 /// # Errors
-/// Returns [`NoAnswer`] if no agent responds in time.
-pub async fn events(address: SocketAddr) -> Result<Vec<EventRecord>, NoAnswer> {
+/// Returns [`AgentRequestError`] if no agent responds in time.
+pub async fn fetch_events(address: SocketAddr) -> Result<Vec<EventRecord>, AgentRequestError> {
     #[derive(Deserialize)]
-    struct Changed {
+    struct EventsResponse {
         events: Vec<EventRecord>,
     }
-    get(address, "events", MAX_ANSWER).await.map(|changed: Changed| changed.events)
+    get(address, "events", MAX_RESPONSE_BYTES).await.map(|response: EventsResponse| response.events)
 }
 
 /// Returns the health reports of all reachable nodes, as collected by the agent at `address`.
 ///
 /// # Errors
-/// Returns [`NoAnswer`] if no agent responds in time.
-pub async fn forest(address: SocketAddr) -> Result<Vec<HealthReport>, NoAnswer> {
+/// Returns [`AgentRequestError`] if no agent responds in time.
+pub async fn fetch_forest_health(address: SocketAddr) -> Result<Vec<HealthReport>, AgentRequestError> {
     #[derive(Deserialize)]
-    struct Whole {
-        nodes: Vec<Member>,
+    struct ForestResponse {
+        nodes: Vec<ForestNode>,
     }
     #[derive(Deserialize)]
-    struct Member {
+    struct ForestNode {
         health: Option<HealthReport>,
     }
-    let whole: Whole = get(address, "forest", MAX_FOREST).await?;
-    Ok(whole.nodes.into_iter().filter_map(|member| member.health).collect())
+    let response: ForestResponse = get(address, "forest", MAX_FOREST_RESPONSE_BYTES).await?;
+    Ok(response.nodes.into_iter().filter_map(|member| member.health).collect())
 }
 
 /// Returns the identity of the agent at `address`.
 ///
 /// # Errors
-/// Returns [`NoAnswer`] if no agent responds in time.
-pub async fn identity(address: SocketAddr) -> Result<Identity, NoAnswer> {
-    get(address, "livez", MAX_ANSWER).await
+/// Returns [`AgentRequestError`] if no agent responds in time.
+pub async fn fetch_identity(address: SocketAddr) -> Result<AgentIdentity, AgentRequestError> {
+    get(address, "livez", MAX_RESPONSE_BYTES).await
 }
 
 /// Returns the address at which this host reaches a server that listens on `listen`.
 #[must_use]
-pub fn local(listen: SocketAddr) -> SocketAddr {
+pub fn local_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         // An agent on `[::]` accepts both families. The IPv4 loopback always exists, but the IPv6 one may not.
         IpAddr::V6(ip) if ip.is_unspecified() => {
-            if bindable(Ipv6Addr::LOCALHOST) {
+            if can_bind(Ipv6Addr::LOCALHOST) {
                 Ipv6Addr::LOCALHOST.into()
             } else {
                 Ipv4Addr::LOCALHOST.into()
@@ -104,7 +104,7 @@ pub fn local(listen: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, listen.port())
 }
 
-fn bindable(ip: Ipv6Addr) -> bool {
+fn can_bind(ip: Ipv6Addr) -> bool {
     std::net::UdpSocket::bind((ip, 0)).is_ok()
 }
 
@@ -113,48 +113,48 @@ fn bindable(ip: Ipv6Addr) -> bool {
 async fn get<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
-    most: usize,
-) -> Result<T, NoAnswer> {
-    match get_once(address, path, most).await {
-        Err(err) if err.is_silence => get_once(address, path, most).await,
-        answer => answer,
+    max_bytes: usize,
+) -> Result<T, AgentRequestError> {
+    match get_once(address, path, max_bytes).await {
+        Err(err) if err.is_timeout => get_once(address, path, max_bytes).await,
+        result => result,
     }
 }
 
 async fn get_once<T: serde::de::DeserializeOwned>(
     address: SocketAddr,
     path: &str,
-    most: usize,
-) -> Result<T, NoAnswer> {
+    max_bytes: usize,
+) -> Result<T, AgentRequestError> {
     let url = format!("http://{address}/{path}");
-    let failed =
-        |err: &reqwest::Error| NoAnswer { url: url.clone(), cause: cause(err), is_silence: err.is_timeout() };
+    let to_error =
+        |err: &reqwest::Error| AgentRequestError { url: url.clone(), cause: root_cause(err), is_timeout: err.is_timeout() };
     let client = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
-        .timeout(DEADLINE)
+        .timeout(REQUEST_TIMEOUT)
         .redirect(reqwest::redirect::Policy::none())
         .build()
-        .map_err(|err| failed(&err))?;
-    let mut response = client.get(&url).send().await.map_err(|err| failed(&err))?;
+        .map_err(|err| to_error(&err))?;
+    let mut response = client.get(&url).send().await.map_err(|err| to_error(&err))?;
     let mut body = Vec::new();
-    while let Some(chunk) = response.chunk().await.map_err(|err| failed(&err))? {
+    while let Some(chunk) = response.chunk().await.map_err(|err| to_error(&err))? {
         body.extend_from_slice(&chunk);
-        if body.len() > most {
-            let cause = format!("the response is not from a forest-agent (larger than {} MiB)", most >> 20);
-            return Err(NoAnswer { url, cause, is_silence: false });
+        if body.len() > max_bytes {
+            let cause = format!("the response is not from a forest-agent (larger than {} MiB)", max_bytes >> 20);
+            return Err(AgentRequestError { url, cause, is_timeout: false });
         }
     }
     serde_json::from_slice(&body).map_err(|err| {
         let cause = format!("the response is not from a forest-agent ({err})");
-        NoAnswer { url: url.clone(), cause, is_silence: false }
+        AgentRequestError { url: url.clone(), cause, is_timeout: false }
     })
 }
 
 /// Returns only the innermost cause, because reqwest's outer errors repeat the URL.
-fn cause(err: &reqwest::Error) -> String {
+fn root_cause(err: &reqwest::Error) -> String {
     if err.is_timeout() {
-        return format!("timed out after {} s", DEADLINE.as_secs());
+        return format!("timed out after {} s", REQUEST_TIMEOUT.as_secs());
     }
     let mut source: &dyn std::error::Error = err;
     while let Some(inner) = source.source() {

@@ -9,68 +9,68 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, Shared};
 use tokio::time::Instant;
 
-use crate::health::Forest;
+use crate::health::ForestHealthSource;
 use crate::node::EventRecord;
 
 /// Time for which the result of a query is reused.
-const FRESH: Duration = Duration::from_secs(1);
+const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// One node's health report and events.
 #[derive(Debug, Clone)]
-pub struct Told {
+pub struct NodeHealth {
     pub report: HealthReport,
     /// The node's recent events, oldest first.
     pub events: Vec<EventRecord>,
 }
 
-/// The response of each node by name, as returned by [`Forest::gather`].
-pub(super) type Gathered = Arc<BTreeMap<String, Option<Told>>>;
+/// The response of each node by name, as returned by [`Forest::query_all_nodes`].
+pub(super) type HealthByNode = Arc<BTreeMap<String, Option<NodeHealth>>>;
 
 /// A shared query that resolves to its completion time and result.
-type Running = Shared<BoxFuture<'static, (Instant, Gathered)>>;
+type SharedQuery = Shared<BoxFuture<'static, (Instant, HealthByNode)>>;
 
 /// Cache that shares one forest query among concurrent callers.
-pub(super) struct Gathering {
-    forest: Arc<dyn Forest>,
-    last: Mutex<Option<Running>>,
+pub(super) struct ForestHealthCache {
+    forest: Arc<dyn ForestHealthSource>,
+    last_query: Mutex<Option<SharedQuery>>,
 }
 
-impl Gathering {
-    pub(super) fn new(forest: Arc<dyn Forest>) -> Self {
-        Self { forest, last: Mutex::default() }
+impl ForestHealthCache {
+    pub(super) fn new(forest: Arc<dyn ForestHealthSource>) -> Self {
+        Self { forest, last_query: Mutex::default() }
     }
 
     /// Returns the result of the query that is in progress or has just completed, or else starts a new one.
-    pub(super) async fn join(&self) -> Gathered {
-        let asked = Instant::now();
+    pub(super) async fn get(&self) -> HealthByNode {
+        let requested_at = Instant::now();
         loop {
-            let (ended, found) = self.current().await;
+            let (finished_at, result) = self.current_query().await;
             // A query that all its callers abandoned appears unfinished until it is awaited again, so its result may be
             // stale.
-            if ended + FRESH > asked {
-                return found;
+            if finished_at + CACHE_TTL > requested_at {
+                return result;
             }
         }
     }
 
-    fn current(&self) -> Running {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
-        let serves = |running: &Running| running.peek().is_none_or(|(ended, _)| ended.elapsed() < FRESH);
-        match last.clone().filter(serves) {
-            Some(running) => running,
-            None => last.insert(self.begin()).clone(),
+    fn current_query(&self) -> SharedQuery {
+        let mut last = self.last_query.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reusable = |query: &SharedQuery| query.peek().is_none_or(|(finished_at, _)| finished_at.elapsed() < CACHE_TTL);
+        match last.clone().filter(is_reusable) {
+            Some(query) => query,
+            None => last.insert(self.start_query()).clone(),
         }
     }
 
     /// Starts a query in its own task, because the caller may disconnect before it completes.
-    fn begin(&self) -> Running {
-        let gathers = self.forest.gather();
-        let gathered = tokio::spawn(async move {
-            let found = gathers.await;
-            (Instant::now(), Arc::new(found))
+    fn start_query(&self) -> SharedQuery {
+        let future = self.forest.query_all_nodes();
+        let task = tokio::spawn(async move {
+            let result = future.await;
+            (Instant::now(), Arc::new(result))
         });
-        let ended = gathered.map(|ended| ended.unwrap_or_else(|_| (Instant::now(), Arc::default())));
-        ended.boxed().shared()
+        let query = task.map(|query| query.unwrap_or_else(|_| (Instant::now(), Arc::default())));
+        query.boxed().shared()
     }
 }
 
@@ -84,10 +84,10 @@ mod tests {
     use super::*;
 
     #[derive(Default)]
-    struct Counting(AtomicU32);
+    struct CountingSource(AtomicU32);
 
-    impl Forest for Counting {
-        fn gather(&self) -> BoxFuture<'static, BTreeMap<String, Option<Told>>> {
+    impl ForestHealthSource for CountingSource {
+        fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
             let count = self.0.fetch_add(1, Ordering::Relaxed) + 1;
             async move {
                 sleep(Duration::from_secs(2)).await;
@@ -99,21 +99,21 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn concurrent_callers_share_one_forest_query() {
-        let gathering = Gathering::new(Arc::new(Counting::default()));
+        let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
         // A caller that gives up leaves its query running for the others.
-        assert!(timeout(Duration::from_secs(1), gathering.join()).await.is_err());
-        let found = join_all((0..500).map(|_| gathering.join())).await;
-        assert!(found.iter().all(|found| found.contains_key("1")));
-        assert!(gathering.join().await.contains_key("1"));
-        sleep(FRESH).await;
-        assert!(gathering.join().await.contains_key("2"), "an expired result should trigger a new query");
+        assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
+        let result = join_all((0..500).map(|_| cache.get())).await;
+        assert!(result.iter().all(|result| result.contains_key("1")));
+        assert!(cache.get().await.contains_key("1"));
+        sleep(CACHE_TTL).await;
+        assert!(cache.get().await.contains_key("2"), "an expired result should trigger a new query");
     }
 
     #[tokio::test(start_paused = true)]
     async fn abandoned_forest_query_is_not_served_from_cache() {
-        let gathering = Gathering::new(Arc::new(Counting::default()));
-        assert!(timeout(Duration::from_secs(1), gathering.join()).await.is_err());
+        let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
+        assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
         sleep(Duration::from_secs(20)).await;
-        assert!(gathering.join().await.contains_key("2"));
+        assert!(cache.get().await.contains_key("2"));
     }
 }

@@ -13,9 +13,9 @@ mod report;
 mod server;
 mod tls;
 
-pub use gathering::Told;
-pub use report::{Audience, passed_on, report};
-pub use server::{Forest, Server};
+pub use gathering::NodeHealth;
+pub use report::{CallerTrust, redact_peer_report, build_report};
+pub use server::{ForestHealthSource, HealthServer};
 
 #[cfg(test)]
-pub(crate) use report::tests::snapshot as some_snapshot;
+pub(crate) use report::tests::healthy_snapshot as test_snapshot;

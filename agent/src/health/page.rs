@@ -7,7 +7,7 @@ mod streams;
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{self, HealthReport, JetStreamReport, PeerReport, Status};
+use forest_core::health::{self, HealthReport, JetStreamReport, PeerReport, HealthStatus};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::node::EventRecord;
@@ -15,102 +15,102 @@ use crate::node::EventRecord;
 const STYLE: &str = include_str!("page/style.css");
 const SCRIPT: &str = include_str!("page/live.js");
 /// Centre of the diagram. The next constant holds the radii of the ring of nodes.
-const MIDDLE: (f64, f64) = (160.0, 120.0);
-const AWAY: (f64, f64) = (110.0, 78.0);
-const RADIUS: f64 = 14.0;
+const DIAGRAM_CENTRE: (f64, f64) = (160.0, 120.0);
+const RING_RADII: (f64, f64) = (110.0, 78.0);
+const NODE_RADIUS: f64 = 14.0;
 /// Maximum number of nodes for which routes are labelled with their latency, because more labels would overlap. Also
 /// limits the latencies listed per node.
-const ROUTES_TOLD: usize = 5;
+const MAX_LATENCY_LABELS: usize = 5;
 /// Number of events shown, newest first.
-const EVENTS: usize = 30;
+const MAX_EVENTS: usize = 30;
 
 /// Column headings of the node table.
-const HEADS: [&str; 9] =
+const NODE_TABLE_HEADINGS: [&str; 9] =
     ["node", "health", "server", "CPU", "CPU, last hour", "memory", "clients", "stored", "certificate expires"];
 
 /// The data that the page shows.
-pub(super) struct Page<'a> {
+pub(super) struct StatusPage<'a> {
     pub(super) forest: &'a str,
     /// The node that serves the page.
     pub(super) node: &'a str,
-    pub(super) status: Status,
+    pub(super) status: HealthStatus,
     /// Health report of each node, or `None` if the node did not respond in time.
     pub(super) nodes: &'a BTreeMap<String, Option<HealthReport>>,
     /// Recent events, each with the name of its node.
     pub(super) events: &'a [(&'a str, EventRecord)],
 }
 
-impl Page<'_> {
+impl StatusPage<'_> {
     /// Renders the document. `nonce` is the Content Security Policy nonce for the inline style and script.
     pub(super) fn render(&self, nonce: &str) -> Markup {
-        let word = word(Some(self.status));
+        let label = status_label(Some(self.status));
         html! {
             (DOCTYPE)
             html lang="en" {
                 head {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
-                    title { (self.forest) ": " (word) }
+                    title { (self.forest) ": " (label) }
                     style nonce=(nonce) { (PreEscaped(STYLE)) }
                 }
                 body {
                     p #offline role="status" { (self.node) " is not responding. The data below may be out of date." }
-                    (self.content(word))
+                    (self.render_main(label))
                     script nonce=(nonce) { (PreEscaped(SCRIPT)) }
                 }
             }
         }
     }
 
-    fn content(&self, verdict: &str) -> Markup {
+    fn render_main(&self, label: &str) -> Markup {
         html! {
             main {
-                h1 { (self.forest) ": " span class=(verdict) { (verdict) } }
+                h1 { (self.forest) ": " span class=(label) { (label) } }
                 p .muted { "as seen from " (self.node) }
-                div .parts { (self.picture()) (self.table()) }
-                (streams::table(self.forest, self.nodes))
+                div .parts { (self.render_diagram()) (self.render_node_table()) }
+                (streams::render_table(self.forest, self.nodes))
                 h2 { "Health checks by node" }
-                @for (node, report) in self.nodes { (self.checks(node, report.as_ref())) }
-                @if !self.events.is_empty() { (self.history()) }
+                @for (node, report) in self.nodes { (self.render_checks(node, report.as_ref())) }
+                @if !self.events.is_empty() { (self.render_events()) }
             }
         }
     }
 
     /// Draws the nodes in a ring, with the routes between their servers.
-    fn picture(&self) -> Markup {
-        let places: BTreeMap<&str, (f64, f64)> = self
+    fn render_diagram(&self) -> Markup {
+        let positions: BTreeMap<&str, (f64, f64)> = self
             .nodes
             .keys()
             .enumerate()
-            .map(|(n, node)| (node.as_str(), place(n, self.nodes.len())))
+            .map(|(n, node)| (node.as_str(), node_position(n, self.nodes.len())))
             .collect();
-        let leader = self.leader();
-        let said = format!(
+        let leader = self.meta_leader();
+        let description = format!(
             "{} nodes; {}",
-            places.len(),
+            positions.len(),
             leader.map_or("no meta leader".to_owned(), |it| format!("{it} is the meta leader"))
         );
         html! {
-            svg viewBox="0 0 320 250" role="img" aria-label=(said) {
+            svg viewBox="0 0 320 250" role="img" aria-label=(description) {
                 @for route in self.routes() {
-                    @if let (Some(from), Some(to)) = (places.get(route.one), places.get(route.other)) {
-                        line .(if route.stands { "route" } else { "route-down" })
-                            x1=(whole(from.0)) y1=(whole(from.1)) x2=(whole(to.0)) y2=(whole(to.1)) {}
-                        @if let Some(rtt) = route.rtt_ms && route.stands && places.len() <= ROUTES_TOLD {
-                            text .rtt x=(whole(f64::midpoint(from.0, to.0))) y=(whole(f64::midpoint(from.1, to.1) + 3.0)) {
-                                (milliseconds(rtt))
+                    @if let (Some(from), Some(to)) = (positions.get(route.first), positions.get(route.second)) {
+                        line .(if route.is_up { "route" } else { "route-down" })
+                            x1=(format_coordinate(from.0)) y1=(format_coordinate(from.1)) x2=(format_coordinate(to.0)) y2=(format_coordinate(to.1)) {}
+                        @if let Some(rtt) = route.rtt_ms && route.is_up && positions.len() <= MAX_LATENCY_LABELS {
+                            text .rtt x=(format_coordinate(f64::midpoint(from.0, to.0))) y=(format_coordinate(f64::midpoint(from.1, to.1) + 3.0)) {
+                                (format_millis(rtt))
                             }
                         }
                     }
                 }
                 @for (node, report) in self.nodes {
-                    @let (x, y) = places[node.as_str()];
-                    g .(word(report.as_ref().map(|report| report.status))) {
-                        circle .node cx=(whole(x)) cy=(whole(y)) r=(whole(RADIUS)) {}
+                    @let (x, y) = positions[node.as_str()];
+                    g .(status_label(report.as_ref().map(|report| report.status))) {
+                        circle .node cx=(format_coordinate(x)) cy=(format_coordinate(y)) r=(format_coordinate(NODE_RADIUS)) {}
                         @if leader == Some(node.as_str()) {
-                            circle .leader cx=(whole(x)) cy=(whole(y)) r=(whole(RADIUS + 5.0)) {}
+                            circle .leader cx=(format_coordinate(x)) cy=(format_coordinate(y)) r=(format_coordinate(NODE_RADIUS + 5.0)) {}
                         }
-                        text x=(whole(x)) y=(whole(y + RADIUS + 18.0)) { (short(node, self.forest)) }
+                        text x=(format_coordinate(x)) y=(format_coordinate(y + NODE_RADIUS + 18.0)) { (short_node_name(node, self.forest)) }
                     }
                 }
             }
@@ -118,7 +118,7 @@ impl Page<'_> {
     }
 
     /// Returns one route per pair of nodes. A route is up unless either node reports it down.
-    fn routes(&self) -> Vec<Route<'_>> {
+    fn routes(&self) -> Vec<RouteEdge<'_>> {
         let mut routes = BTreeMap::new();
         for (node, report) in self.nodes {
             let peers = report
@@ -126,42 +126,42 @@ impl Page<'_> {
                 .flat_map(|report| report.checks.iter())
                 .filter_map(|(_, check)| check.peers.as_ref());
             for peer in peers.flatten() {
-                let (one, other) = (node.as_str().min(&peer.node_id), node.as_str().max(&peer.node_id));
-                let unseen = Route { one, other, stands: true, rtt_ms: None };
-                let route = routes.entry((one, other)).or_insert(unseen);
-                route.stands &= peer.route;
+                let (first, second) = (node.as_str().min(&peer.node_id), node.as_str().max(&peer.node_id));
+                let new_route = RouteEdge { first, second, is_up: true, rtt_ms: None };
+                let route = routes.entry((first, second)).or_insert(new_route);
+                route.is_up &= peer.route;
                 route.rtt_ms = route.rtt_ms.or(peer.rtt_ms);
             }
         }
         routes.into_values().collect()
     }
 
-    fn leader(&self) -> Option<&str> {
+    fn meta_leader(&self) -> Option<&str> {
         self.nodes.values().flatten().find_map(|report| report.leader.as_deref())
     }
 
-    fn table(&self) -> Markup {
-        let leader = self.leader();
+    fn render_node_table(&self) -> Markup {
+        let leader = self.meta_leader();
         html! {
             div .scrollable tabindex="0" {
                 table {
                     caption { "Nodes" }
-                    thead { tr { @for head in HEADS { th scope="col" { (head) } } } }
+                    thead { tr { @for head in NODE_TABLE_HEADINGS { th scope="col" { (head) } } } }
                     tbody {
                         @for (node, report) in self.nodes {
-                            @let status = word(report.as_ref().map(|report| report.status));
+                            @let status = status_label(report.as_ref().map(|report| report.status));
                             tr {
-                                th scope="row" { (short(node, self.forest)) (duties(report.as_ref(), leader == Some(node.as_str()))) }
+                                th scope="row" { (short_node_name(node, self.forest)) (render_roles(report.as_ref(), leader == Some(node.as_str()))) }
                                 td class=(status) { (status) }
-                                @if let Some(HealthReport { engine, load, cpu_hour, jetstream, certificate, .. }) = report {
+                                @if let Some(HealthReport { engine, load, cpu_history, jetstream, certificate, .. }) = report {
                                     td { (engine.version.as_deref().unwrap_or("-")) }
-                                    td { (measured(load.cpu_percent, " %")) }
-                                    td { (curve(cpu_hour)) }
-                                    td { (measured(load.mem_mb, " MB")) }
+                                    td { (format_measurement(load.cpu_percent, " %")) }
+                                    td { (render_cpu_sparkline(cpu_history)) }
+                                    td { (format_measurement(load.mem_mb, " MB")) }
                                     td { (load.connections.map_or("-".to_owned(), |count| count.to_string())) }
-                                    td { (jetstream.as_ref().map_or("-".to_owned(), JetStreamReport::stored)) }
-                                    td { (certificate.as_ref().and_then(|it| it.until.get(..10)).unwrap_or("-")) }
-                                } @else { td colspan=(HEADS.len() - 2) { "no response" } }
+                                    td { (jetstream.as_ref().map_or("-".to_owned(), JetStreamReport::format_storage_usage)) }
+                                    td { (certificate.as_ref().and_then(|it| it.not_after.get(..10)).unwrap_or("-")) }
+                                } @else { td colspan=(NODE_TABLE_HEADINGS.len() - 2) { "no response" } }
                             }
                         }
                     }
@@ -171,20 +171,20 @@ impl Page<'_> {
     }
 
     /// Renders all checks of a node. The section is expanded unless the node passes.
-    fn checks(&self, node: &str, report: Option<&HealthReport>) -> Markup {
+    fn render_checks(&self, node: &str, report: Option<&HealthReport>) -> Markup {
         let status = report.map(|report| report.status);
         html! {
-            details id={ "node-" (node) } open[status != Some(Status::Pass)] {
-                summary { span .status .(word(status)) { (word(status)) } " " (node) }
+            details id={ "node-" (node) } open[status != Some(HealthStatus::Pass)] {
+                summary { span .status .(status_label(status)) { (status_label(status)) } " " (node) }
                 @if let Some(report) = report {
                     p .muted { "forest-agent " (report.release_id) }
                     ul {
                         @for (name, check) in report.checks.iter() {
                             li {
-                                span class=(word(Some(check.status))) { (word(Some(check.status))) } " " (name)
+                                span class=(status_label(Some(check.status))) { (status_label(Some(check.status))) } " " (name)
                                 @if let Some(reason) = &check.reason { " (" (reason) ")" }
                                 @if !check.output.is_empty() { ": " (check.output) }
-                                (latencies(check.peers.as_deref().unwrap_or_default(), self.forest))
+                                (render_latencies(check.peers.as_deref().unwrap_or_default(), self.forest))
                             }
                         }
                         @for note in &report.notes { li { "note: " (note.output) } }
@@ -196,16 +196,16 @@ impl Page<'_> {
         }
     }
 
-    fn history(&self) -> Markup {
+    fn render_events(&self) -> Markup {
         let mut events: Vec<_> = self.events.iter().collect();
-        events.sort_by(|(_, one), (_, other)| other.time.cmp(&one.time));
+        events.sort_by(|(_, first), (_, second)| second.time.cmp(&first.time));
         html! {
             details #events {
                 summary { "Recent events" }
                 ol {
-                    @for (node, event) in events.into_iter().take(EVENTS) {
+                    @for (node, event) in events.into_iter().take(MAX_EVENTS) {
                         li {
-                            time datetime=(event.time) { (event.time) } " " (short(node, self.forest)) " " (event.step) " " span class=(event.status) { (event.status) }
+                            time datetime=(event.time) { (event.time) } " " (short_node_name(node, self.forest)) " " (event.step) " " span class=(event.status) { (event.status) }
                             @if let Some(reason) = &event.reason { " (" (reason.as_str()) ")" }
                             @if !event.message.is_empty() { ": " (event.message) }
                         }
@@ -217,65 +217,65 @@ impl Page<'_> {
 }
 
 /// A route between two nodes, which are ordered by name.
-struct Route<'a> {
-    one: &'a str,
-    other: &'a str,
-    stands: bool,
+struct RouteEdge<'a> {
+    first: &'a str,
+    second: &'a str,
+    is_up: bool,
     /// Round-trip time in milliseconds.
     rtt_ms: Option<f64>,
 }
 
 /// Renders a node's roles in parentheses.
-fn duties(report: Option<&HealthReport>, leads: bool) -> Markup {
-    let duties = health::duties(report, leads);
-    html! { @if !duties.is_empty() { " " span .muted { "(" (duties.join(", ")) ")" } } }
+fn render_roles(report: Option<&HealthReport>, is_leader: bool) -> Markup {
+    let roles = health::role_labels(report, is_leader);
+    html! { @if !roles.is_empty() { " " span .muted { "(" (roles.join(", ")) ")" } } }
 }
 
 /// Renders the round-trip times to the peers, highest first.
-fn latencies(peers: &[PeerReport], forest: &str) -> Markup {
-    let mut known: Vec<_> = peers.iter().filter_map(|peer| Some((peer.rtt_ms?, &peer.node_id))).collect();
-    known.sort_by(|one, other| other.0.total_cmp(&one.0));
-    let told: Vec<_> = known
+fn render_latencies(peers: &[PeerReport], forest: &str) -> Markup {
+    let mut measured: Vec<_> = peers.iter().filter_map(|peer| Some((peer.rtt_ms?, &peer.node_id))).collect();
+    measured.sort_by(|first, second| second.0.total_cmp(&first.0));
+    let labels: Vec<_> = measured
         .iter()
-        .take(ROUTES_TOLD)
-        .map(|(rtt, node)| format!("{} {}", short(node, forest), milliseconds(*rtt)))
+        .take(MAX_LATENCY_LABELS)
+        .map(|(rtt, node)| format!("{} {}", short_node_name(node, forest), format_millis(*rtt)))
         .collect();
-    html! { @if !told.is_empty() { "; round-trip times: " (told.join(", ")) } }
+    html! { @if !labels.is_empty() { "; round-trip times: " (labels.join(", ")) } }
 }
 
-fn milliseconds(rtt: f64) -> String {
+fn format_millis(rtt: f64) -> String {
     if rtt < 0.05 { "<0.1 ms".to_owned() } else { format!("{rtt:.1} ms") }
 }
 
 /// Returns the position of the `n`th of `count` nodes. The first is at the top.
-fn place(n: usize, count: usize) -> (f64, f64) {
+fn node_position(n: usize, count: usize) -> (f64, f64) {
     if count < 2 {
-        return MIDDLE;
+        return DIAGRAM_CENTRE;
     }
     #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
     let angle = std::f64::consts::TAU * (n as f64 / count as f64 - 0.25);
-    (MIDDLE.0 + AWAY.0 * angle.cos(), MIDDLE.1 + AWAY.1 * angle.sin())
+    (DIAGRAM_CENTRE.0 + RING_RADII.0 * angle.cos(), DIAGRAM_CENTRE.1 + RING_RADII.1 * angle.sin())
 }
 
-fn whole(length: f64) -> String {
+fn format_coordinate(length: f64) -> String {
     format!("{length:.0}")
 }
 
-fn measured(value: Option<f64>, unit: &str) -> String {
+fn format_measurement(value: Option<f64>, unit: &str) -> String {
     value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}{unit}"))
 }
 
 /// Renders the last hour of CPU load as a sparkline with one point per minute. The scale goes up to the busiest minute,
 /// and at least to one full core.
-fn curve(minutes: &[u16]) -> Markup {
-    let most = minutes.iter().copied().max().unwrap_or_default();
-    let height = |load: u16| 15.0 - 14.0 * f64::from(load) / f64::from(most.max(100));
-    let begins = 60usize.saturating_sub(minutes.len());
+fn render_cpu_sparkline(minutes: &[u16]) -> Markup {
+    let peak = minutes.iter().copied().max().unwrap_or_default();
+    let height = |load: u16| 15.0 - 14.0 * f64::from(load) / f64::from(peak.max(100));
+    let first_minute = 60usize.saturating_sub(minutes.len());
     let points: Vec<_> =
-        minutes.iter().enumerate().map(|(n, load)| format!("{},{:.1}", begins + n, height(*load))).collect();
+        minutes.iter().enumerate().map(|(n, load)| format!("{},{:.1}", first_minute + n, height(*load))).collect();
     html! {
         @if minutes.len() < 2 { "-" } @else {
-            svg .curve viewBox="0 0 60 16" role="img" aria-label={ "CPU peaked at " (most) " % in the last " (minutes.len()) " minutes" } {
+            svg .curve viewBox="0 0 60 16" role="img" aria-label={ "CPU peaked at " (peak) " % in the last " (minutes.len()) " minutes" } {
                 polyline points=(points.join(" ")) {}
             }
         }
@@ -283,16 +283,16 @@ fn curve(minutes: &[u16]) -> Markup {
 }
 
 /// Strips the forest prefix from a node name: `grove-node-1` in forest `grove` becomes `node-1`.
-fn short<'a>(node: &'a str, forest: &str) -> &'a str {
+fn short_node_name<'a>(node: &'a str, forest: &str) -> &'a str {
     node.strip_prefix(forest).and_then(|rest| rest.strip_prefix('-')).unwrap_or(node)
 }
 
 /// Returns the label of a status, which is also its CSS class.
-fn word(status: Option<Status>) -> &'static str {
+fn status_label(status: Option<HealthStatus>) -> &'static str {
     match status {
-        Some(Status::Pass) => "pass",
-        Some(Status::Warn) => "warn",
-        Some(Status::Fail) => "fail",
+        Some(HealthStatus::Pass) => "pass",
+        Some(HealthStatus::Warn) => "warn",
+        Some(HealthStatus::Fail) => "fail",
         None => "unreachable",
     }
 }
@@ -301,37 +301,37 @@ fn word(status: Option<Status>) -> &'static str {
 mod tests {
     use std::time::Instant;
 
-    use forest_core::health::{CopyReport, StreamReport};
+    use forest_core::health::{ReplicaReport, StreamReport};
     use jiff::Timestamp;
 
     use super::*;
-    use crate::health::{Audience, report, some_snapshot};
+    use crate::health::{CallerTrust, report, test_snapshot};
 
-    fn page(nodes: &BTreeMap<String, Option<HealthReport>>, events: &[(&str, EventRecord)]) -> String {
-        let page = Page { forest: "grove", node: "grove-node-1", status: Status::Warn, nodes, events };
+    fn render_page(nodes: &BTreeMap<String, Option<HealthReport>>, events: &[(&str, EventRecord)]) -> String {
+        let page = StatusPage { forest: "grove", node: "grove-node-1", status: HealthStatus::Warn, nodes, events };
         page.render("n0nce").into_string()
     }
 
-    fn well() -> HealthReport {
+    fn healthy_report() -> HealthReport {
         let now = Instant::now();
-        let report = report(&some_snapshot(now), Audience::Trusted, now, Timestamp::UNIX_EPOCH);
-        HealthReport { cpu_hour: vec![0, 130, 50], ..report }
+        let report = build_report(&test_snapshot(now), CallerTrust::Trusted, now, Timestamp::UNIX_EPOCH);
+        HealthReport { cpu_history: vec![0, 130, 50], ..report }
     }
 
-    fn stream(name: &str, leader: Option<&str>) -> StreamReport {
-        let copies = vec![CopyReport { node_id: "grove-node-2".to_owned(), current: false, lag: 12 }];
+    fn stream_report(name: &str, leader: Option<&str>) -> StreamReport {
+        let replicas = vec![ReplicaReport { node_id: "grove-node-2".to_owned(), current: false, lag: 12 }];
         StreamReport {
             name: name.to_owned(),
             leader: leader.map(str::to_owned),
-            copies,
+            replicas,
             ..StreamReport::default()
         }
     }
 
     #[test]
     fn page_shows_every_node_and_expands_unreachable_ones() {
-        let nodes = [("grove-node-1".to_owned(), Some(well())), ("grove-node-2".to_owned(), None)].into();
-        let page = page(&nodes, &[]);
+        let nodes = [("grove-node-1".to_owned(), Some(healthy_report())), ("grove-node-2".to_owned(), None)].into();
+        let page = render_page(&nodes, &[]);
         assert!(page.contains("id=\"node-grove-node-2\" open"), "{page}");
         assert!(!page.contains("id=\"node-grove-node-1\" open"), "{page}");
         assert!(page.contains("class=\"route\""), "{page}");
@@ -345,36 +345,36 @@ mod tests {
 
     #[test]
     fn page_escapes_all_text_from_nodes() {
-        let evil = "</style><script>alert(1)</script>\" onload=\"x";
-        let mut report = well();
-        report.notes.push(health::Note {
-            reason: forest_core::reason::Reason::RoutesInClear.into(),
-            output: evil.to_owned(),
+        let injection = "</style><script>alert(1)</script>\" onload=\"x";
+        let mut report = healthy_report();
+        report.notes.push(health::HealthNote {
+            reason: forest_core::reason::Reason::RoutesUnencrypted.into(),
+            output: injection.to_owned(),
         });
-        report.engine.version = Some(evil.to_owned());
-        let details = vec![stream(evil, Some(evil))];
+        report.engine.version = Some(injection.to_owned());
+        let details = vec![stream_report(injection, Some(injection))];
         report.jetstream = Some(JetStreamReport { details, ..JetStreamReport::default() });
         let event = EventRecord {
-            time: evil.to_owned(),
-            step: evil.to_owned(),
-            status: evil.to_owned(),
+            time: injection.to_owned(),
+            step: injection.to_owned(),
+            status: injection.to_owned(),
             reason: None,
-            message: evil.to_owned(),
+            message: injection.to_owned(),
         };
-        let nodes = [(evil.to_owned(), Some(report))].into();
-        let page = page(&nodes, &[(evil, event)]);
+        let nodes = [(injection.to_owned(), Some(report))].into();
+        let page = render_page(&nodes, &[(injection, event)]);
         assert_eq!(page.matches("<script").count(), 1, "{page}");
         assert!(!page.contains("\" onload=\"x"), "{page}");
     }
 
     #[test]
     fn stream_table_shows_leaderless_streams_first_and_replica_lag() {
-        let details = vec![stream("ORDERS", Some("grove-node-1")), stream("LOST", None)];
+        let details = vec![stream_report("ORDERS", Some("grove-node-1")), stream_report("LOST", None)];
         let jetstream =
             Some(JetStreamReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
         let nodes =
-            [("grove-node-1".to_owned(), Some(HealthReport { jetstream, founder: true, ..well() }))].into();
-        let page = page(&nodes, &[]);
+            [("grove-node-1".to_owned(), Some(HealthReport { jetstream, founder: true, ..healthy_report() }))].into();
+        let page = render_page(&nodes, &[]);
         assert!(page.contains("<span class=\"warn\">12 behind</span>"), "{page}");
         assert!(page.find("none (cannot accept messages)") < page.find("ORDERS"), "{page}");
         assert!(page.contains("0 kB of 5.0 GB") && page.contains("(founder)"), "{page}");
@@ -382,10 +382,10 @@ mod tests {
 
     #[test]
     fn fifty_nodes_fit_the_diagram_and_the_page_size_limit() {
-        let places: Vec<_> = (0..50).map(|n| place(n, 50)).collect();
-        assert!(places.iter().all(|(x, y)| (0.0..320.0).contains(x) && (0.0..250.0).contains(y)));
-        let nodes = (0..50).map(|n| (format!("grove-node-{n}"), Some(well()))).collect();
-        let page = page(&nodes, &[]);
+        let positions: Vec<_> = (0..50).map(|n| node_position(n, 50)).collect();
+        assert!(positions.iter().all(|(x, y)| (0.0..320.0).contains(x) && (0.0..250.0).contains(y)));
+        let nodes = (0..50).map(|n| (format!("grove-node-{n}"), Some(healthy_report()))).collect();
+        let page = render_page(&nodes, &[]);
         assert!(page.len() < 200_000);
         // `make pictures` renders this file in a browser.
         if let Some(file) = std::env::var_os("FOREST_PAGE") {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 /// Timeouts of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Patience {
+pub(super) struct ConnTimeouts {
     /// Maximum time from the first byte of a request to the first byte of its response.
     pub(super) request: Duration,
     /// Maximum time without activity while no request is pending.
@@ -20,66 +20,66 @@ pub(super) struct Patience {
 
 /// A stream whose reads and writes fail after a timeout.
 #[derive(Debug)]
-pub(super) struct Patient<S> {
+pub(super) struct TimeoutStream<S> {
     stream: S,
-    patience: Patience,
+    timeouts: ConnTimeouts,
     /// Whether a request has started and has no response yet.
-    asked: bool,
-    end: Pin<Box<Sleep>>,
+    is_request_pending: bool,
+    deadline: Pin<Box<Sleep>>,
 }
 
-impl<S> Patient<S> {
-    pub(super) fn new(stream: S, patience: Patience) -> Self {
-        Self { stream, patience, asked: false, end: Box::pin(sleep(patience.idle)) }
+impl<S> TimeoutStream<S> {
+    pub(super) fn new(stream: S, timeouts: ConnTimeouts) -> Self {
+        Self { stream, timeouts, is_request_pending: false, deadline: Box::pin(sleep(timeouts.idle)) }
     }
 
     /// Resolves to a timeout error once the current deadline has passed.
-    fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
-        ready!(self.end.as_mut().poll(cx));
+    fn poll_deadline(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
+        ready!(self.deadline.as_mut().poll(cx));
         Poll::Ready(io::ErrorKind::TimedOut.into())
     }
 
-    fn note(&mut self, asked: bool) {
-        if asked && self.asked {
+    fn record_activity(&mut self, is_request_pending: bool) {
+        if is_request_pending && self.is_request_pending {
             return;
         }
-        self.asked = asked;
-        let patience = if asked { self.patience.request } else { self.patience.idle };
-        self.end.as_mut().reset(Instant::now() + patience);
+        self.is_request_pending = is_request_pending;
+        let timeout = if is_request_pending { self.timeouts.request } else { self.timeouts.idle };
+        self.deadline.as_mut().reset(Instant::now() + timeout);
     }
 
-    fn written(&mut self, wrote: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        match wrote {
-            Poll::Pending => self.poll_end(cx).map(Err),
-            Poll::Ready(wrote) => {
-                self.note(false);
-                Poll::Ready(wrote)
+    fn handle_write_result(&mut self, result: Poll<io::Result<usize>>, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
+        match result {
+            Poll::Pending => self.poll_deadline(cx).map(Err),
+            Poll::Ready(result) => {
+                self.record_activity(false);
+                Poll::Ready(result)
             }
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Patient<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for TimeoutStream<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let me = self.get_mut();
+        let this = self.get_mut();
         // Check the deadline first, because a client that trickles bytes may always have data to read.
-        if let Poll::Ready(err) = me.poll_end(cx) {
+        if let Poll::Ready(err) = this.poll_deadline(cx) {
             return Poll::Ready(Err(err));
         }
         let before = buf.filled().len();
-        ready!(Pin::new(&mut me.stream).poll_read(cx, buf))?;
+        ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
         if buf.filled().len() > before {
-            me.note(true);
+            this.record_activity(true);
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for TimeoutStream<S> {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        let me = self.get_mut();
-        let wrote = Pin::new(&mut me.stream).poll_write(cx, buf);
-        me.written(wrote, cx)
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.stream).poll_write(cx, buf);
+        this.handle_write_result(result, cx)
     }
 
     fn poll_write_vectored(
@@ -87,9 +87,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Patient<S> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let me = self.get_mut();
-        let wrote = Pin::new(&mut me.stream).poll_write_vectored(cx, bufs);
-        me.written(wrote, cx)
+        let this = self.get_mut();
+        let result = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
+        this.handle_write_result(result, cx)
     }
 
     fn is_write_vectored(&self) -> bool {

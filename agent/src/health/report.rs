@@ -3,102 +3,102 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use forest_core::health::{Check, CheckName, Checks, EngineReport, HealthReport, Note, PeerReport, Status};
+use forest_core::health::{HealthCheck, CheckName, HealthChecks, EngineReport, HealthReport, HealthNote, PeerReport, HealthStatus};
 use forest_core::reason::{Reason, ReasonCode};
 use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::node::{LONGEST_LOOK, Observed, Snapshot};
+use crate::node::{MAX_PROBE_DURATION, ObservedValue, NodeSnapshot};
 use crate::settings::EngineKind;
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
 /// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
 /// lifetime.
-const EXPIRING: SignedDuration = SignedDuration::from_hours(14 * 24);
+const CERTIFICATE_EXPIRY_THRESHOLD: SignedDuration = SignedDuration::from_hours(14 * 24);
 
 /// Number of poll intervals after which a check result is stale, in addition to the time that the check itself may
 /// take.
-const STALE_AFTER: u32 = 3;
+const STALE_INTERVALS_THRESHOLD: u32 = 3;
 
 /// Trust level of the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Audience {
+pub enum CallerTrust {
     /// This host or a peer, which sees the full report.
     Trusted,
     /// Any other caller. It sees no log lines, pids, paths or hosts, and only the names of other nodes.
-    Stranger,
+    Untrusted,
 }
 
-impl Audience {
+impl CallerTrust {
     /// Classifies `ip` by the node's own address and the peers in `snapshot`.
     #[must_use]
-    pub fn of(ip: IpAddr, snapshot: &Snapshot) -> Self {
+    pub fn for_address(ip: IpAddr, snapshot: &NodeSnapshot) -> Self {
         let ip = ip.to_canonical();
-        let own = snapshot.address.is_some_and(|address| address.ip() == ip);
-        let trusted = own || ip.is_loopback() || snapshot.peer_ips.contains(&ip);
-        if trusted { Self::Trusted } else { Self::Stranger }
+        let is_own_address = snapshot.address.is_some_and(|address| address.ip() == ip);
+        let trusted = is_own_address || ip.is_loopback() || snapshot.peer_ips.contains(&ip);
+        if trusted { Self::Trusted } else { Self::Untrusted }
     }
 }
 
 /// Returns the `/health` body for a caller with the given `trust`. `now` and `wall_clock` are the same instant.
 #[must_use]
-pub fn report(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Timestamp) -> HealthReport {
-    let checks = checks(snapshot, audience, now, wall);
+pub fn build_report(snapshot: &NodeSnapshot, trust: CallerTrust, now: Instant, wall_clock: Timestamp) -> HealthReport {
+    let checks = build_checks(snapshot, trust, now, wall_clock);
     let report = HealthReport {
-        status: checks.verdict(),
+        status: checks.overall_status(),
         version: "1".to_owned(),
         release_id: env!("CARGO_PKG_VERSION").to_owned(),
         service_id: snapshot.node.to_string(),
         forest_id: snapshot.forest.to_string(),
         node_id: snapshot.node.to_string(),
         address: snapshot.address.map(|address| address.to_string()),
-        uptime_seconds: now.saturating_duration_since(snapshot.started).as_secs(),
+        uptime_seconds: now.saturating_duration_since(snapshot.started_at).as_secs(),
         step: snapshot.step.to_owned(),
-        engine: engine(snapshot),
+        engine: build_engine_report(snapshot),
         role: snapshot.role,
         load: snapshot.engine.load,
-        cpu_hour: snapshot.engine.hour.minutes(),
+        cpu_history: snapshot.engine.cpu_history.peaks(),
         rotation: snapshot.rotation,
-        encrypts: snapshot.encrypted == Some(true),
+        routes_encrypted: snapshot.routes_encrypted == Some(true),
         leader: snapshot.leader.clone(),
-        founder: snapshot.founder,
-        witness: snapshot.witness,
+        founder: snapshot.is_founder,
+        witness: snapshot.runs_witness,
         jetstream: snapshot.jetstream.as_deref().cloned(),
         certificate: snapshot.certificate.clone(),
-        outside: snapshot.outside.clone(),
-        notes: notes(snapshot),
+        ingress: snapshot.ingress.clone(),
+        notes: build_notes(snapshot),
         checks,
     };
-    match audience {
-        Audience::Trusted => report,
-        Audience::Stranger => bare(report),
+    match trust {
+        CallerTrust::Trusted => report,
+        CallerTrust::Untrusted => strip_private_fields(report),
     }
 }
 
-fn notes(snapshot: &Snapshot) -> Vec<Note> {
+fn build_notes(snapshot: &NodeSnapshot) -> Vec<HealthNote> {
     if snapshot.peer_ips.is_empty() {
         return Vec::new();
     }
     let cause = if snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
         "NimsForest supports neither TLS nor a route password, so only the firewall protects them"
-    } else if snapshot.encrypted == Some(false) {
+    } else if snapshot.routes_encrypted == Some(false) {
         "they require a password, but the forest has no CA for TLS"
     } else {
         return Vec::new();
     };
     let output = format!("the routes to other nodes are not encrypted; {cause}");
-    vec![Note { reason: Reason::RoutesInClear.into(), output }]
+    vec![HealthNote { reason: Reason::RoutesUnencrypted.into(), output }]
 }
 
 /// Redacts another node's full report for a caller. An untrusted caller gets the generic description of each reason
 /// code, because only the originating node knows which parts of its messages are public.
 #[must_use]
-pub fn passed_on(report: HealthReport, audience: Audience) -> HealthReport {
-    if audience == Audience::Trusted {
+pub fn redact_peer_report(report: HealthReport, trust: CallerTrust) -> HealthReport {
+    if trust == CallerTrust::Trusted {
         return report;
     }
-    let mut report = bare(report);
+    let mut report = strip_private_fields(report);
     for check in report.checks.iter_mut() {
         let reason = check.reason.as_ref().and_then(ReasonCode::known);
         check.output = reason.map_or("", Reason::meaning).trim().to_owned();
@@ -107,7 +107,7 @@ pub fn passed_on(report: HealthReport, audience: Audience) -> HealthReport {
 }
 
 /// Removes log lines, pids, stream names and the addresses of other nodes.
-fn bare(mut report: HealthReport) -> HealthReport {
+fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.engine.log_tail.clear();
     report.engine.pid = None;
     report.checks[CheckName::EngineProcess].observed_value = Value::Null;
@@ -117,7 +117,7 @@ fn bare(mut report: HealthReport) -> HealthReport {
     report
 }
 
-fn engine(snapshot: &Snapshot) -> EngineReport {
+fn build_engine_report(snapshot: &NodeSnapshot) -> EngineReport {
     let engine = &snapshot.engine;
     EngineReport {
         kind: engine.kind.to_owned(),
@@ -129,77 +129,77 @@ fn engine(snapshot: &Snapshot) -> EngineReport {
     }
 }
 
-fn checks(snapshot: &Snapshot, audience: Audience, now: Instant, wall: Timestamp) -> Checks {
-    let limit = snapshot.interval * STALE_AFTER + LONGEST_LOOK;
-    Checks::new(|name| {
-        let finding = &snapshot.findings[name];
-        let age = finding.at.map(|at| now.saturating_duration_since(at));
-        let time = age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall, |age| wall - age);
-        let output = match audience {
-            Audience::Stranger => &finding.public,
-            Audience::Trusted => &finding.output,
+fn build_checks(snapshot: &NodeSnapshot, trust: CallerTrust, now: Instant, wall_clock: Timestamp) -> HealthChecks {
+    let max_age = snapshot.poll_interval * STALE_INTERVALS_THRESHOLD + MAX_PROBE_DURATION;
+    HealthChecks::new(|name| {
+        let result = &snapshot.checks[name];
+        let age = result.checked_at.map(|at| now.saturating_duration_since(at));
+        let time = age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall_clock, |age| wall_clock - age);
+        let output = match trust {
+            CallerTrust::Untrusted => &result.public_output,
+            CallerTrust::Trusted => &result.output,
         };
-        let mut check = Check {
-            status: finding.status,
+        let mut check = HealthCheck {
+            status: result.status,
             time: rfc3339(time),
-            observed_value: value(finding.observed, now),
+            observed_value: observed_to_json(result.observed_value, now),
             observed_unit: name.unit().to_owned(),
             output: output.clone(),
-            reason: finding.reason.map(Into::into),
-            peers: finding.peers.as_ref().map(|peers| peer_reports(peers)),
-            not_current: finding.not_current.clone(),
+            reason: result.reason.map(Into::into),
+            peers: result.peers.as_ref().map(|peers| peer_reports(peers)),
+            not_current: result.not_current.clone(),
         };
         if name == CheckName::PeersReachable
-            && check.status == Status::Pass
-            && let Some(left) = expiring(snapshot, wall)
+            && check.status == HealthStatus::Pass
+            && let Some(remaining) = days_until_expiry(snapshot, wall_clock)
         {
-            check.status = Status::Warn;
+            check.status = HealthStatus::Warn;
             check.reason = Some(Reason::CertificateExpiring.into());
             check.output = format!(
-                "this node's TLS certificate expires in {left} days; {}",
+                "this node's TLS certificate expires in {remaining} days; {}",
                 Reason::CertificateExpiring.remedy()
             );
         }
-        if let Some(age) = age.filter(|age| *age > limit) {
-            check.status = if name.is_fatal() { Status::Fail } else { check.status.max(Status::Warn) };
+        if let Some(age) = age.filter(|age| *age > max_age) {
+            check.status = if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };
             check.reason = Some(Reason::Stale.into());
-            let said = if output.is_empty() { "passed" } else { output };
-            check.output = format!("last checked {} s ago; previous result: {said}", age.as_secs());
+            let previous_output = if output.is_empty() { "passed" } else { output };
+            check.output = format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());
         }
         check
     })
 }
 
 /// Returns the certificate's remaining validity in days, if it is about to expire.
-fn expiring(snapshot: &Snapshot, wall: Timestamp) -> Option<i64> {
-    let until: Timestamp = snapshot.certificate.as_ref()?.until.parse().ok()?;
-    let left = until.duration_since(wall);
-    let sixth = SignedDuration::try_from(snapshot.certificate_lifetime / 6).unwrap_or(EXPIRING);
-    (left < EXPIRING.min(sixth)).then(|| left.as_hours() / 24)
+fn days_until_expiry(snapshot: &NodeSnapshot, wall_clock: Timestamp) -> Option<i64> {
+    let not_after: Timestamp = snapshot.certificate.as_ref()?.not_after.parse().ok()?;
+    let remaining = not_after.duration_since(wall_clock);
+    let sixth = SignedDuration::try_from(snapshot.certificate_lifetime / 6).unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
+    (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
 }
 
-fn value(observed: Observed, now: Instant) -> Value {
+fn observed_to_json(observed: ObservedValue, now: Instant) -> Value {
     match observed {
-        Observed::Nothing => Value::Null,
-        Observed::Count(count) => count.into(),
-        Observed::Millis(ms) => thousandths(ms).into(),
-        Observed::Since(at) => now.saturating_duration_since(at).as_secs().into(),
+        ObservedValue::Absent => Value::Null,
+        ObservedValue::Count(count) => count.into(),
+        ObservedValue::Millis(ms) => round_to_thousandths(ms).into(),
+        ObservedValue::Since(at) => now.saturating_duration_since(at).as_secs().into(),
     }
 }
 
-fn thousandths(value: f64) -> f64 {
+fn round_to_thousandths(value: f64) -> f64 {
     (value * 1000.0).round() / 1000.0
 }
 
-fn peer_reports(peers: &[crate::node::Peer]) -> Vec<PeerReport> {
+fn peer_reports(peers: &[crate::node::PeerProbe]) -> Vec<PeerReport> {
     peers
         .iter()
         .map(|peer| PeerReport {
             node_id: peer.node.clone(),
             address: Some(peer.address.clone()),
-            tcp: peer.tcp,
-            route: peer.route,
-            rtt_ms: peer.rtt.map(|rtt| thousandths(rtt.as_secs_f64() * 1000.0)),
+            tcp: peer.reachable,
+            route: peer.has_route,
+            rtt_ms: peer.rtt.map(|rtt| round_to_thousandths(rtt.as_secs_f64() * 1000.0)),
             error: peer.error.clone(),
         })
         .collect()

@@ -5,69 +5,69 @@ use forest_core::health::CertificateReport;
 
 use super::*;
 use crate::fault::Fault;
-use crate::health::answers::Answers;
-use crate::node::{Acts, EngineView, Events, Finding, Findings, Peer};
+use crate::health::answers::ReportCache;
+use crate::node::{StepStats, EngineSnapshot, EventLog, CheckResult, CheckResults, PeerProbe};
 
-pub(crate) fn snapshot(now: Instant) -> Snapshot {
-    let pass = |observed| Finding::pass(observed, "fine", now);
-    Snapshot {
+pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
+    let pass = |observed| CheckResult::pass(observed, "fine", now);
+    NodeSnapshot {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
         instance: "i".into(),
-        started: now,
-        interval: Duration::from_secs(5),
-        beat: now,
+        started_at: now,
+        poll_interval: Duration::from_secs(5),
+        last_heartbeat: now,
         address: Some("fd00::2".parse().unwrap()),
         step: "ready",
-        role: forest_core::health::Role::None,
-        onward: None,
-        engine: EngineView {
+        role: forest_core::health::NimsforestRole::None,
+        proxy_target: None,
+        engine: EngineSnapshot {
             kind: "nats-server",
             log_tail: Arc::from(vec!["listening on 10.0.0.7".to_owned()]),
-            ..EngineView::default()
+            ..EngineSnapshot::default()
         },
-        findings: Findings::new(|name| match name {
-            CheckName::EngineProcess => pass(Observed::Count(4711)),
-            CheckName::NatsServer => pass(Observed::Millis(0.512_345)),
-            CheckName::PeersReachable => Finding {
-                peers: Some(vec![Peer {
+        checks: CheckResults::new(|name| match name {
+            CheckName::EngineProcess => pass(ObservedValue::Count(4711)),
+            CheckName::NatsServer => pass(ObservedValue::Millis(0.512_345)),
+            CheckName::PeersReachable => CheckResult {
+                peers: Some(vec![PeerProbe {
                     node: "grove-node-2".to_owned(),
                     address: "fd00::3".to_owned(),
-                    tcp: true,
-                    route: true,
+                    reachable: true,
+                    has_route: true,
                     rtt: Some(Duration::from_micros(312)),
                     error: None,
-                    sees: None,
+                    unlisted_source: None,
                 }]),
-                ..pass(Observed::Count(1))
+                ..pass(ObservedValue::Count(1))
             },
-            CheckName::RegistryEntry => pass(Observed::Since(now)),
-            _ => pass(Observed::Nothing),
+            CheckName::RegistryEntry => pass(ObservedValue::Since(now)),
+            _ => pass(ObservedValue::Absent),
         }),
-        encrypted: None,
+        routes_encrypted: None,
         leader: None,
-        founder: false,
-        witness: false,
+        is_founder: false,
+        runs_witness: false,
         jetstream: None,
         certificate: None,
-        certificate_lifetime: forest_core::authority::LIFETIME,
-        outside: None,
+        certificate_lifetime: forest_core::authority::DEFAULT_CERTIFICATE_TTL,
+        ingress: None,
         peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
         rotation: None,
-        events: Events::default(),
-        acts: Acts::default(),
+        events: EventLog::default(),
+        step_stats: StepStats::default(),
     }
 }
 
-fn wall() -> Timestamp {
+fn wall_clock() -> Timestamp {
     "2026-11-22T20:16:55Z".parse().unwrap()
 }
 
 #[test]
 fn fresh_snapshot_passes() {
     let now = Instant::now();
-    let report = report(&snapshot(now), Audience::Trusted, now + Duration::from_secs(2), wall());
-    assert_eq!(report.status, Status::Pass);
+    let report = build_report(&healthy_snapshot(now), CallerTrust::Trusted, now + Duration::from_secs(2), wall_clock());
+    assert_eq!(report.status, HealthStatus::Pass);
     assert_eq!(report.checks[CheckName::EngineProcess].observed_value, 4711);
     assert_eq!(report.checks[CheckName::NatsServer].observed_value, 0.512);
     assert_eq!(report.checks[CheckName::RegistryEntry].observed_value, 2);
@@ -77,27 +77,27 @@ fn fresh_snapshot_passes() {
 
 #[test]
 fn cached_response_is_reused_only_briefly_for_the_same_audience_and_snapshot() {
-    let (now, answers) = (Instant::now(), Answers::default());
-    let first = Arc::new(snapshot(now));
-    let says = |of, audience, word| String::from_utf8_lossy(&answers.of(of, audience, now).1).contains(word);
-    assert!(says(&first, Audience::Trusted, "10.0.0.7"));
-    assert!(!says(&first, Audience::Stranger, "10.0.0.7"));
-    let next = Arc::new(Snapshot { step: "stopping", ..snapshot(now) });
-    assert!(says(&next, Audience::Trusted, "stopping"));
-    assert_eq!(answers.of(&next, Audience::Trusted, now + Duration::from_secs(60)).0, Status::Fail);
+    let (now, cache) = (Instant::now(), ReportCache::default());
+    let first = Arc::new(healthy_snapshot(now));
+    let body_contains = |snapshot, trust, text| String::from_utf8_lossy(&cache.get_or_render(snapshot, trust, now).1).contains(text);
+    assert!(body_contains(&first, CallerTrust::Trusted, "10.0.0.7"));
+    assert!(!body_contains(&first, CallerTrust::Untrusted, "10.0.0.7"));
+    let next = Arc::new(NodeSnapshot { step: "stopping", ..healthy_snapshot(now) });
+    assert!(body_contains(&next, CallerTrust::Trusted, "stopping"));
+    assert_eq!(cache.get_or_render(&next, CallerTrust::Trusted, now + Duration::from_secs(60)).0, HealthStatus::Fail);
 }
 
 #[test]
 fn stale_checks_warn_and_stale_fatal_checks_fail() {
     let now = Instant::now();
-    let at = |seconds| report(&snapshot(now), Audience::Trusted, now + Duration::from_secs(seconds), wall());
-    let limit = 15 + LONGEST_LOOK.as_secs();
-    assert_eq!(at(limit).status, Status::Pass);
-    let stale = at(limit + 1);
-    assert_eq!(stale.status, Status::Fail);
+    let report_after = |seconds| build_report(&healthy_snapshot(now), CallerTrust::Trusted, now + Duration::from_secs(seconds), wall_clock());
+    let limit = 15 + MAX_PROBE_DURATION.as_secs();
+    assert_eq!(report_after(limit).status, HealthStatus::Pass);
+    let stale = report_after(limit + 1);
+    assert_eq!(stale.status, HealthStatus::Fail);
     for (key, check) in stale.checks.iter() {
         assert!(check.is(Reason::Stale), "{key}");
-        assert_eq!(check.status, if key.is_fatal() { Status::Fail } else { Status::Warn }, "{key}");
+        assert_eq!(check.status, if key.is_fatal() { HealthStatus::Fail } else { HealthStatus::Warn }, "{key}");
     }
 }
 
@@ -105,22 +105,22 @@ fn stale_checks_warn_and_stale_fatal_checks_fail() {
 fn certificate_warning_starts_14_days_before_expiry() {
     let now = Instant::now();
     let peers = |days: i64| {
-        let until = (wall() + SignedDuration::from_hours(days * 24 + 1)).to_string();
-        let certificate = CertificateReport { fingerprint: "f".to_owned(), authority: "a".to_owned(), until };
-        let snapshot = Snapshot { certificate: Some(certificate), ..snapshot(now) };
-        report(&snapshot, Audience::Trusted, now, wall()).checks[CheckName::PeersReachable].clone()
+        let not_after = (wall_clock() + SignedDuration::from_hours(days * 24 + 1)).to_string();
+        let certificate = CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
+        let snapshot = NodeSnapshot { certificate: Some(certificate), ..healthy_snapshot(now) };
+        build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).checks[CheckName::PeersReachable].clone()
     };
-    assert_eq!(peers(14).status, Status::Pass);
-    let ill = peers(13);
-    assert!(ill.is(Reason::CertificateExpiring) && ill.output.contains("expires in 13 days"), "{ill:?}");
+    assert_eq!(peers(14).status, HealthStatus::Pass);
+    let expiring = peers(13);
+    assert!(expiring.has_reason(Reason::CertificateExpiring) && expiring.output.contains("expires in 13 days"), "{expiring:?}");
 }
 
 #[test]
 fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
     let now = Instant::now();
-    let snapshot = snapshot(now);
+    let snapshot = healthy_snapshot(now);
     let peers = |ip: &str| {
-        let report = report(&snapshot, Audience::of(ip.parse().unwrap(), &snapshot), now, wall());
+        let report = build_report(&snapshot, CallerTrust::for_address(ip.parse().unwrap(), &snapshot), now, wall_clock());
         (
             report.engine.log_tail.len(),
             report.checks[CheckName::PeersReachable].peers.as_ref().unwrap()[0].address.is_some(),
@@ -137,71 +137,71 @@ fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
 #[test]
 fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
     let now = Instant::now();
-    let mut snapshot = snapshot(now);
+    let mut snapshot = healthy_snapshot(now);
     let secrets = ["4711", "u12345", "your-storagebox", "/mnt", "12.5 GB", "10.0.0.7"];
     snapshot.engine.pid = Some(4711);
-    let pass = |output: &str| Finding::pass(Observed::Nothing, output, now);
-    snapshot.findings[CheckName::EngineProcess] = pass("nats-server runs as pid 4711");
-    snapshot.findings[CheckName::ShareMounted] =
+    let pass = |output: &str| CheckResult::pass(ObservedValue::Absent, output, now);
+    snapshot.checks[CheckName::EngineProcess] = pass("nats-server runs as pid 4711");
+    snapshot.checks[CheckName::ShareMounted] =
         pass("//u12345.your-storagebox.de/backup is mounted at /mnt/forest");
     let fault = Fault::new(Reason::RegistryFull, "/mnt/forest is full: 12.5 GB of 12.5 GB");
-    let fault = fault.advise("delete something below /mnt/forest");
-    snapshot.findings[CheckName::RegistryEntry] = Finding::of(Status::Warn, &fault, Observed::Nothing, now);
-    let fault = Fault::new(Reason::PeerUnreachable, "unreachable: grove-node-2").open();
-    snapshot.findings[CheckName::PeersReachable] = Finding::of(Status::Warn, &fault, Observed::Nothing, now);
-    let all = report(&snapshot, Audience::Trusted, now, wall());
-    let text = serde_json::to_string(&all).unwrap();
+    let fault = fault.with_remedy("delete something below /mnt/forest");
+    snapshot.checks[CheckName::RegistryEntry] = CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    let fault = Fault::new(Reason::PeerUnreachable, "unreachable: grove-node-2").mark_public();
+    snapshot.checks[CheckName::PeersReachable] = CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    let full_report = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock());
+    let text = serde_json::to_string(&full_report).unwrap();
     assert!(secrets.iter().all(|secret| text.contains(secret)), "{text}");
 
     let late = now + Duration::from_secs(60);
-    for told in [
-        report(&snapshot, Audience::Stranger, now, wall()),
-        report(&snapshot, Audience::Stranger, late, wall()),
-        passed_on(all, Audience::Stranger),
+    for redacted in [
+        build_report(&snapshot, CallerTrust::Untrusted, now, wall_clock()),
+        build_report(&snapshot, CallerTrust::Untrusted, late, wall_clock()),
+        redact_peer_report(full_report, CallerTrust::Untrusted),
     ] {
-        let text = serde_json::to_string(&told).unwrap();
+        let text = serde_json::to_string(&redacted).unwrap();
         assert!(secrets.iter().all(|secret| !text.contains(secret)), "{text}");
     }
-    let told = report(&snapshot, Audience::Stranger, now, wall());
-    assert!(told.checks[CheckName::PeersReachable].output.contains("grove-node-2"), "node names should be public");
-    assert!(told.checks[CheckName::RegistryEntry].output.contains("free up space"), "the remedy should be public");
+    let redacted = build_report(&snapshot, CallerTrust::Untrusted, now, wall_clock());
+    assert!(redacted.checks[CheckName::PeersReachable].output.contains("grove-node-2"), "node names should be public");
+    assert!(redacted.checks[CheckName::RegistryEntry].output.contains("free up space"), "the remedy should be public");
 }
 
 #[test]
 fn all_checks_fail_as_starting_before_the_first_probe() {
     let now = Instant::now();
-    let mut snapshot = snapshot(now);
-    snapshot.findings = Findings::new(|_| Finding::starting());
-    let report = report(&snapshot, Audience::Trusted, now + Duration::from_secs(60), wall());
-    assert_eq!(report.status, Status::Fail);
+    let mut snapshot = healthy_snapshot(now);
+    snapshot.checks = CheckResults::new(|_| CheckResult::starting());
+    let report = build_report(&snapshot, CallerTrust::Trusted, now + Duration::from_secs(60), wall_clock());
+    assert_eq!(report.status, HealthStatus::Fail);
     for (key, check) in report.checks.iter() {
-        assert!(check.status == Status::Fail && check.is(Reason::Starting), "{key}");
+        assert!(check.status == HealthStatus::Fail && check.is(Reason::Starting), "{key}");
     }
 }
 
 #[test]
 fn warning_includes_the_remedy() {
     let now = Instant::now();
-    let mut snapshot = snapshot(now);
+    let mut snapshot = healthy_snapshot(now);
     let fault = Fault::new(Reason::RegistryFull, "failed to write /mnt/forest/registry.json: no space left");
-    snapshot.findings[CheckName::RegistryEntry] = Finding::of(Status::Warn, &fault, Observed::Nothing, now);
-    let report = report(&snapshot, Audience::Trusted, now, wall());
-    assert_eq!(report.status, Status::Warn);
+    snapshot.checks[CheckName::RegistryEntry] = CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    let report = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock());
+    assert_eq!(report.status, HealthStatus::Warn);
     let check = &report.checks[CheckName::RegistryEntry];
-    assert!(check.is(Reason::RegistryFull));
+    assert!(check.has_reason(Reason::RegistryFull));
     assert!(check.output.contains("/mnt/forest/registry.json") && check.output.contains("free up space"));
 }
 
 #[test]
 fn untrusted_callers_get_the_public_message_of_a_fault() {
     let now = Instant::now();
-    let mut snapshot = snapshot(now);
-    let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"").withhold("engine exited");
-    snapshot.findings[CheckName::EngineProcess] = Finding::of(Status::Fail, &fault, Observed::Nothing, now);
+    let mut snapshot = healthy_snapshot(now);
+    let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"").with_public_message("engine exited");
+    snapshot.checks[CheckName::EngineProcess] = CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, now);
     let output =
-        |audience| report(&snapshot, audience, now, wall()).checks[CheckName::EngineProcess].output.clone();
-    assert!(output(Audience::Trusted).contains("hunter2"));
-    assert_eq!(output(Audience::Stranger), format!("engine exited; {}", Reason::EngineExited.remedy()));
+        |trust| build_report(&snapshot, trust, now, wall_clock()).checks[CheckName::EngineProcess].output.clone();
+    assert!(output(CallerTrust::Trusted).contains("hunter2"));
+    assert_eq!(output(CallerTrust::Untrusted), format!("engine exited; {}", Reason::EngineExited.remedy()));
 }
 
 #[test]
@@ -215,13 +215,13 @@ fn unencrypted_routes_are_reported_for_either_engine() {
         ("nimsforest", Some(false), Some("only the firewall protects them")),
         ("nimsforest", None, Some("only the firewall protects them")),
     ];
-    for (kind, encrypted, expected) in cases {
-        let mut snapshot = Snapshot { encrypted, ..snapshot(now) };
+    for (kind, routes_encrypted, expected) in cases {
+        let mut snapshot = NodeSnapshot { routes_encrypted, ..healthy_snapshot(now) };
         snapshot.engine.kind = kind;
-        let notes = report(&snapshot, Audience::Trusted, now, wall()).notes;
-        assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {encrypted:?}: {notes:?}");
+        let notes = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).notes;
+        assert_eq!(notes.len(), usize::from(expected.is_some()), "{kind}, {routes_encrypted:?}: {notes:?}");
         if let Some(cause) = expected {
-            assert_eq!(notes[0].reason.known(), Some(Reason::RoutesInClear));
+            assert_eq!(notes[0].reason.known(), Some(Reason::RoutesUnencrypted));
             assert!(notes[0].output.contains(cause), "{notes:?}");
         }
     }

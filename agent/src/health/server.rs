@@ -16,7 +16,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use backon::{BackoffBuilder, ExponentialBuilder};
-use forest_core::health::{CONTENT_TYPE, CheckName, HealthReport, Status};
+use forest_core::health::{CONTENT_TYPE, CheckName, HealthReport, HealthStatus};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _, stream};
 use jiff::Timestamp;
@@ -24,68 +24,68 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::health::accept::{Limits, accept, listen};
-use crate::health::answers::Answers;
-use crate::health::gathering::{Gathering, Told};
-use crate::health::metrics::{self, metrics};
-use crate::health::page::Page;
-use crate::health::tls::Tls;
-use crate::health::{Audience, passed_on, report};
-use crate::node::{EventRecord, Snapshot};
+use crate::health::accept::{ListenerLimits, accept, listen};
+use crate::health::answers::ReportCache;
+use crate::health::gathering::{ForestHealthCache, NodeHealth};
+use crate::health::metrics::{self, render_metrics};
+use crate::health::page::StatusPage;
+use crate::health::tls::TlsAcceptorCache;
+use crate::health::{CallerTrust, redact_peer_report, report};
+use crate::node::{EventRecord, NodeSnapshot};
 
-type Snapshots = watch::Receiver<Arc<Snapshot>>;
+type SnapshotReceiver = watch::Receiver<Arc<NodeSnapshot>>;
 
 /// Source of health data for the whole forest.
-pub trait Forest: Send + Sync {
+pub trait ForestHealthSource: Send + Sync {
     /// Queries every node. A node that does not respond in time maps to `None`.
-    fn gather(&self) -> BoxFuture<'static, BTreeMap<String, Option<Told>>>;
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>>;
 }
 
 /// State shared by the request handlers.
 #[derive(Clone)]
-struct Sources {
-    snapshots: Snapshots,
-    forest: Arc<Gathering>,
-    answers: Arc<Answers>,
+struct HandlerState {
+    snapshots: SnapshotReceiver,
+    forest_cache: Arc<ForestHealthCache>,
+    report_cache: Arc<ReportCache>,
 }
 
-impl FromRef<Sources> for Snapshots {
-    fn from_ref(sources: &Sources) -> Self {
-        sources.snapshots.clone()
+impl FromRef<HandlerState> for SnapshotReceiver {
+    fn from_ref(state: &HandlerState) -> Self {
+        state.snapshots.clone()
     }
 }
 
 /// Keep-alive interval of an event stream. It must be below the 30 s idle timeout.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a reconciler heartbeat after which `/livez` fails. The heartbeat comes every second.
-const DEAD_AFTER: Duration = Duration::from_secs(30);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running server.
 #[derive(Debug)]
-pub struct Server {
+pub struct HealthServer {
     task: tokio::task::JoinHandle<()>,
 }
 
-impl Server {
+impl HealthServer {
     /// Serves HTTP on `address` until `stop` is cancelled. If the port is in use, binding is retried indefinitely,
     /// because the agent must not exit over a problem in its environment.
     pub fn start(
         address: SocketAddr,
-        snapshots: Snapshots,
-        forest: Arc<dyn Forest>,
+        snapshots: SnapshotReceiver,
+        forest: Arc<dyn ForestHealthSource>,
         certificate: PathBuf,
         stop: CancellationToken,
     ) -> Self {
         let task = tokio::spawn(async move {
             tokio::select! {
-                () = serve(address, router(snapshots, forest), Tls::new(certificate)) => {}
+                () = serve(address, router(snapshots, forest), TlsAcceptorCache::new(certificate)) => {}
                 () = stop.cancelled() => {}
             }
         });
         Self { task }
     }
 
-    pub async fn stopped(self) {
+    pub async fn wait_until_stopped(self) {
         if let Err(err) = self.task.await {
             tracing::warn!(%err, "the health server task failed");
         }
@@ -93,45 +93,45 @@ impl Server {
 }
 
 /// Serves forever, retrying with backoff while the port cannot be bound.
-async fn serve(address: SocketAddr, app: Router, tls: Tls) {
-    let pauses = ExponentialBuilder::default()
+async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
+    let backoff = ExponentialBuilder::default()
         .with_max_delay(Duration::from_secs(30))
         .with_jitter()
         .without_max_times();
-    let mut pauses = pauses.build();
+    let mut backoff = backoff.build();
     loop {
         match listen(address) {
             Ok(listener) => {
                 tracing::info!(url = %format_args!("http://{address}/health"), "serving the health endpoint");
-                match accept(listener, app, tls, Limits::of_process()).await {}
+                match accept(listener, app, tls, ListenerLimits::for_process()).await {}
             }
             Err(err) => tracing::warn!(%address, %err, "failed to listen on the health port; retrying"),
         }
-        tokio::time::sleep(pauses.next().unwrap_or(Duration::from_secs(30))).await;
+        tokio::time::sleep(backoff.next().unwrap_or(Duration::from_secs(30))).await;
     }
 }
 
 /// Builds the router. The handlers require [`SocketAddr`] connect info.
-pub fn router(snapshots: Snapshots, forest: Arc<dyn Forest>) -> Router {
-    let forest = Arc::new(Gathering::new(forest));
+pub fn router(snapshots: SnapshotReceiver, forest: Arc<dyn ForestHealthSource>) -> Router {
+    let forest_cache = Arc::new(ForestHealthCache::new(forest));
     Router::new()
-        .route("/", get(page))
-        .route("/health", get(health))
-        .route("/livez", get(livez))
-        .route("/readyz", get(readyz))
-        .route("/events", get(events))
-        .route("/forest", get(whole_forest))
-        .route("/metrics", get(prometheus))
-        .fallback(unknown)
-        .layer(middleware::map_request(by_name))
-        .with_state(Sources { snapshots, forest, answers: Arc::default() })
+        .route("/", get(get_page))
+        .route("/health", get(get_health))
+        .route("/livez", get(get_livez))
+        .route("/readyz", get(get_readyz))
+        .route("/events", get(get_events))
+        .route("/forest", get(get_forest))
+        .route("/metrics", get(get_metrics))
+        .fallback(not_found)
+        .layer(middleware::map_request(guard_against_dns_rebinding))
+        .with_state(HandlerState { snapshots, forest_cache, report_cache: Arc::default() })
 }
 
 /// Treats a request as untrusted if its `Host` header is a name other than `localhost`. This prevents DNS rebinding: a
 /// foreign page in a local browser could otherwise point its own name at this host and read the full report.
-async fn by_name(mut request: Request) -> Request {
+async fn guard_against_dns_rebinding(mut request: Request) -> Request {
     let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    if !is_address(host)
+    if !is_trusted_host_header(host)
         && let Some(ConnectInfo(caller)) = request.extensions_mut().get_mut::<ConnectInfo<SocketAddr>>()
     {
         caller.set_ip(Ipv6Addr::UNSPECIFIED.into());
@@ -139,7 +139,7 @@ async fn by_name(mut request: Request) -> Request {
     request
 }
 
-fn is_address(host: &str) -> bool {
+fn is_trusted_host_header(host: &str) -> bool {
     let is_port = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let name = host.rsplit_once(':').filter(|(_, port)| is_port(port)).map_or(host, |(name, _)| name);
     let name = name.trim_matches(['[', ']']);
@@ -147,17 +147,17 @@ fn is_address(host: &str) -> bool {
     name.is_empty() || name.eq_ignore_ascii_case("localhost") || name.parse::<IpAddr>().is_ok()
 }
 
-fn current(snapshots: &Snapshots, caller: SocketAddr) -> (Arc<Snapshot>, HealthReport) {
+fn current_report(snapshots: &SnapshotReceiver, caller: SocketAddr) -> (Arc<NodeSnapshot>, HealthReport) {
     let snapshot = Arc::clone(&snapshots.borrow());
-    let audience = Audience::of(caller.ip(), &snapshot);
-    let report = report(&snapshot, audience, Instant::now(), Timestamp::now());
+    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let report = build_report(&snapshot, trust, Instant::now(), Timestamp::now());
     (snapshot, report)
 }
 
-async fn health(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
-    let snapshot = Arc::clone(&sources.snapshots.borrow());
-    let (status, body) = sources.answers.of(&snapshot, Audience::of(caller.ip(), &snapshot), Instant::now());
-    let code = if status == Status::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+async fn get_health(State(state): State<HandlerState>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+    let snapshot = Arc::clone(&state.snapshots.borrow());
+    let (status, body) = state.report_cache.get_or_render(&snapshot, CallerTrust::for_address(caller.ip(), &snapshot), Instant::now());
+    let code = if status == HealthStatus::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE)),
         (header::CACHE_CONTROL, HeaderValue::from_static("no-store")),
@@ -167,17 +167,17 @@ async fn health(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo
 
 /// `GET /metrics`: the health report for Prometheus. It contains no log lines or addresses. An untrusted caller sees
 /// whether the engine runs, but not its pid.
-async fn prometheus(
-    State(snapshots): State<Snapshots>,
+async fn get_metrics(
+    State(snapshots): State<SnapshotReceiver>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
 ) -> Response {
-    let (snapshot, report) = current(&snapshots, caller);
+    let (snapshot, report) = current_report(&snapshots, caller);
     let accepts = headers.get(header::ACCEPT).and_then(|types| types.to_str().ok()).unwrap_or_default();
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
-    match metrics(&report, snapshot.engine.pid.is_some(), &snapshot.acts) {
+    match render_metrics(&report, snapshot.engine.pid.is_some(), &snapshot.step_stats) {
         Ok(text) if wants_plain => {
-            ([(header::CONTENT_TYPE, metrics::PLAIN)], metrics::plain(&text)).into_response()
+            ([(header::CONTENT_TYPE, metrics::PROMETHEUS_CONTENT_TYPE)], metrics::to_prometheus_text(&text)).into_response()
         }
         Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
         Err(err) => (StatusCode::INTERNAL_SERVER_ERROR, err.to_string()).into_response(),
@@ -187,52 +187,52 @@ async fn prometheus(
 /// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
 /// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
 /// may be blocking.
-async fn livez(State(snapshots): State<Snapshots>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+async fn get_livez(State(snapshots): State<SnapshotReceiver>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
     let snapshot = Arc::clone(&snapshots.borrow());
-    let alive = snapshot.beat.elapsed() <= DEAD_AFTER;
+    let alive = snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT;
     let body = json!({
         "status": if alive { "pass" } else { "fail" },
         "forest_id": snapshot.forest.as_str(),
         "node_id": snapshot.node.as_str(),
         "instance": &*snapshot.instance,
-        "process": crate::instance::of_process(),
+        "process": crate::instance::process_instance_id(),
         "caller": caller.ip().to_canonical(),
     });
-    verdict(alive, body)
+    probe_response(alive, body)
 }
 
 /// `GET /readyz`: succeeds if the process, server and JetStream checks all pass.
-async fn readyz(
-    State(snapshots): State<Snapshots>,
+async fn get_readyz(
+    State(snapshots): State<SnapshotReceiver>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Response {
-    let (_, report) = current(&snapshots, caller);
-    let asked = [CheckName::EngineProcess, CheckName::NatsServer, CheckName::NatsJetstream];
-    let asked = asked.map(|name| (name, &report.checks[name]));
-    let missing: Vec<_> = asked
+    let (_, report) = current_report(&snapshots, caller);
+    let required_checks = [CheckName::EngineProcess, CheckName::NatsServer, CheckName::NatsJetstream];
+    let required_checks = required_checks.map(|name| (name, &report.checks[name]));
+    let missing: Vec<_> = required_checks
         .iter()
-        .filter(|(_, check)| check.status != Status::Pass)
+        .filter(|(_, check)| check.status != HealthStatus::Pass)
         .map(|(name, check)| json!({"check": name.as_str(), "reason": check.reason, "output": check.output}))
         .collect();
     let ready = missing.is_empty();
-    verdict(ready, json!({"status": if ready { "pass" } else { "fail" }, "missing": missing}))
+    probe_response(ready, json!({"status": if ready { "pass" } else { "fail" }, "missing": missing}))
 }
 
 /// `GET /`: the status page. Its Content Security Policy allows only its own script, and requests only to this server.
-async fn page(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
-    let snapshot = Arc::clone(&sources.snapshots.borrow());
-    let audience = Audience::of(caller.ip(), &snapshot);
-    let gathered = sources.forest.join().await;
-    let report = |told: &Told| passed_on(told.report.clone(), audience);
-    let nodes = gathered.iter().map(|(node, told)| (node.clone(), told.as_ref().map(report))).collect();
-    let told = gathered.iter().filter_map(|(node, told)| Some((node, told.as_ref()?)));
-    let events = told.flat_map(|(node, told)| {
-        told_to(audience, told.events.clone()).into_iter().map(|event| (node.as_str(), event))
+async fn get_page(State(state): State<HandlerState>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+    let snapshot = Arc::clone(&state.snapshots.borrow());
+    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let health_by_node = state.forest_cache.get().await;
+    let redact = |health: &NodeHealth| redact_peer_report(health.report.clone(), trust);
+    let nodes = health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
+    let health = health_by_node.iter().filter_map(|(node, health)| Some((node, health.as_ref()?)));
+    let events = health.flat_map(|(node, health)| {
+        redact_events(trust, health.events.clone()).into_iter().map(|event| (node.as_str(), event))
     });
-    let page = Page {
+    let page = StatusPage {
         forest: snapshot.forest.as_str(),
         node: snapshot.node.as_str(),
-        status: whole(&gathered),
+        status: forest_status(&health_by_node),
         nodes: &nodes,
         events: &events.collect::<Vec<_>>(),
     };
@@ -252,68 +252,68 @@ async fn page(State(sources): State<Sources>, ConnectInfo(caller): ConnectInfo<S
 }
 
 /// Returns the overall status of the forest, computed as in `morpheus status`.
-fn whole(gathered: &BTreeMap<String, Option<Told>>) -> Status {
-    let said: Vec<_> = gathered.values().map(|told| told.as_ref().map(|told| told.report.status)).collect();
-    forest_core::health::verdict(&said)
+fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> HealthStatus {
+    let statuses: Vec<_> = health_by_node.values().map(|health| health.as_ref().map(|health| health.report.status)).collect();
+    forest_core::health::forest_status(&statuses)
 }
 
 /// `GET /forest`: the health of every node, and the names of the unreachable ones. Concurrent callers share one query.
-async fn whole_forest(
-    State(sources): State<Sources>,
+async fn get_forest(
+    State(state): State<HandlerState>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
 ) -> Json<Value> {
-    let snapshot = Arc::clone(&sources.snapshots.borrow());
-    let audience = Audience::of(caller.ip(), &snapshot);
-    let gathered = sources.forest.join().await;
-    let silent: Vec<_> = gathered.iter().filter(|(_, told)| told.is_none()).map(|(node, _)| node).collect();
-    let status = whole(&gathered);
-    let nodes: Vec<_> = gathered
+    let snapshot = Arc::clone(&state.snapshots.borrow());
+    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    let health_by_node = state.forest_cache.get().await;
+    let unreachable: Vec<_> = health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node).collect();
+    let status = forest_status(&health_by_node);
+    let nodes: Vec<_> = health_by_node
         .iter()
-        .map(|(node, told)| {
-            let report = told.as_ref().map(|told| passed_on(told.report.clone(), audience));
+        .map(|(node, health)| {
+            let report = health.as_ref().map(|health| redact_peer_report(health.report.clone(), trust));
             json!({"node_id": node, "health": report})
         })
         .collect();
-    Json(json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "unreachable": silent}))
+    Json(json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "unreachable": unreachable}))
 }
 
 /// `GET /events`: the recent events. With `?follow`, streams new events as server-sent events until the client
 /// disconnects.
-async fn events(
-    State(snapshots): State<Snapshots>,
+async fn get_events(
+    State(snapshots): State<SnapshotReceiver>,
     ConnectInfo(caller): ConnectInfo<SocketAddr>,
     RawQuery(query): RawQuery,
 ) -> Response {
     if query.as_deref() == Some("follow") {
-        return follow(snapshots, caller.ip()).into_response();
+        return stream_events(snapshots, caller.ip()).into_response();
     }
     let snapshot = Arc::clone(&snapshots.borrow());
-    let audience = Audience::of(caller.ip(), &snapshot);
-    Json(json!({"events": told_to(audience, snapshot.events.all())})).into_response()
+    let trust = CallerTrust::for_address(caller.ip(), &snapshot);
+    Json(json!({"events": redact_events(trust, snapshot.events.all())})).into_response()
 }
 
-fn follow(snapshots: Snapshots, caller: IpAddr) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
-    let known = snapshots.borrow().events.count();
-    let changes = stream::unfold((snapshots, known), move |(mut snapshots, known)| async move {
-        let is_news = |snapshot: &Arc<Snapshot>| snapshot.events.count() != known;
-        let snapshot = Arc::clone(&*snapshots.wait_for(is_news).await.ok()?);
-        let news = told_to(Audience::of(caller, &snapshot), snapshot.events.after(known));
-        let news = news.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
-        Some((stream::iter(news.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
+fn stream_events(snapshots: SnapshotReceiver, caller: IpAddr) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
+    let event_count = snapshots.borrow().events.count();
+    let changes = stream::unfold((snapshots, event_count), move |(mut snapshots, event_count)| async move {
+        let has_new_events = |snapshot: &Arc<NodeSnapshot>| snapshot.events.count() != event_count;
+        let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
+        let new_events = redact_events(CallerTrust::for_address(caller, &snapshot), snapshot.events.after(event_count));
+        let new_events = new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
+        Some((stream::iter(new_events.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
     });
     // Start the response immediately, or the request would time out.
-    let begins = stream::iter([Ok(sse::Event::default().comment("streaming new events"))]);
-    Sse::new(begins.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SIGN_OF_LIFE))
+    let greeting = stream::iter([Ok(sse::Event::default().comment("streaming new events"))]);
+    Sse::new(greeting.chain(changes.flatten())).keep_alive(KeepAlive::new().interval(SSE_KEEP_ALIVE_INTERVAL))
 }
 
-fn told_to(audience: Audience, mut events: Vec<EventRecord>) -> Vec<EventRecord> {
-    if audience == Audience::Stranger {
+fn redact_events(trust: CallerTrust, mut events: Vec<EventRecord>) -> Vec<EventRecord> {
+    if trust == CallerTrust::Untrusted {
         events.iter_mut().for_each(|event| event.message.clear());
     }
     events
 }
 
-async fn unknown(request: Request) -> Response {
+async fn not_found(request: Request) -> Response {
     let message = format!(
         "unknown path {}; the endpoints are / (status page), /health, /livez, /readyz, /events, /forest and \
          /metrics",
@@ -323,8 +323,8 @@ async fn unknown(request: Request) -> Response {
         .into_response()
 }
 
-fn verdict(good: bool, body: Value) -> Response {
-    let code = if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+fn probe_response(is_ok: bool, body: Value) -> Response {
+    let code = if is_ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     (code, Json(body)).into_response()
 }
 
@@ -337,12 +337,12 @@ mod tests {
         for host in
             ["127.0.0.1:8223", "127.0.0.1", "[::1]:8223", "[fd00::2]", "localhost:8223", "LOCALHOST", ""]
         {
-            assert!(is_address(host), "{host}");
+            assert!(is_trusted_host_header(host), "{host}");
         }
         for host in
             ["example.org:8223", "example.org", "127.0.0.1.example.org", "localhost.example.org:8223", "a:b"]
         {
-            assert!(!is_address(host), "{host}");
+            assert!(!is_trusted_host_header(host), "{host}");
         }
     }
 }

@@ -12,43 +12,43 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::TlsAcceptor;
 
 /// First byte of a TLS handshake. No HTTP request starts with it.
-pub(super) const HANDSHAKE: u8 = 0x16;
+pub(super) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
 /// Identifies a version of the file: inode, and ctime in seconds and nanoseconds.
-type Identity = (u64, i64, i64);
+type FileVersion = (u64, i64, i64);
 
 /// Source of TLS acceptors. Reloads the certificate when its file changes.
 #[derive(Clone)]
-pub(super) struct Tls {
+pub(super) struct TlsAcceptorCache {
     /// PEM file with the certificate and key. It may not exist yet.
     file: PathBuf,
-    known: Arc<Mutex<Option<(Identity, TlsAcceptor)>>>,
+    cached: Arc<Mutex<Option<(FileVersion, TlsAcceptor)>>>,
 }
 
-impl Tls {
+impl TlsAcceptorCache {
     pub(super) fn new(file: PathBuf) -> Self {
-        Self { file, known: Arc::default() }
+        Self { file, cached: Arc::default() }
     }
 
     /// Returns an acceptor for the current certificate, or `None` if the node has no usable one.
-    pub(super) fn acceptor(&self) -> Option<TlsAcceptor> {
-        let found = fs::metadata(&self.file).ok()?;
-        let identity = (found.ino(), found.ctime(), found.ctime_nsec());
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((of, acceptor)) = known.as_ref()
-            && *of == identity
+    pub(super) fn current_acceptor(&self) -> Option<TlsAcceptor> {
+        let metadata = fs::metadata(&self.file).ok()?;
+        let version = (metadata.ino(), metadata.ctime(), metadata.ctime_nsec());
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached_version, acceptor)) = cached.as_ref()
+            && *cached_version == version
         {
             return Some(acceptor.clone());
         }
         let text: Secret = fs::read_to_string(&self.file).ok()?.into();
-        let made = acceptor(text.expose());
-        let made = made.inspect_err(|err| tracing::warn!(%err, "failed to load the certificate; the health port serves only plain HTTP")).ok()?;
-        *known = Some((identity, made.clone()));
-        Some(made)
+        let acceptor = build_acceptor(text.expose());
+        let acceptor = acceptor.inspect_err(|err| tracing::warn!(%err, "failed to load the certificate; the health port serves only plain HTTP")).ok()?;
+        *cached = Some((version, acceptor.clone()));
+        Some(acceptor)
     }
 }
 
-fn acceptor(pem: &str) -> Result<TlsAcceptor, String> {
+fn build_acceptor(pem: &str) -> Result<TlsAcceptor, String> {
     let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|err| err.to_string())?;
     let key = PrivateKeyDer::from_pem_slice(pem.as_bytes()).map_err(|err| err.to_string())?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());

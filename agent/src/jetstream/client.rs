@@ -15,22 +15,22 @@ use futures::StreamExt as _;
 use serde_json::Value;
 use tokio::time::{sleep, timeout};
 
-use crate::fault::chain;
-use crate::jetstream::monitor::{Unanswered, dialable};
+use crate::fault::format_chain;
+use crate::jetstream::monitor::{RequestError, dial_address};
 
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 /// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
 /// dropped it, even if every attempt is refused.
-const FOREVER: Duration = Duration::from_hours(24 * 365);
+const ABANDONED_RECONNECT_DELAY: Duration = Duration::from_hours(24 * 365);
 /// Timeout and retry interval for a subscription on another server to propagate to this one.
-const PROPAGATION: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
-/// Minimum interval between reconnects of a [`Link`] after timeouts, because every request times out while there is no
+const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
+/// Minimum interval between reconnects of a [`CachedClient`] after timeouts, because every request times out while there is no
 /// leader.
-const ANEW: Duration = Duration::from_secs(10);
-const NO_RESPONDERS: &str = "no responders";
+const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
+const NO_RESPONDERS_ERROR: &str = "no responders";
 
 /// The reason that a request got no response.
-enum Silence {
+enum NoResponseCause {
     /// The request reached no subscriber.
     NoResponders,
     TimedOut,
@@ -38,26 +38,26 @@ enum Silence {
 
 /// A connection to a server. Clones share it. It reconnects by itself.
 #[derive(Debug, Clone)]
-pub struct Api {
+pub struct NatsClient {
     client: Client,
-    at: SocketAddr,
+    addr: SocketAddr,
     /// Reference count of the clones. Reconnecting stops when it reaches zero.
     _owners: Arc<()>,
     /// Set when a request has timed out.
-    met_silence: Arc<AtomicBool>,
+    had_timeout: Arc<AtomicBool>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RoundTrip {
+pub struct RoundTripResult {
     /// Time from publishing a message to receiving it.
     pub rtt: Duration,
     pub server_name: String,
 }
 
-impl Api {
+impl NatsClient {
     /// Connects without credentials to the client port at `addr`.
-    pub async fn connect(at: SocketAddr, deadline: Duration) -> Result<Self, Unanswered> {
-        Self::connect_as(at, None, deadline).await
+    pub async fn connect(addr: SocketAddr, request_timeout: Duration) -> Result<Self, RequestError> {
+        Self::connect_as(addr, None, request_timeout).await
     }
 
     /// Connects to the client port at `addr`, authenticating as `user` if one is given.
@@ -65,15 +65,15 @@ impl Api {
     /// # Errors
     /// Fails if the server cannot be reached within `request_timeout` or rejects the credentials.
     pub async fn connect_as(
-        at: SocketAddr,
+        addr: SocketAddr,
         user: Option<&Credentials>,
-        deadline: Duration,
-    ) -> Result<Self, Unanswered> {
-        let (at, owners) = (dialable(at), Arc::new(()));
-        let (owned, is_first) = (Arc::downgrade(&owners), AtomicBool::new(true));
+        request_timeout: Duration,
+    ) -> Result<Self, RequestError> {
+        let (addr, owners) = (dial_address(addr), Arc::new(()));
+        let (weak_owners, is_first) = (Arc::downgrade(&owners), AtomicBool::new(true));
         // The library also applies this delay before the first connection attempt.
-        let delay = move |_| match owned.strong_count() {
-            0 => FOREVER,
+        let delay = move |_| match weak_owners.strong_count() {
+            0 => ABANDONED_RECONNECT_DELAY,
             _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
             _ => RECONNECT_DELAY,
         };
@@ -85,16 +85,16 @@ impl Api {
         };
         let options = options
             .name("forest-agent")
-            .connection_timeout(deadline)
+            .connection_timeout(request_timeout)
             // Each request has its own timeout. The library's is ten seconds and excludes the time spent connecting.
             .request_timeout(None)
             .ignore_discovered_servers()
             .max_reconnects(None)
             .reconnect_delay_callback(delay);
-        match timeout(deadline, options.connect(format!("nats://{at}"))).await {
-            Ok(Ok(client)) => Ok(Self { client, at, _owners: owners, met_silence: Arc::default() }),
-            Ok(Err(err)) => Err(unconnected(at, chain(&err))),
-            Err(_) => Err(unconnected(at, format!("no response within {deadline:?}"))),
+        match timeout(request_timeout, options.connect(format!("nats://{addr}"))).await {
+            Ok(Ok(client)) => Ok(Self { client, addr, _owners: owners, had_timeout: Arc::default() }),
+            Ok(Err(err)) => Err(connect_error(addr, format_chain(&err))),
+            Err(_) => Err(connect_error(addr, format!("no response within {request_timeout:?}"))),
         }
     }
 
@@ -107,11 +107,11 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the message does not come back within `request_timeout`.
-    pub async fn round_trip(&self, deadline: Duration) -> Result<RoundTrip, Unanswered> {
-        let trip = timeout(deadline, echo(&self.client)).await;
-        let rtt = trip.unwrap_or_else(|_| Err(format!("no response within {deadline:?}")));
-        let failed = |why| Unanswered { what: format!("round trip through nats://{}", self.at), why };
-        Ok(RoundTrip { rtt: rtt.map_err(failed)?, server_name: self.client.server_info().server_name })
+    pub async fn round_trip(&self, request_timeout: Duration) -> Result<RoundTripResult, RequestError> {
+        let result = timeout(request_timeout, time_inbox_echo(&self.client)).await;
+        let rtt = result.unwrap_or_else(|_| Err(format!("no response within {request_timeout:?}")));
+        let to_error = |cause| RequestError { request: format!("round trip through nats://{}", self.addr), cause };
+        Ok(RoundTripResult { rtt: rtt.map_err(to_error)?, server_name: self.client.server_info().server_name })
     }
 
     /// Sends `payload` to `subject` and returns the JSON response. A response with an `error` field is returned as an
@@ -120,13 +120,13 @@ impl Api {
         &self,
         subject: &str,
         payload: Bytes,
-        deadline: Duration,
-    ) -> Result<Value, Unanswered> {
-        let reply = self.answer(subject, payload, deadline).await?;
+        request_timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        let reply = self.request_allowing_api_error(subject, payload, request_timeout).await?;
         match reply.get("error").filter(|error| !error.is_null()) {
             Some(error) => {
-                let why = error.get("description").and_then(Value::as_str).unwrap_or("request rejected");
-                Err(self.unanswered(subject, why.to_owned()))
+                let cause = error.get("description").and_then(Value::as_str).unwrap_or("request rejected");
+                Err(self.request_error(subject, cause.to_owned()))
             }
             None => Ok(reply),
         }
@@ -136,31 +136,31 @@ impl Api {
     ///
     /// The announcement and the subscription can travel over different routes, so the announcement may arrive first.
     /// Only a request that reached no subscriber is sent again.
-    pub async fn request_announced(
+    pub async fn request_retrying_no_responders(
         &self,
         subject: &str,
         payload: Bytes,
-        deadline: Duration,
-    ) -> Result<Value, Unanswered> {
-        let (begun, (patience, pause)) = (Instant::now(), PROPAGATION);
+        request_timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        let (started_at, (retry_timeout, retry_interval)) = (Instant::now(), INTEREST_PROPAGATION_RETRY);
         loop {
-            match self.request(subject, payload.clone(), deadline).await {
-                Err(err) if err.why == NO_RESPONDERS && begun.elapsed() < patience => sleep(pause).await,
-                answer => return answer,
+            match self.request(subject, payload.clone(), request_timeout).await {
+                Err(err) if err.cause == NO_RESPONDERS_ERROR && started_at.elapsed() < retry_timeout => sleep(retry_interval).await,
+                result => return result,
             }
         }
     }
 
     /// Works like [`Self::request`], but returns a response with an `error` field as `Ok`.
-    pub async fn answer(
+    pub async fn request_allowing_api_error(
         &self,
         subject: &str,
         payload: Bytes,
-        deadline: Duration,
-    ) -> Result<Value, Unanswered> {
-        self.exchange(subject, payload, deadline).await?.map_err(|silence| match silence {
-            Silence::NoResponders => self.unanswered(subject, NO_RESPONDERS.to_owned()),
-            Silence::TimedOut => self.unanswered(subject, format!("no response within {deadline:?}")),
+        request_timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        self.send_request(subject, payload, request_timeout).await?.map_err(|no_response| match no_response {
+            NoResponseCause::NoResponders => self.request_error(subject, NO_RESPONDERS_ERROR.to_owned()),
+            NoResponseCause::TimedOut => self.request_error(subject, format!("no response within {request_timeout:?}")),
         })
     }
 
@@ -168,30 +168,30 @@ impl Api {
     ///
     /// # Errors
     /// Fails if the connection fails or the response is not valid JSON.
-    pub async fn heard(
+    pub async fn try_request(
         &self,
         subject: &str,
         payload: Bytes,
-        deadline: Duration,
-    ) -> Result<Option<Value>, Unanswered> {
-        Ok(self.exchange(subject, payload, deadline).await?.ok())
+        request_timeout: Duration,
+    ) -> Result<Option<Value>, RequestError> {
+        Ok(self.send_request(subject, payload, request_timeout).await?.ok())
     }
 
-    async fn exchange(
+    async fn send_request(
         &self,
         subject: &str,
         payload: Bytes,
-        deadline: Duration,
-    ) -> Result<Result<Value, Silence>, Unanswered> {
-        let message = match timeout(deadline, self.client.request(subject.to_owned(), payload)).await {
+        request_timeout: Duration,
+    ) -> Result<Result<Value, NoResponseCause>, RequestError> {
+        let message = match timeout(request_timeout, self.client.request(subject.to_owned(), payload)).await {
             Err(_) => {
-                self.met_silence.store(true, Ordering::Relaxed);
-                return Ok(Err(Silence::TimedOut));
+                self.had_timeout.store(true, Ordering::Relaxed);
+                return Ok(Err(NoResponseCause::TimedOut));
             }
             Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
-                return Ok(Err(Silence::NoResponders));
+                return Ok(Err(NoResponseCause::NoResponders));
             }
-            Ok(Err(err)) => return Err(self.unanswered(subject, chain(&err))),
+            Ok(Err(err)) => return Err(self.request_error(subject, format_chain(&err))),
             Ok(Ok(message)) => message,
         };
         // The server acknowledges a chunk of a larger transfer with an empty response.
@@ -199,12 +199,12 @@ impl Api {
             return Ok(Ok(Value::Null));
         }
         let reply = serde_json::from_slice(&message.payload);
-        reply.map(Ok).map_err(|err| self.unanswered(subject, err.to_string()))
+        reply.map(Ok).map_err(|err| self.request_error(subject, err.to_string()))
     }
 
     /// Builds the error for a failed request to `subject`.
-    pub fn unanswered(&self, subject: &str, why: String) -> Unanswered {
-        Unanswered { what: format!("request {subject} to nats://{}", self.at), why }
+    pub fn request_error(&self, subject: &str, cause: String) -> RequestError {
+        RequestError { request: format!("request {subject} to nats://{}", self.addr), cause }
     }
 }
 
@@ -212,63 +212,63 @@ impl Api {
 ///
 /// It is also replaced after a request times out, because a new connection restores interest that a route has lost.
 #[derive(Debug, Default)]
-pub struct Link {
-    known: Option<(SocketAddr, Option<Credentials>, Api)>,
+pub struct CachedClient {
+    cached: Option<(SocketAddr, Option<Credentials>, NatsClient)>,
     /// Time of the last attempt to reconnect after a timeout.
-    renewed: Option<Instant>,
+    last_reconnect: Option<Instant>,
 }
 
-impl Link {
+impl CachedClient {
     /// Drops the cached connection if it uses credentials other than `user`, because it would retry with them forever.
-    pub fn forget_others(&mut self, user: &Credentials) {
-        self.known.take_if(|(_, known, _)| known.as_ref() != Some(user));
+    pub fn drop_if_credentials_differ(&mut self, user: &Credentials) {
+        self.cached.take_if(|(_, cached, _)| cached.as_ref() != Some(user));
     }
 
     /// Returns a connection to the server at `addr`, authenticated as `user` if one is given.
-    pub async fn to(
+    pub async fn get_or_connect(
         &mut self,
-        at: SocketAddr,
+        addr: SocketAddr,
         user: Option<&Credentials>,
-        deadline: Duration,
-    ) -> Result<Api, Unanswered> {
-        if let Some((_, _, api)) =
-            self.known.as_mut().filter(|known| (known.0, known.1.as_ref()) == (at, user))
+        request_timeout: Duration,
+    ) -> Result<NatsClient, RequestError> {
+        if let Some((_, _, nats)) =
+            self.cached.as_mut().filter(|cached| (cached.0, cached.1.as_ref()) == (addr, user))
         {
-            if api.client.connection_state() != State::Connected {
-                return Err(unconnected(api.at, "not connected; reconnecting".to_owned()));
+            if nats.client.connection_state() != State::Connected {
+                return Err(connect_error(nats.addr, "not connected; reconnecting".to_owned()));
             }
-            let may_renew = self.renewed.is_none_or(|renewed| renewed.elapsed() >= ANEW);
-            if may_renew && api.met_silence.swap(false, Ordering::Relaxed) {
-                self.renewed = Some(Instant::now());
+            let may_reconnect = self.last_reconnect.is_none_or(|last_reconnect| last_reconnect.elapsed() >= MIN_RECONNECT_INTERVAL);
+            if may_reconnect && nats.had_timeout.swap(false, Ordering::Relaxed) {
+                self.last_reconnect = Some(Instant::now());
                 // Keep the old connection on failure: a server in lame duck mode refuses new clients but serves
                 // existing ones.
-                if let Ok(new) = Api::connect_as(at, user, deadline).await {
-                    *api = new;
+                if let Ok(new_client) = NatsClient::connect_as(addr, user, request_timeout).await {
+                    *nats = new_client;
                 }
             }
-            return Ok(api.clone());
+            return Ok(nats.clone());
         }
-        self.known = None;
-        let api = Api::connect_as(at, user, deadline).await?;
-        self.known = Some((at, user.cloned(), api.clone()));
-        Ok(api)
+        self.cached = None;
+        let nats = NatsClient::connect_as(addr, user, request_timeout).await?;
+        self.cached = Some((addr, user.cloned(), nats.clone()));
+        Ok(nats)
     }
 }
 
-fn unconnected(at: SocketAddr, why: String) -> Unanswered {
-    Unanswered { what: format!("failed to connect to nats://{at}"), why }
+fn connect_error(addr: SocketAddr, cause: String) -> RequestError {
+    RequestError { request: format!("failed to connect to nats://{addr}"), cause }
 }
 
 /// Times a message sent to this client's own inbox. A flush alone proves nothing, because it only empties the client's
 /// buffers.
-async fn echo(client: &Client) -> Result<Duration, String> {
+async fn time_inbox_echo(client: &Client) -> Result<Duration, String> {
     let inbox = client.new_inbox();
-    let mut replies = client.subscribe(inbox.clone()).await.map_err(|err| chain(&err))?;
-    let begun = Instant::now();
-    client.publish(inbox, "".into()).await.map_err(|err| chain(&err))?;
-    client.flush().await.map_err(|err| chain(&err))?;
+    let mut replies = client.subscribe(inbox.clone()).await.map_err(|err| format_chain(&err))?;
+    let started_at = Instant::now();
+    client.publish(inbox, "".into()).await.map_err(|err| format_chain(&err))?;
+    client.flush().await.map_err(|err| format_chain(&err))?;
     match replies.next().await {
-        Some(_) => Ok(begun.elapsed()),
+        Some(_) => Ok(started_at.elapsed()),
         None => Err("the subscription closed before the message arrived".to_owned()),
     }
 }

@@ -9,18 +9,18 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::timeout;
 
 /// Delay before the second attempt. It doubles for each further attempt.
-const FIRST: Duration = Duration::from_millis(150);
+const INITIAL_HEDGE_DELAY: Duration = Duration::from_millis(150);
 
 /// Calls `send` repeatedly and returns the first result. `send` has its own timeout, so the first call limits the total
 /// time.
-pub async fn hedged<F: Future>(ask: impl Fn() -> F) -> F::Output {
-    let (mut asked, mut pause) = (FuturesUnordered::new(), FIRST);
+pub async fn hedge_request<F: Future>(send: impl Fn() -> F) -> F::Output {
+    let (mut attempts, mut delay) = (FuturesUnordered::new(), INITIAL_HEDGE_DELAY);
     loop {
-        asked.push(ask());
-        if let Ok(Some(answer)) = timeout(pause, asked.next()).await {
-            return answer;
+        attempts.push(send());
+        if let Ok(Some(response)) = timeout(delay, attempts.next()).await {
+            return response;
         }
-        pause = pause.saturating_mul(2);
+        delay = delay.saturating_mul(2);
     }
 }
 
@@ -30,26 +30,26 @@ mod tests {
 
     use super::*;
 
-    const DEADLINE: Duration = Duration::from_secs(2);
+    const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
     /// Simulates a server that drops requests for `drop_period`. Returns whether a response arrived, and the elapsed
     /// time.
-    async fn asked(dropped: Duration) -> (bool, Duration) {
-        let begun = Instant::now();
-        let ask = || async {
-            let is_heard = begun.elapsed() >= dropped;
-            if !is_heard {
-                sleep(DEADLINE).await;
+    async fn run_against_dropping_server(drop_period: Duration) -> (bool, Duration) {
+        let started_at = Instant::now();
+        let send = || async {
+            let is_received = started_at.elapsed() >= drop_period;
+            if !is_received {
+                sleep(REQUEST_TIMEOUT).await;
             }
-            is_heard
+            is_received
         };
-        (hedged(ask).await, begun.elapsed())
+        (hedge_request(send).await, started_at.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
     async fn dropped_request_is_resent_quickly_and_total_wait_is_limited_by_the_timeout() {
-        assert_eq!(asked(Duration::ZERO).await, (true, Duration::ZERO));
-        assert_eq!(asked(FIRST / 2).await, (true, FIRST));
-        assert_eq!(asked(DEADLINE * 9).await, (false, DEADLINE));
+        assert_eq!(run_against_dropping_server(Duration::ZERO).await, (true, Duration::ZERO));
+        assert_eq!(run_against_dropping_server(INITIAL_HEDGE_DELAY / 2).await, (true, INITIAL_HEDGE_DELAY));
+        assert_eq!(run_against_dropping_server(REQUEST_TIMEOUT * 9).await, (false, REQUEST_TIMEOUT));
     }
 }

@@ -11,31 +11,31 @@ use reqwest::{Client, StatusCode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-use crate::fault::{chain, innermost};
+use crate::fault::{format_chain, root_cause_message};
 
 /// Maximum response size in bytes. It is small because hundreds of peers may be queried at once, and any program could
 /// be listening at a peer's address.
-const MAX_ANSWER: usize = 256 << 10;
+const MAX_PEER_RESPONSE_BYTES: usize = 256 << 10;
 /// Maximum response size in bytes for endpoints that are queried only on the local server. Even a large forest stays
 /// far below it.
-const MAX_OWN: usize = 4 << 20;
+const MAX_LOCAL_RESPONSE_BYTES: usize = 4 << 20;
 /// Timeout for a one-off request.
-const ANSWER: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of `/healthz` requests while the response is inconclusive.
-const VERDICT_TRIES: usize = 5;
-const ROUTES: &str = "/routez";
-const STREAMS: &str = "/jsz?accounts=true&streams=true&config=true";
+const MAX_HEALTHZ_ATTEMPTS: usize = 5;
+const ROUTEZ_PATH: &str = "/routez";
+const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
 /// Stream details without the stream configurations, which make up half of the response.
-const HELD: &str = "/jsz?accounts=true&streams=true";
+const JSZ_STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 
 /// A request that failed or got an unusable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}: {why}")]
-pub struct Unanswered {
+#[error("{request}: {cause}")]
+pub struct RequestError {
     /// The request, including the address it was sent to.
-    pub what: String,
+    pub request: String,
     /// The cause of the failure.
-    pub why: String,
+    pub cause: String,
 }
 
 /// The `/varz` response: general server information.
@@ -101,7 +101,7 @@ impl Healthz {
     ///
     /// The server allows one millisecond for checking its listeners. On a busy machine that can expire before the check
     /// has run. A healthy server then returns an error that names no listener (seen with 2.15.1).
-    fn says_nothing(&self) -> bool {
+    fn is_inconclusive(&self) -> bool {
         self.is_starting() && self.error.trim_end().ends_with(':')
     }
 }
@@ -126,7 +126,7 @@ pub struct Jsz {
 
 impl Jsz {
     /// Returns whether the server is in a meta group that has no leader.
-    pub fn lacks_leader(&self) -> bool {
+    pub fn lacks_meta_leader(&self) -> bool {
         self.meta_cluster.as_ref().is_some_and(|meta| meta.leader.is_empty())
     }
 }
@@ -143,7 +143,7 @@ pub struct JszConfig {
 
 /// A stream that a server has a replica of.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Held {
+pub struct HostedStream {
     /// The stream name, or `ACCOUNT/STREAM` for a stream outside the global account.
     pub name: String,
     /// Configured number of replicas, or 0 if the configuration was not requested.
@@ -153,13 +153,13 @@ pub struct Held {
     pub messages: u64,
     pub bytes: u64,
     /// The stream's leader and replicas. `None` on a standalone server.
-    pub group: Option<StreamGroup>,
+    pub group: Option<StreamRaftGroup>,
 }
 
 /// The Raft group of a stream, as reported by one of its servers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct StreamGroup {
+pub struct StreamRaftGroup {
     /// Name of the leader; empty while there is none.
     pub leader: String,
     /// The other replicas. Only the leader knows their state.
@@ -180,39 +180,39 @@ pub struct StreamReplica {
 
 /// /jsz with the streams of every account.
 #[derive(Debug, Default, Deserialize)]
-struct Accounts {
+struct JszAccounts {
     #[serde(default)]
-    account_details: Vec<Account>,
+    account_details: Vec<JszAccount>,
 }
 
 #[derive(Debug, Deserialize)]
-struct Account {
+struct JszAccount {
     name: String,
     #[serde(default)]
-    stream_detail: Vec<StreamDetail>,
+    stream_detail: Vec<JszStreamDetail>,
 }
 
 #[derive(Debug, Deserialize)]
-struct StreamDetail {
+struct JszStreamDetail {
     name: String,
     created: Option<Timestamp>,
     #[serde(default)]
-    config: StreamConfig,
+    config: JszStreamConfig,
     #[serde(default)]
-    state: StreamState,
-    cluster: Option<StreamGroup>,
+    state: JszStreamState,
+    cluster: Option<StreamRaftGroup>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct StreamState {
+struct JszStreamState {
     messages: u64,
     bytes: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-struct StreamConfig {
+struct JszStreamConfig {
     num_replicas: u64,
 }
 
@@ -245,13 +245,13 @@ pub struct MetaReplica {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Routez {
-    pub routes: Vec<Route>,
+    pub routes: Vec<RoutezEntry>,
 }
 
 /// One connection to a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Route {
+pub struct RoutezEntry {
     /// server_id of the peer.
     pub remote_id: String,
     /// server_name of the peer.
@@ -260,7 +260,7 @@ pub struct Route {
     pub rtt: String,
 }
 
-impl Route {
+impl RoutezEntry {
     /// Returns the round-trip time, or `None` if it has not been measured yet.
     pub fn round_trip(&self) -> Option<Duration> {
         self.rtt.parse::<SignedDuration>().ok()?.try_into().ok()
@@ -277,92 +277,92 @@ impl Route {
 ///
 /// # Errors
 /// Fails with the address of a server that has not caught up or does not respond.
-pub async fn all_have_caught_up(servers: Vec<SocketAddr>) -> Result<(), Unanswered> {
-    let failed = |err: reqwest::Error| Unanswered { what: "/healthz".to_owned(), why: chain(&err) };
-    let monitor = Monitor::new(ANSWER).map_err(failed)?;
-    try_join_all(servers.into_iter().map(|at| monitor.has_caught_up(at))).await.map(drop)
+pub async fn check_all_caught_up(servers: Vec<SocketAddr>) -> Result<(), RequestError> {
+    let to_error = |err: reqwest::Error| RequestError { request: "/healthz".to_owned(), cause: format_chain(&err) };
+    let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(to_error)?;
+    try_join_all(servers.into_iter().map(|addr| monitor.check_caught_up(addr))).await.map(drop)
 }
 
 /// HTTP client for the monitoring port of any server. It keeps connections open between probes.
 #[derive(Debug, Clone)]
-pub struct Monitor {
+pub struct MonitoringClient {
     http: Client,
-    deadline: Duration,
+    request_timeout: Duration,
 }
 
-impl Monitor {
+impl MonitoringClient {
     /// Creates a client that uses `request_timeout` as the timeout for each request.
-    pub fn new(deadline: Duration) -> Result<Self, reqwest::Error> {
-        install_crypto();
+    pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
+        install_crypto_provider();
         let http = Client::builder()
             .no_proxy()
             // The port speaks plain HTTP, so skip loading the hundreds of system root certificates.
             .tls_certs_only([])
-            .timeout(deadline)
+            .timeout(request_timeout)
             .redirect(reqwest::redirect::Policy::none())
             .build()?;
-        Ok(Self { http, deadline })
+        Ok(Self { http, request_timeout })
     }
 
     /// Returns the timeout for each request.
-    pub fn deadline(&self) -> Duration {
-        self.deadline
+    pub fn request_timeout(&self) -> Duration {
+        self.request_timeout
     }
 
     /// Fetches `/varz` from the server at `addr`.
-    pub async fn varz(&self, at: SocketAddr) -> Result<Varz, Unanswered> {
-        self.get(at, "/varz").await
+    pub async fn varz(&self, addr: SocketAddr) -> Result<Varz, RequestError> {
+        self.get_json(addr, "/varz").await
     }
 
     /// Fetches `/healthz` from the server at `addr`, checking only the server itself and that JetStream is enabled. The
     /// body is parsed regardless of the HTTP status, because it describes the error.
-    pub async fn healthz(&self, at: SocketAddr) -> Result<Healthz, Unanswered> {
-        self.verdict(at, "/healthz?js-enabled-only=true").await
+    pub async fn healthz(&self, addr: SocketAddr) -> Result<Healthz, RequestError> {
+        self.healthz_with_retry(addr, "/healthz?js-enabled-only=true").await
     }
 
-    async fn verdict(&self, at: SocketAddr, path: &str) -> Result<Healthz, Unanswered> {
-        for _ in 1..VERDICT_TRIES {
-            let told: Healthz = self.get(at, path).await?;
-            if !told.says_nothing() {
-                return Ok(told);
+    async fn healthz_with_retry(&self, addr: SocketAddr, path: &str) -> Result<Healthz, RequestError> {
+        for _ in 1..MAX_HEALTHZ_ATTEMPTS {
+            let response: Healthz = self.get_json(addr, path).await?;
+            if !response.is_inconclusive() {
+                return Ok(response);
             }
         }
-        self.get(at, path).await
+        self.get_json(addr, path).await
     }
 
     /// Checks that the server at `addr` has applied everything that the meta group committed while the server was down.
     ///
     /// # Errors
     /// Fails if the server has not caught up yet or does not respond.
-    pub async fn has_caught_up(&self, at: SocketAddr) -> Result<(), Unanswered> {
+    pub async fn check_caught_up(&self, addr: SocketAddr) -> Result<(), RequestError> {
         const PATH: &str = "/healthz?js-meta-only=true";
-        let told = self.verdict(at, PATH).await?;
-        let what = || format!("http://{}{PATH}", dialable(at));
-        if told.status == "ok" { Ok(()) } else { Err(Unanswered { what: what(), why: told.error }) }
+        let response = self.healthz_with_retry(addr, PATH).await?;
+        let request = || format!("http://{}{PATH}", dial_address(addr));
+        if response.status == "ok" { Ok(()) } else { Err(RequestError { request: request(), cause: response.error }) }
     }
 
     /// Fetches `/jsz` from the server at `addr`.
-    pub async fn jsz(&self, at: SocketAddr) -> Result<Jsz, Unanswered> {
-        self.get(at, "/jsz").await
+    pub async fn jsz(&self, addr: SocketAddr) -> Result<Jsz, RequestError> {
+        self.get_json(addr, "/jsz").await
     }
 
     /// Returns the streams that the server at `addr` has a replica of.
-    pub async fn streams(&self, at: SocketAddr) -> Result<Vec<Held>, Unanswered> {
-        self.held(at, STREAMS).await
+    pub async fn streams_with_config(&self, addr: SocketAddr) -> Result<Vec<HostedStream>, RequestError> {
+        self.fetch_streams(addr, JSZ_STREAMS_WITH_CONFIG_PATH).await
     }
 
     /// Returns the streams on the server at `addr` without their configured replica counts, which makes the request
     /// cheaper.
-    pub async fn holdings(&self, at: SocketAddr) -> Result<Vec<Held>, Unanswered> {
-        self.held(at, HELD).await
+    pub async fn streams_without_config(&self, addr: SocketAddr) -> Result<Vec<HostedStream>, RequestError> {
+        self.fetch_streams(addr, JSZ_STREAMS_PATH).await
     }
 
-    async fn held(&self, at: SocketAddr, path: &str) -> Result<Vec<Held>, Unanswered> {
-        let told: Accounts = self.get(at, path).await?;
+    async fn fetch_streams(&self, addr: SocketAddr, path: &str) -> Result<Vec<HostedStream>, RequestError> {
+        let response: JszAccounts = self.get_json(addr, path).await?;
         let streams =
-            told.account_details.into_iter().flat_map(|Account { name: account, stream_detail }| {
+            response.account_details.into_iter().flat_map(|JszAccount { name: account, stream_detail }| {
                 stream_detail.into_iter().map(
-                    move |StreamDetail { name, created, config, state, cluster }| Held {
+                    move |JszStreamDetail { name, created, config, state, cluster }| HostedStream {
                         name: if account == "$G" { name } else { format!("{account}/{name}") },
                         replicas: config.num_replicas,
                         created,
@@ -376,50 +376,50 @@ impl Monitor {
     }
 
     /// Fetches `/routez` from the server at `addr`.
-    pub async fn routez(&self, at: SocketAddr) -> Result<Routez, Unanswered> {
-        self.get(at, ROUTES).await
+    pub async fn routez(&self, addr: SocketAddr) -> Result<Routez, RequestError> {
+        self.get_json(addr, ROUTEZ_PATH).await
     }
 
     /// Checks that NimsForest's own `/health` endpoint at `addr` returns a success status.
-    pub async fn health(&self, at: SocketAddr) -> Result<(), Unanswered> {
-        let url = format!("http://{}/health", dialable(at));
-        let answer = self.read(&url, MAX_ANSWER).await;
-        let well =
-            answer.and_then(
+    pub async fn check_nimsforest_health(&self, addr: SocketAddr) -> Result<(), RequestError> {
+        let url = format!("http://{}/health", dial_address(addr));
+        let response = self.get_bytes(&url, MAX_PEER_RESPONSE_BYTES).await;
+        let result =
+            response.and_then(
                 |(status, _)| {
                     if status.is_success() { Ok(()) } else { Err(format!("HTTP status {status}")) }
                 },
             );
-        well.map_err(|why| Unanswered { what: url, why })
+        result.map_err(|cause| RequestError { request: url, cause })
     }
 
-    async fn get<T: DeserializeOwned>(&self, at: SocketAddr, path: &str) -> Result<T, Unanswered> {
-        let url = format!("http://{}{path}", dialable(at));
-        let most = if [ROUTES, STREAMS, HELD].contains(&path) { MAX_OWN } else { MAX_ANSWER };
-        let answer = self.read(&url, most).await;
-        let parsed = answer.and_then(|(status, body)| {
+    async fn get_json<T: DeserializeOwned>(&self, addr: SocketAddr, path: &str) -> Result<T, RequestError> {
+        let url = format!("http://{}{path}", dial_address(addr));
+        let max_bytes = if [ROUTEZ_PATH, JSZ_STREAMS_WITH_CONFIG_PATH, JSZ_STREAMS_PATH].contains(&path) { MAX_LOCAL_RESPONSE_BYTES } else { MAX_PEER_RESPONSE_BYTES };
+        let response = self.get_bytes(&url, max_bytes).await;
+        let parsed = response.and_then(|(status, body)| {
             serde_json::from_slice(&body).map_err(|err| match status {
                 StatusCode::OK => format!("not a valid nats-server response: {err}"),
                 status => format!("HTTP status {status}"),
             })
         });
-        parsed.map_err(|why| Unanswered { what: url, why })
+        parsed.map_err(|cause| RequestError { request: url, cause })
     }
 
-    async fn read(&self, url: &str, most: usize) -> Result<(StatusCode, Vec<u8>), String> {
-        let say = |err: reqwest::Error| {
+    async fn get_bytes(&self, url: &str, max_bytes: usize) -> Result<(StatusCode, Vec<u8>), String> {
+        let describe_error = |err: reqwest::Error| {
             if err.is_timeout() {
-                format!("no response within {} ms", self.deadline.as_millis())
+                format!("no response within {} ms", self.request_timeout.as_millis())
             } else {
-                innermost(&err.without_url())
+                root_cause_message(&err.without_url())
             }
         };
-        let mut response = self.http.get(url).send().await.map_err(say)?;
+        let mut response = self.http.get(url).send().await.map_err(describe_error)?;
         let mut body = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(say)? {
+        while let Some(chunk) = response.chunk().await.map_err(describe_error)? {
             body.extend_from_slice(&chunk);
-            if body.len() > most {
-                return Err(format!("response exceeds {} KiB", most >> 10));
+            if body.len() > max_bytes {
+                return Err(format!("response exceeds {} KiB", max_bytes >> 10));
             }
         }
         Ok((response.status(), body))
@@ -427,7 +427,7 @@ impl Monitor {
 }
 
 /// Returns the address to dial for a listen address, replacing an unspecified IP with loopback.
-pub fn dialable(listen: SocketAddr) -> SocketAddr {
+pub fn dial_address(listen: SocketAddr) -> SocketAddr {
     let ip = match listen.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -437,7 +437,7 @@ pub fn dialable(listen: SocketAddr) -> SocketAddr {
 }
 
 /// Installs `ring` as the process-wide TLS provider. Without a provider, creating the first client panics. Idempotent.
-pub fn install_crypto() {
+pub fn install_crypto_provider() {
     // This fails only if a provider is already installed, which is fine.
     let _ = rustls::crypto::ring::default_provider().install_default();
 }

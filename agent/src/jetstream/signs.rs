@@ -11,60 +11,60 @@ use tokio::time::timeout;
 
 /// The result of probing a server's ports, ordered from least to most evidence that the server is alive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Sound {
+pub enum PortStatus {
     /// The connection was neither established nor refused. The cause may be in the network, such as a firewall.
-    Cut,
+    Unreachable,
     /// Connections are refused.
     Refused,
     /// The kernel accepts the connection, but the server sends nothing.
-    Mute,
+    Unresponsive,
     /// The server sent some data, so it is alive.
-    Heard,
+    Responding,
 }
 
 /// The result of one liveness probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Signs {
+pub struct Liveness {
     /// Status of the server's ports.
-    pub sound: Sound,
+    pub port_status: PortStatus,
     /// Whether JetStream is available, or `None` if that is unknown.
-    pub jetstream: Option<bool>,
+    pub jetstream_available: Option<bool>,
 }
 
 /// Probes the monitoring port and, if known, the client port, and returns the better status. Takes at most twice
 /// `request_timeout`.
-pub async fn listen(monitor: SocketAddr, client: Option<SocketAddr>, deadline: Duration) -> Sound {
+pub async fn probe_ports(monitor: SocketAddr, client: Option<SocketAddr>, request_timeout: Duration) -> PortStatus {
     let client = async {
         match client {
-            Some(at) => greeting(at, deadline).await,
-            None => Sound::Cut,
+            Some(addr) => probe_client_port(addr, request_timeout).await,
+            None => PortStatus::Unreachable,
         }
     };
-    let question = "GET /healthz HTTP/1.0\r\n\r\n";
-    let (monitor, client) = tokio::join!(hear(monitor, question, deadline), client);
+    let request = "GET /healthz HTTP/1.0\r\n\r\n";
+    let (monitor, client) = tokio::join!(probe_port(monitor, request, request_timeout), client);
     monitor.max(client)
 }
 
 /// Probes the client port at `addr`, where the server sends its greeting without being asked.
-pub async fn greeting(at: SocketAddr, deadline: Duration) -> Sound {
-    hear(at, "", deadline).await
+pub async fn probe_client_port(addr: SocketAddr, request_timeout: Duration) -> PortStatus {
+    probe_port(addr, "", request_timeout).await
 }
 
-async fn hear(at: SocketAddr, question: &str, deadline: Duration) -> Sound {
-    let mut stream = match timeout(deadline, TcpStream::connect(at)).await {
+async fn probe_port(addr: SocketAddr, request: &str, request_timeout: Duration) -> PortStatus {
+    let mut stream = match timeout(request_timeout, TcpStream::connect(addr)).await {
         Ok(Ok(stream)) => stream,
-        Ok(Err(err)) if err.kind() == io::ErrorKind::ConnectionRefused => return Sound::Refused,
-        Ok(Err(_)) | Err(_) => return Sound::Cut,
+        Ok(Err(err)) if err.kind() == io::ErrorKind::ConnectionRefused => return PortStatus::Refused,
+        Ok(Err(_)) | Err(_) => return PortStatus::Unreachable,
     };
-    let heard = async {
-        stream.write_all(question.as_bytes()).await?;
+    let first_byte = async {
+        stream.write_all(request.as_bytes()).await?;
         stream.read_u8().await
     };
-    match timeout(deadline, heard).await {
-        Ok(Ok(_)) => Sound::Heard,
+    match timeout(request_timeout, first_byte).await {
+        Ok(Ok(_)) => PortStatus::Responding,
         // Treat a connection that is closed without any data as refused.
-        Ok(Err(_)) => Sound::Refused,
-        Err(_) => Sound::Mute,
+        Ok(Err(_)) => PortStatus::Refused,
+        Err(_) => PortStatus::Unresponsive,
     }
 }
 
@@ -74,23 +74,23 @@ mod tests {
 
     use super::*;
 
-    const SHORT: Duration = Duration::from_millis(200);
+    const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
     #[tokio::test]
     async fn probe_distinguishes_silent_responding_and_closed_ports() {
-        let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let at = mute.local_addr().unwrap();
-        assert_eq!(listen(at, None, SHORT).await, Sound::Mute);
-        assert_eq!(listen(at, Some(at), SHORT).await, Sound::Mute);
-        let greets = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let greeting = greets.local_addr().unwrap();
-        let greeted = async {
-            let (mut stream, _) = greets.accept().await.unwrap();
+        let silent_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = silent_listener.local_addr().unwrap();
+        assert_eq!(probe_ports(addr, None, PROBE_TIMEOUT).await, PortStatus::Unresponsive);
+        assert_eq!(probe_ports(addr, Some(addr), PROBE_TIMEOUT).await, PortStatus::Unresponsive);
+        let greeting_listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let greeting_addr = greeting_listener.local_addr().unwrap();
+        let send_greeting = async {
+            let (mut stream, _) = greeting_listener.accept().await.unwrap();
             stream.write_all(b"INFO").await.unwrap();
         };
-        let (heard, ()) = tokio::join!(listen(at, Some(greeting), SHORT), greeted);
-        assert_eq!(heard, Sound::Heard);
-        drop((mute, greets));
-        assert_eq!(listen(at, Some(greeting), SHORT).await, Sound::Refused);
+        let (status, ()) = tokio::join!(probe_ports(addr, Some(greeting_addr), PROBE_TIMEOUT), send_greeting);
+        assert_eq!(status, PortStatus::Responding);
+        drop((silent_listener, greeting_listener));
+        assert_eq!(probe_ports(addr, Some(greeting_addr), PROBE_TIMEOUT).await, PortStatus::Refused);
     }
 }

@@ -10,58 +10,58 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::fault::Fault;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::streams::{self, Order, Stay, Stream};
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
+use crate::jetstream::streams::{self, EvacuationStep, EvacuationContext, StreamStatus};
 use crate::jetstream::untagged;
 
 /// The global account, used by clients without credentials, including NimsForest's. The agent can change only its
 /// streams.
-const ANONYMOUS: &str = "$G";
+const GLOBAL_ACCOUNT: &str = "$G";
 /// Timeout for moving one stream off the witness.
-const SETTLE: Duration = Duration::from_secs(30);
-const LOOK: Duration = Duration::from_millis(200);
+const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A stream with a replica on the witness.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Stray {
+pub struct WitnessReplica {
     pub account: String,
     pub stream: String,
 }
 
 /// Lists the streams on the server `name` through the system account.
-pub async fn on(api: &Api, name: &str, deadline: Duration) -> Result<Vec<Stray>, Unanswered> {
+pub async fn list_replicas_on(nats: &NatsClient, name: &str, request_timeout: Duration) -> Result<Vec<WitnessReplica>, RequestError> {
     #[derive(Deserialize)]
-    struct Reply {
-        data: Data,
+    struct JszReply {
+        data: JszReplyData,
     }
     #[derive(Deserialize)]
-    struct Data {
+    struct JszReplyData {
         #[serde(default)]
-        account_details: Vec<Account>,
+        account_details: Vec<AccountStreams>,
     }
     #[derive(Deserialize)]
-    struct Account {
+    struct AccountStreams {
         name: String,
         #[serde(default)]
-        stream_detail: Vec<Named>,
+        stream_detail: Vec<NamedStream>,
     }
     #[derive(Deserialize)]
-    struct Named {
+    struct NamedStream {
         name: String,
     }
     let subject = "$SYS.REQ.SERVER.PING.JSZ";
-    let question = json!({"server_name": name, "accounts": true, "streams": true}).to_string();
-    let reply = api.answer(subject, question.into(), deadline).await?;
-    let reply: Reply =
-        serde_json::from_value(reply).map_err(|err| api.unanswered(subject, err.to_string()))?;
-    let strays = |Account { name: account, stream_detail }| {
-        let stray = move |Named { name: stream }| Stray { account: account.clone(), stream };
-        stream_detail.into_iter().map(stray)
+    let request = json!({"server_name": name, "accounts": true, "streams": true}).to_string();
+    let reply = nats.request_allowing_api_error(subject, request.into(), request_timeout).await?;
+    let reply: JszReply =
+        serde_json::from_value(reply).map_err(|err| nats.request_error(subject, err.to_string()))?;
+    let to_replicas = |AccountStreams { name: account, stream_detail }| {
+        let replica = move |NamedStream { name: stream }| WitnessReplica { account: account.clone(), stream };
+        stream_detail.into_iter().map(replica)
     };
-    let mut found: Vec<_> = reply.data.account_details.into_iter().flat_map(strays).collect();
-    found.sort();
-    Ok(found)
+    let mut replicas: Vec<_> = reply.data.account_details.into_iter().flat_map(to_replicas).collect();
+    replicas.sort();
+    Ok(replicas)
 }
 
 /// Moves `replica` off the server `witness` using an anonymous client, and returns a description of what was done.
@@ -70,67 +70,67 @@ pub async fn on(api: &Api, name: &str, deadline: Duration) -> Result<Vec<Stray>,
 /// # Errors
 /// Fails with `stream_on_witness` if the stream belongs to another account, the server keeps refusing, or the move
 /// times out.
-pub async fn clear(api: &Api, stray: &Stray, witness: &str, nodes: &[String]) -> Result<String, Fault> {
-    let Stray { account, stream } = stray;
-    let fault = |why: String| {
+pub async fn move_off_witness(nats: &NatsClient, replica: &WitnessReplica, witness: &str, nodes: &[String]) -> Result<String, Fault> {
+    let WitnessReplica { account, stream } = replica;
+    let to_fault = |cause: String| {
         Fault::new(
             Reason::StreamOnWitness,
-            format!("stream {stream} has a replica on the witness {witness}: {why}"),
+            format!("stream {stream} has a replica on the witness {witness}: {cause}"),
         )
     };
-    if account != ANONYMOUS {
-        return Err(fault(format!("only a user of its account {account} can move it")));
+    if account != GLOBAL_ACCOUNT {
+        return Err(to_fault(format!("only a user of its account {account} can move it")));
     }
-    let until = Instant::now() + SETTLE;
-    let (mut before, mut refused, mut said) = (None, false, Vec::new());
+    let deadline = Instant::now() + MOVE_TIMEOUT;
+    let (mut original_config, mut refused, mut completed_steps) = (None, false, Vec::new());
     loop {
-        let found = api.ask(&format!("STREAM.INFO.{stream}"), &Value::Null).await;
-        let asked = match found.map(|told| Stream::of(&told)) {
-            Ok(Some(found)) => {
-                let due = due(&found, witness, nodes, before.is_some(), refused);
-                if due == Order::Settled {
-                    let how = if said.is_empty() { "no change was needed".to_owned() } else { said.join(", ") };
-                    return Ok(format!("moved stream {stream} off the witness: {how}"));
+        let info = nats.jetstream_request(&format!("STREAM.INFO.{stream}"), &Value::Null).await;
+        let result = match info.map(|response| StreamStatus::from_json(&response)) {
+            Ok(Some(info)) => {
+                let step = next_step_off_witness(&info, witness, nodes, original_config.is_some(), refused);
+                if step == EvacuationStep::Done {
+                    let summary = if completed_steps.is_empty() { "no change was needed".to_owned() } else { completed_steps.join(", ") };
+                    return Ok(format!("moved stream {stream} off the witness: {summary}"));
                 }
-                if matches!(due, Order::Join(_)) {
-                    before.get_or_insert(found.config.clone());
+                if matches!(step, EvacuationStep::ScaleUp(_)) {
+                    original_config.get_or_insert(info.config.clone());
                 }
-                let asked = api.order(&found, &due, witness, before.as_ref().unwrap_or(&Value::Null)).await;
-                refused = asked.is_err();
-                if due == Order::Unpin && !refused {
-                    before = None;
+                let result = nats.apply_evacuation_step(&info, &step, witness, original_config.as_ref().unwrap_or(&Value::Null)).await;
+                refused = result.is_err();
+                if step == EvacuationStep::RestoreConfig && !refused {
+                    original_config = None;
                 }
-                said.extend(words(&found, &due).filter(|_| !refused));
-                asked
+                completed_steps.extend(describe_step(&info, &step).filter(|_| !refused));
+                result
             }
             Ok(None) => Ok(()),
             Err(err) => Err(err),
         };
-        if Instant::now() >= until {
-            let why = asked.err().map_or("timed out moving the replica".to_owned(), |err| err.to_string());
-            return Err(fault(why));
+        if Instant::now() >= deadline {
+            let cause = result.err().map_or("timed out moving the replica".to_owned(), |err| err.to_string());
+            return Err(to_fault(cause));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the next step to move `stream` off the witness. `scaled_up` means that its only replica was on the witness
 /// and it has been scaled up for the move.
-fn due(stream: &Stream, witness: &str, nodes: &[String], joined: bool, refused: bool) -> Order {
-    let count = nodes.len().max(1);
-    let stay = Stay { goes: witness, count, current: nodes, pinned: joined, refused, turn: 0 };
-    if joined || stream.replicas <= 1 { untagged::order(stream, stay) } else { streams::order(stream, stay) }
+fn next_step_off_witness(stream: &StreamStatus, witness: &str, nodes: &[String], scaled_up: bool, last_refused: bool) -> EvacuationStep {
+    let remaining_count = nodes.len().max(1);
+    let context = EvacuationContext { leaving_node: witness, remaining_count, current_nodes: nodes, pinned: scaled_up, last_refused, spread_index: 0 };
+    if scaled_up || stream.replicas <= 1 { untagged::next_untagged_step(stream, context) } else { streams::next_evacuation_step(stream, context) }
 }
 
-fn words(stream: &Stream, order: &Order) -> Option<String> {
-    match order {
-        Order::StepDown | Order::Lead(_) => Some("transferred leadership to a node".to_owned()),
-        Order::GiveUp => Some("peer-removed the witness from the stream".to_owned()),
-        Order::Lower(count) | Order::Join(count) => {
+fn describe_step(stream: &StreamStatus, step: &EvacuationStep) -> Option<String> {
+    match step {
+        EvacuationStep::StepDown | EvacuationStep::TransferLeader(_) => Some("transferred leadership to a node".to_owned()),
+        EvacuationStep::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
+        EvacuationStep::ScaleDown(count) | EvacuationStep::ScaleUp(count) => {
             Some(format!("changed num_replicas from {} to {count}", stream.replicas))
         }
-        Order::Unpin => Some("restored the original replica count".to_owned()),
-        Order::Settled | Order::Wait | Order::Pin(_) => None,
+        EvacuationStep::RestoreConfig => Some("restored the original replica count".to_owned()),
+        EvacuationStep::Done | EvacuationStep::Wait | EvacuationStep::PinToNode(_) => None,
     }
 }
 
@@ -140,29 +140,29 @@ mod tests {
 
     #[test]
     fn next_step_off_the_witness_depends_on_replicas_and_leader() {
-        let stream = |replicas, leader: &str, others: &[(&str, bool)]| Stream {
+        let stream = |replicas, leader: &str, others: &[(&str, bool)]| StreamStatus {
             replicas,
             leader: Some(leader.to_owned()).filter(|leader| !leader.is_empty()),
-            others: others.iter().map(|(name, current)| ((*name).to_owned(), *current)).collect(),
-            ..Stream::default()
+            followers: others.iter().map(|(name, current)| ((*name).to_owned(), *current)).collect(),
+            ..StreamStatus::default()
         };
-        for (replicas, leader, others, nodes, joined, next) in [
-            (2, "n1", &[("n2", true)][..], 2, false, Order::Settled),
-            (2, "", &[("w", true)], 2, false, Order::Wait),
-            (2, "n1", &[("w", true)], 2, false, Order::GiveUp),
-            (2, "n1", &[("w", true)], 1, false, Order::Lower(1)),
-            (2, "w", &[("n1", true)], 1, false, Order::StepDown),
-            (2, "w", &[("n1", false)], 1, false, Order::Wait),
-            (1, "n1", &[], 1, false, Order::Settled),
+        for (replicas, leader, others, nodes, scaled_up, next) in [
+            (2, "n1", &[("n2", true)][..], 2, false, EvacuationStep::Done),
+            (2, "", &[("w", true)], 2, false, EvacuationStep::Wait),
+            (2, "n1", &[("w", true)], 2, false, EvacuationStep::PeerRemove),
+            (2, "n1", &[("w", true)], 1, false, EvacuationStep::ScaleDown(1)),
+            (2, "w", &[("n1", true)], 1, false, EvacuationStep::StepDown),
+            (2, "w", &[("n1", false)], 1, false, EvacuationStep::Wait),
+            (1, "n1", &[], 1, false, EvacuationStep::Done),
             // A stream whose only replica is on the witness is first scaled up to two replicas.
-            (1, "w", &[], 1, false, Order::Join(2)),
-            (2, "w", &[("n1", false)], 1, true, Order::Wait),
-            (2, "w", &[("n1", true)], 1, true, Order::Lead("n1".to_owned())),
-            (2, "n1", &[("w", true)], 1, true, Order::Unpin),
+            (1, "w", &[], 1, false, EvacuationStep::ScaleUp(2)),
+            (2, "w", &[("n1", false)], 1, true, EvacuationStep::Wait),
+            (2, "w", &[("n1", true)], 1, true, EvacuationStep::TransferLeader("n1".to_owned())),
+            (2, "n1", &[("w", true)], 1, true, EvacuationStep::RestoreConfig),
         ] {
             let nodes: Vec<String> = (1..=nodes).map(|n| format!("n{n}")).collect();
-            let found = stream(replicas, leader, others);
-            assert_eq!(due(&found, "w", &nodes, joined, false), next, "{found:?}");
+            let info = stream(replicas, leader, others);
+            assert_eq!(next_step_off_witness(&info, "w", &nodes, scaled_up, false), next, "{info:?}");
         }
     }
 }

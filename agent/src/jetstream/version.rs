@@ -1,14 +1,14 @@
 //! Behaviour that differs between supported nats-server versions.
 
-use forest_core::version::{MIN_SUPPORTED, Version};
+use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
 /// First version in which a restarted server does not acknowledge messages that are then lost.
-const KEEPS: Version = Version::new(2, 15, 0);
+const FIRST_RESTART_SAFE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
 
 /// Returns whether a server of this version must catch up with its peers before it accepts clients.
 /// See `cluster::client_gate`.
-pub fn needs_door(version: Version) -> bool {
-    (MIN_SUPPORTED..KEEPS).contains(&version)
+pub fn needs_client_gate(version: NatsVersion) -> bool {
+    (MIN_SUPPORTED_VERSION..FIRST_RESTART_SAFE_VERSION).contains(&version)
 }
 
 #[cfg(test)]
@@ -17,7 +17,7 @@ mod tests {
 
     #[test]
     fn versions_before_2_15_need_the_client_gate() {
-        let needs = |text: &str| needs_door(text.parse().unwrap());
+        let needs = |text: &str| needs_client_gate(text.parse().unwrap());
         assert!(["2.12.0", "2.12.8", "2.14.6"].into_iter().all(needs));
         assert!(!["2.15.1", "3.0.0"].into_iter().any(needs));
     }

@@ -6,47 +6,47 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 
-use super::choice::{Choice, Flaw, Unfit, best, explained, judge};
-use super::{Assigned, Network};
+use super::choice::{SelectedAddress, AddressRejection, NoUsableAddress, select_best, explain_selection, rank_address};
+use super::{InterfaceAddress, HostNetwork};
 
 /// Maximum wait for a missing address to return before falling back to another.
-const PATIENCE: Duration = Duration::from_secs(15);
+const ADDRESS_RETURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time without the original address after which the fallback becomes the node's permanent address.
-const FORGOTTEN: Duration = Duration::from_secs(3600);
+const ORIGINAL_ADDRESS_TTL: Duration = Duration::from_secs(3600);
 
 /// In-memory state of the address selection: the node's address and any temporary fallback.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Home {
-    patience: Duration,
-    address: Option<Address>,
-    missed: Option<Instant>,
-    stand_in: Option<Address>,
+pub struct StickyAddress {
+    return_timeout: Duration,
+    address: Option<NodeAddress>,
+    missing_since: Option<Instant>,
+    fallback: Option<NodeAddress>,
 }
 
 /// State of the address in use.
-enum Standing {
-    Stands,
+enum AddressStatus {
+    Valid,
     /// The address is missing, superseded or disconnected, and may return.
-    Away,
+    Unavailable,
     /// The address is unsuitable for peers, regardless of how it was chosen.
-    Wrong,
+    Unsuitable,
 }
 
-impl Home {
+impl StickyAddress {
     /// Creates the state from the node's previous address, if it had one.
-    pub fn at(address: Option<Address>) -> Self {
-        Self { patience: PATIENCE, address, missed: None, stand_in: None }
+    pub fn new(address: Option<NodeAddress>) -> Self {
+        Self { return_timeout: ADDRESS_RETURN_TIMEOUT, address, missing_since: None, fallback: None }
     }
 
     /// Creates the state for a one-shot caller, which does not wait for a missing address to return.
-    pub fn seen_once(address: Option<Address>) -> Self {
-        Self { patience: Duration::ZERO, ..Self::at(address) }
+    pub fn one_shot(address: Option<NodeAddress>) -> Self {
+        Self { return_timeout: Duration::ZERO, ..Self::new(address) }
     }
 
-    fn is_now(&mut self, address: Option<Address>) {
-        *self = Self { patience: self.patience, ..Self::at(address) };
+    fn reset_to(&mut self, address: Option<NodeAddress>) {
+        *self = Self { return_timeout: self.return_timeout, ..Self::new(address) };
     }
 
     /// Returns the address that the node should advertise at `now`. While the host is `is_booting` and the node has no
@@ -54,67 +54,67 @@ impl Home {
     ///
     /// # Errors
     /// Fails if no address is usable. The error lists the rejected addresses.
-    pub fn settle(&mut self, network: &Network, now: Instant, starting: bool) -> Result<Choice, Unfit> {
-        let Some(home) = self.address else {
-            let choice = best(network)?;
-            self.address = Some(choice.address).filter(|_| !starting);
+    pub fn select(&mut self, network: &HostNetwork, now: Instant, is_booting: bool) -> Result<SelectedAddress, NoUsableAddress> {
+        let Some(current) = self.address else {
+            let choice = select_best(network)?;
+            self.address = Some(choice.address).filter(|_| !is_booting);
             return Ok(choice);
         };
-        match standing(network, home) {
-            Standing::Stands => {
-                self.is_now(Some(home));
-                Ok(kept(network, home, "already in use and still valid"))
+        match address_status(network, current) {
+            AddressStatus::Valid => {
+                self.reset_to(Some(current));
+                Ok(keep_address(network, current, "already in use and still valid"))
             }
-            Standing::Wrong => {
-                self.is_now(None);
-                self.settle(network, now, starting)
+            AddressStatus::Unsuitable => {
+                self.reset_to(None);
+                self.select(network, now, is_booting)
             }
-            Standing::Away => self.without(home, network, now),
+            AddressStatus::Unavailable => self.select_fallback(current, network, now),
         }
     }
 
-    fn without(&mut self, home: Address, network: &Network, now: Instant) -> Result<Choice, Unfit> {
-        let away = now.saturating_duration_since(*self.missed.get_or_insert(now));
-        if away < self.patience {
-            return Ok(kept(network, home, "in use but currently unavailable; waiting for it to return"));
+    fn select_fallback(&mut self, current: NodeAddress, network: &HostNetwork, now: Instant) -> Result<SelectedAddress, NoUsableAddress> {
+        let missing_for = now.saturating_duration_since(*self.missing_since.get_or_insert(now));
+        if missing_for < self.return_timeout {
+            return Ok(keep_address(network, current, "in use but currently unavailable; waiting for it to return"));
         }
-        if let Some(stand_in) = self.stand_in
-            && matches!(standing(network, stand_in), Standing::Stands)
+        if let Some(fallback) = self.fallback
+            && matches!(address_status(network, fallback), AddressStatus::Valid)
         {
-            if away >= FORGOTTEN {
-                self.is_now(Some(stand_in));
+            if missing_for >= ORIGINAL_ADDRESS_TTL {
+                self.reset_to(Some(fallback));
             }
-            return Ok(kept(network, stand_in, &format!("in use as a fallback because {home} is unavailable")));
+            return Ok(keep_address(network, fallback, &format!("in use as a fallback because {current} is unavailable")));
         }
-        let choice = best(network)?;
-        self.stand_in = Some(choice.address);
+        let choice = select_best(network)?;
+        self.fallback = Some(choice.address);
         Ok(choice)
     }
 }
 
-fn kept(network: &Network, address: Address, why: &str) -> Choice {
-    Choice { address, why: explained(network, address, why) }
+fn keep_address(network: &HostNetwork, address: NodeAddress, rationale: &str) -> SelectedAddress {
+    SelectedAddress { address, explanation: explain_selection(network, address, rationale) }
 }
 
-fn standing(network: &Network, address: Address) -> Standing {
-    let Some(assigned) = network.assigned(address) else { return Standing::Away };
-    match judge(network, assigned) {
-        Ok(rank) if !rank.worn => Standing::Stands,
-        Ok(_) if assigned.deprecated && !is_replaced(network, assigned) => Standing::Stands,
+fn address_status(network: &HostNetwork, address: NodeAddress) -> AddressStatus {
+    let Some(assigned) = network.find_address(address) else { return AddressStatus::Unavailable };
+    match rank_address(network, assigned) {
+        Ok(rank) if !rank.is_last_resort => AddressStatus::Valid,
+        Ok(_) if assigned.deprecated && !is_superseded(network, assigned) => AddressStatus::Valid,
         // An address is tentative for about a second after each boot.
-        Err(Flaw::Unchecked | Flaw::Narrow(_)) => Standing::Stands,
-        Ok(_) | Err(Flaw::Passing(_)) => Standing::Away,
-        Err(Flaw::Lasting(_)) => Standing::Wrong,
+        Err(AddressRejection::Tentative | AddressRejection::TunnelOnly(_)) => AddressStatus::Valid,
+        Ok(_) | Err(AddressRejection::Transient(_)) => AddressStatus::Unavailable,
+        Err(AddressRejection::Permanent(_)) => AddressStatus::Unsuitable,
     }
 }
 
 /// Returns whether the deprecated address has been superseded by another of the same interface and family, or its
 /// interface has lost carrier. If router advertisements merely stopped for too long, the old address stays in use.
-fn is_replaced(network: &Network, old: &Assigned) -> bool {
-    let is_cut_off = network.link(old.link).is_none_or(|link| !link.carrier);
+fn is_superseded(network: &HostNetwork, old: &InterfaceAddress) -> bool {
+    let has_no_carrier = network.find_link(old.link).is_none_or(|link| !link.carrier);
     let mut others = network
         .addresses
         .iter()
         .filter(|other| other.link == old.link && other.address.ip().is_ipv6() == old.address.ip().is_ipv6());
-    is_cut_off || others.any(|other| judge(network, other).is_ok_and(|rank| !rank.worn))
+    has_no_carrier || others.any(|other| rank_address(network, other).is_ok_and(|rank| !rank.is_last_resort))
 }

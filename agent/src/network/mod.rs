@@ -19,22 +19,22 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 
 /// Snapshot of the host's network configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Network {
-    pub links: Vec<Link>,
+pub struct HostNetwork {
+    pub links: Vec<NetworkInterface>,
     /// Addresses of all interfaces, in the kernel's order.
-    pub addresses: Vec<Assigned>,
+    pub addresses: Vec<InterfaceAddress>,
     /// Routes to the internet: at most one for IPv6 and one for IPv4.
-    pub uplinks: Vec<Way>,
+    pub uplinks: Vec<KernelRoute>,
     /// Source addresses that the kernel would currently use to reach the peers.
-    pub towards_peers: BTreeSet<Address>,
+    pub peer_sources: BTreeSet<NodeAddress>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Link {
+pub struct NetworkInterface {
     pub index: u32,
     pub name: String,
     /// Interface kind, such as `bridge`, `veth` or `wireguard`. `None` means physical or emulated hardware.
@@ -53,11 +53,11 @@ pub struct Link {
 
 /// An address assigned to an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Assigned {
-    pub address: Address,
+pub struct InterfaceAddress {
+    pub address: NodeAddress,
     pub link: u32,
     /// Creation time, on a kernel clock.
-    pub since: u32,
+    pub created_at: u32,
     /// Whether this is a short-lived IPv6 privacy address (RFC 8981).
     pub temporary: bool,
     /// Whether the address is deprecated, so that new connections should not use it.
@@ -70,24 +70,24 @@ pub struct Assigned {
 
 /// The result of a route lookup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Way {
+pub struct KernelRoute {
     /// Index of the outgoing interface.
     pub link: u32,
     /// Source address of outgoing packets.
-    pub source: Address,
+    pub source: NodeAddress,
 }
 
-impl Network {
+impl HostNetwork {
     /// Returns whether the address is assigned to one of the host's interfaces.
-    pub fn has(&self, address: Address) -> bool {
-        self.assigned(address).is_some()
+    pub fn has_address(&self, address: NodeAddress) -> bool {
+        self.find_address(address).is_some()
     }
 
-    fn link(&self, index: u32) -> Option<&Link> {
+    fn find_link(&self, index: u32) -> Option<&NetworkInterface> {
         self.links.iter().find(|link| link.index == index)
     }
 
-    fn assigned(&self, address: Address) -> Option<&Assigned> {
+    fn find_address(&self, address: NodeAddress) -> Option<&InterfaceAddress> {
         self.addresses.iter().find(|assigned| assigned.address == address)
     }
 }

@@ -3,26 +3,26 @@
 
 use std::cmp::Reverse;
 
-use forest_core::address::{Address, Class};
+use forest_core::address::{NodeAddress, AddressClass};
 
-use super::nature::place;
-use super::{Assigned, Network};
+use super::nature::classify_interface;
+use super::{InterfaceAddress, HostNetwork};
 
 /// Returns every source address that a node with address `own_address` may use, most important first. The result may include
 /// `own_address`.
-pub fn senders(network: &Network, own: Address) -> Vec<Address> {
-    if own.class() >= Class::LinkLocal {
+pub fn source_addresses(network: &HostNetwork, own_address: NodeAddress) -> Vec<NodeAddress> {
+    if own_address.class() >= AddressClass::LinkLocal {
         // The peers are on this host or on the same link.
         return Vec::new();
     }
-    let may_send = |assigned: &&Assigned| {
-        let link = network.link(assigned.link);
-        let goes_out = link.is_some_and(|link| link.up && place(network, assigned, link).is_ok());
-        goes_out && !assigned.duplicate && assigned.address.class() < Class::LinkLocal
+    let is_possible_source = |assigned: &&InterfaceAddress| {
+        let link = network.find_link(assigned.link);
+        let is_outward = link.is_some_and(|link| link.up && classify_interface(network, assigned, link).is_ok());
+        is_outward && !assigned.duplicate && assigned.address.class() < AddressClass::LinkLocal
     };
-    let mut others: Vec<_> = network.addresses.iter().filter(may_send).collect();
+    let mut others: Vec<_> = network.addresses.iter().filter(is_possible_source).collect();
     // Deprecated addresses sort last but stay, because established connections keep using them.
-    others.sort_by_key(|assigned| (assigned.deprecated, Reverse(assigned.since)));
+    others.sort_by_key(|assigned| (assigned.deprecated, Reverse(assigned.created_at)));
     let others = others.into_iter().map(|assigned| assigned.address);
-    network.towards_peers.iter().copied().chain(others).collect()
+    network.peer_sources.iter().copied().chain(others).collect()
 }

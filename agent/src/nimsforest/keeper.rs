@@ -1,162 +1,162 @@
 //! The failover controller: maintains the leader lease on each node of a forest that has or had three nodes, and
 //! performs the actions that [`machine`](super::machine) chooses until NimsForest can replace the standby server. The
-//! engine step makes that swap, based on the [`Ruling`].
+//! engine step makes that swap, based on the [`DesiredRole`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use forest_core::registry::{Clock, Node, SystemClock};
-use forest_core::secrets::{Record, Stage};
+use forest_core::registry::{Clock, PeerNode, SystemClock};
+use forest_core::secrets::{ClusterRecord, LeaveStage};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::claim::ledger::Ledger;
-use super::claim::{Claim, Hold, RENEWAL, Standing, Tenure};
-use super::due::Due;
-use super::fence::{self, GRACE, end, nimsforest};
-use super::machine::{ENOUGH, End, Inputs, Led, Next, Program, Wait, decide};
-use super::streams::{self, Change, Contents};
-use crate::cluster::situation::is_fresh;
+use super::claim::ledger::LeaseStream;
+use super::claim::{LeaderLease, HeldLease, LEASE_RENEWAL_INTERVAL, LeaderLeaseState, LeaseTracker};
+use super::due::PendingLeaders;
+use super::fence::{self, KILL_DELAY, stop_nimsforest, nimsforest_pid};
+use super::machine::{MIN_NODES_FOR_FAILOVER, NimsforestStopReason, FailoverInputs, RaftGroupKind, FailoverAction, EngineProcess, FailoverWait, next_failover_action};
+use super::streams::{self, StreamChange, NimsforestStreams};
+use crate::cluster::situation::is_share_data_fresh;
 use crate::files;
-use crate::jetstream::client::{Api, Link};
-use crate::jetstream::monitor::{Jsz, Monitor, Unanswered, all_have_caught_up};
-use crate::jetstream::streams::Stream;
-use crate::jetstream::sys::Group;
-use crate::node::{Ruling, Seen, Told, View, Wants};
-use crate::settings::{EngineKind, Settings};
+use crate::jetstream::client::{NatsClient, CachedClient};
+use crate::jetstream::monitor::{Jsz, MonitoringClient, RequestError, check_all_caught_up};
+use crate::jetstream::streams::StreamStatus;
+use crate::jetstream::sys::MetaGroup;
+use crate::node::{DesiredRole, ObservedState, FailoverStatus, ClusterView, DesiredRunSender};
+use crate::settings::{EngineKind, AgentSettings};
 
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Poll interval while this node prepares a start, when the next action may be due immediately.
-const SOON: Duration = Duration::from_millis(100);
-const CONNECT: Duration = Duration::from_secs(1);
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout of an action. A slower one continues in the next iteration, so that it does not delay renewals.
-const ACT: Duration = Duration::from_secs(3);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which a server that is not current is presumed down. A restart takes less.
-const AWAY: Duration = Duration::from_secs(5);
+const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between deleting NimsForest's consumers and a planned stop, in which it finishes the messages that it has
 /// received.
-const DRAIN: Duration = Duration::from_secs(1);
+const DRAIN_DELAY: Duration = Duration::from_secs(1);
 /// Time that NimsForest gets to close its store if it will restart on this node.
-const CLOSES: Duration = Duration::from_secs(10);
+const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for meta leadership to move off a server that is about to stop.
-const LEAD: Duration = Duration::from_secs(10);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Age at which a promote request expires. A waiting command repeats its request, so an older one was left by a killed
 /// command.
-const WISH: Duration = Duration::from_secs(20);
+const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
 /// File in `runtime_dir` that persists the held lease for a later run of the agent during the same boot.
-const FILE_NAME: &str = "lease.json";
+const HELD_LEASE_FILE_NAME: &str = "lease.json";
 
-struct Keeper {
-    settings: Arc<Settings>,
-    wants: Wants,
-    rulings: watch::Sender<Told>,
+struct FailoverController {
+    settings: Arc<AgentSettings>,
+    supervisor_tx: DesiredRunSender,
+    role_tx: watch::Sender<FailoverStatus>,
     /// Sends the fence the time at which NimsForest must stop.
-    lapses: watch::Sender<Option<Duration>>,
-    tenure: Tenure,
-    api: Link,
-    sys: Link,
-    renewed: Duration,
+    lease_expiry_tx: watch::Sender<Option<Duration>>,
+    tracker: LeaseTracker,
+    cached_client: CachedClient,
+    cached_system_client: CachedClient,
+    last_renewal: Duration,
     /// Nodes that are down, each with the time since when and whether the local routes to it have been closed.
-    away: BTreeMap<String, (Duration, bool)>,
+    down_nodes: BTreeMap<String, (Duration, bool)>,
     /// Sequence number of the last promote request, and the time at which it was first seen.
-    wished: Option<(u64, Duration)>,
-    /// Nodes that must become meta leader once. See [`Claim::lead`].
-    due: Due,
+    last_promote_request: Option<(u64, Duration)>,
+    /// Nodes that must become meta leader once. See [`Claim::requested_meta_leader`].
+    pending_leaders: PendingLeaders,
     /// Whether every stream had three or more replicas at the last check.
-    is_whole: bool,
-    monitor: Option<Monitor>,
+    is_fully_replicated: bool,
+    monitor: Option<MonitoringClient>,
     /// Time since which a planned stop of NimsForest has been waiting for meta leadership to move away.
-    lingers: Option<Duration>,
-    said: Option<Next>,
+    leader_transfer_since: Option<Duration>,
+    last_action: Option<FailoverAction>,
 }
 
 /// The forest's membership, as seen in one iteration.
-struct Nodes {
+struct ForestMembers {
     /// All nodes except one that is leaving.
-    stay: BTreeSet<String>,
-    /// See [`Inputs::leaver`].
-    leaver: Option<String>,
+    remaining: BTreeSet<String>,
+    /// See [`Inputs::leaving_node`].
+    leaving_node: Option<String>,
     /// Whether failover from this node is disabled, because it is one of fewer than three remaining nodes.
-    alone: bool,
+    failover_disabled: bool,
     /// Whether the founder runs NimsForest as long as no lease exists.
-    by_founder: bool,
+    founder_runs_by_default: bool,
 }
 
-impl Nodes {
-    fn of(settings: &Settings, mut stay: BTreeSet<String>, record: Option<&Record>) -> Self {
-        let has_founder = record.is_none_or(|record| stay.is_empty() || stay.contains(&record.founder));
+impl ForestMembers {
+    fn new(settings: &AgentSettings, mut remaining: BTreeSet<String>, record: Option<&ClusterRecord>) -> Self {
+        let has_founder = record.is_none_or(|record| remaining.is_empty() || remaining.contains(&record.founder));
         let leaving = record.and_then(|record| record.leaving.as_ref());
         if let Some(leaving) = leaving {
-            stay.remove(&leaving.node);
+            remaining.remove(&leaving.node);
         }
-        let few = stay.len() < ENOUGH;
+        let too_few_nodes = remaining.len() < MIN_NODES_FOR_FAILOVER;
         Self {
-            leaver: leaving.filter(|it| it.stage == Stage::Moving).map(|leaving| leaving.node.clone()),
-            alone: few && stay.contains(settings.node.as_str()),
-            by_founder: few && leaving.is_none() && has_founder,
-            stay,
+            leaving_node: leaving.filter(|it| it.stage == LeaveStage::Moving).map(|leaving| leaving.node.clone()),
+            failover_disabled: too_few_nodes && remaining.contains(settings.node.as_str()),
+            founder_runs_by_default: too_few_nodes && leaving.is_none() && has_founder,
+            remaining,
         }
     }
 }
 
 /// Runs the controller and the fence for the lifetime of the agent. Returns immediately unless the engine is
 /// NimsForest.
-pub async fn run(
-    settings: Arc<Settings>,
-    seen: watch::Receiver<Seen>,
-    wants: Wants,
-    rulings: watch::Sender<Told>,
+pub async fn run_failover_controller(
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedState>,
+    supervisor_tx: DesiredRunSender,
+    role_tx: watch::Sender<FailoverStatus>,
 ) {
     if settings.engine.kind != EngineKind::Nimsforest {
         return;
     }
-    let hold = std::fs::read(settings.runtime_dir.join(FILE_NAME)).ok();
-    let hold: Option<(String, Hold)> = hold.and_then(|bytes| serde_json::from_slice(&bytes).ok());
-    let hold = hold.filter(|(boot, _)| *boot == boot_id()).map(|(_, hold)| hold);
-    let tenure = Tenure::new(settings.node.as_str(), hold);
-    let (api, sys, renewed) = (Link::default(), Link::default(), Duration::ZERO);
-    let (away, due, wished, lingers, said) = (BTreeMap::new(), Due::default(), None, None, None);
-    let monitor = Monitor::new(CONNECT).ok();
-    let (lapses, lapse) = watch::channel(None);
-    let fence = fence::stand(lapse, seen.clone(), wants.clone());
-    let mut keeper = Keeper {
+    let held = std::fs::read(settings.runtime_dir.join(HELD_LEASE_FILE_NAME)).ok();
+    let held: Option<(String, HeldLease)> = held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let held = held.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
+    let tracker = LeaseTracker::new(settings.node.as_str(), held);
+    let (cached_client, cached_system_client, last_renewal) = (CachedClient::default(), CachedClient::default(), Duration::ZERO);
+    let (down_nodes, pending_leaders, last_promote_request, leader_transfer_since, last_action) = (BTreeMap::new(), PendingLeaders::default(), None, None, None);
+    let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
+    let (lease_expiry_tx, lease_expiry_rx) = watch::channel(None);
+    let fence = fence::run_fence(lease_expiry_rx, observed.clone(), supervisor_tx.clone());
+    let mut controller = FailoverController {
         settings,
-        wants,
-        rulings,
-        lapses,
-        tenure,
-        api,
-        sys,
-        renewed,
-        away,
-        wished,
-        due,
-        is_whole: false,
+        supervisor_tx,
+        role_tx,
+        lease_expiry_tx,
+        tracker,
+        cached_client,
+        cached_system_client,
+        last_renewal,
+        down_nodes,
+        last_promote_request,
+        pending_leaders,
+        is_fully_replicated: false,
         monitor,
-        lingers,
-        said,
+        leader_transfer_since,
+        last_action,
     };
-    let turns = async {
+    let control_loop = async {
         loop {
-            keeper.heed_lapse();
-            let known = seen.borrow().clone();
+            controller.publish_lease_expiry();
+            let current = observed.borrow().clone();
             tokio::select! {
-                () = keeper.turn(&known, &seen) => {}
+                () = controller.reconcile(&current, &observed) => {}
                 // Abandon the iteration if the engine exits, because each remaining request would time out.
-                () = is_another(seen.clone(), known.engine.pid) => {}
+                () = wait_for_engine_change(observed.clone(), current.engine.pid) => {}
             }
-            let prepares = keeper.rulings.borrow().ruling == Ruling::Prepares;
-            sleep(if prepares { SOON } else { PAUSE }).await;
+            let is_preparing = controller.role_tx.borrow().role == DesiredRole::Preparing;
+            sleep(if is_preparing { FAST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         }
     };
-    tokio::join!(fence, turns);
+    tokio::join!(fence, control_loop);
 }
 
 /// Waits until the engine's pid differs from `pid`.
-async fn is_another(mut seen: watch::Receiver<Seen>, pid: Option<u32>) {
-    if seen.wait_for(|seen| seen.engine.pid != pid).await.is_err() {
+async fn wait_for_engine_change(mut observed: watch::Receiver<ObservedState>, pid: Option<u32>) {
+    if observed.wait_for(|observed| observed.engine.pid != pid).await.is_err() {
         // The agent is shutting down.
         std::future::pending::<()>().await;
     }
@@ -166,312 +166,312 @@ fn boot_id() -> String {
     std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default()
 }
 
-fn program(settings: &Settings, seen: &Seen) -> Program {
-    match nimsforest(seen) {
-        Some(_) => Program::Nimsforest,
-        None if seen.runs_server(settings) && seen.view.answers == seen.engine.pid => Program::Server,
-        None => Program::Nothing,
+fn running_process(settings: &AgentSettings, observed: &ObservedState) -> EngineProcess {
+    match nimsforest_pid(observed) {
+        Some(_) => EngineProcess::Nimsforest,
+        None if observed.runs_nats_server(settings) && observed.view.responding_pid == observed.engine.pid => EngineProcess::Standby,
+        None => EngineProcess::Nothing,
     }
 }
 
-impl Keeper {
-    fn heed_lapse(&self) {
-        self.lapses.send_replace(self.tenure.hold().filter(|hold| !hold.alone).map(Hold::ends));
+impl FailoverController {
+    fn publish_lease_expiry(&self) {
+        self.lease_expiry_tx.send_replace(self.tracker.held().filter(|held| !held.failover_disabled).map(HeldLease::expires_at));
     }
 
-    async fn turn(&mut self, seen: &Seen, latest: &watch::Receiver<Seen>) {
-        if seen.registry.is_none() {
+    async fn reconcile(&mut self, observed: &ObservedState, latest: &watch::Receiver<ObservedState>) {
+        if observed.registry.is_none() {
             return;
         }
-        let record = seen.record();
-        let me = self.settings.node.to_string();
-        let nodes = Nodes::of(&self.settings, seen.followed().names(), record);
-        let begun = self.tenure.hold().is_some() || self.tenure.last().is_some();
-        if nodes.stay.len() < 2 && nodes.by_founder && !begun {
-            return self.tell(Ruling::Founder);
+        let record = observed.cluster_record();
+        let local_node = self.settings.node.to_string();
+        let nodes = ForestMembers::new(&self.settings, observed.peers().node_ids(), record);
+        let lease_exists = self.tracker.held().is_some() || self.tracker.last_lease().is_some();
+        if nodes.remaining.len() < 2 && nodes.founder_runs_by_default && !lease_exists {
+            return self.publish_role(DesiredRole::Founder);
         }
         let Some(record) = record else { return };
-        let Ok(api) = self.api.to(self.settings.listen.client, None, CONNECT).await else {
-            return self.rule(seen, &nodes, None, None);
+        let Ok(nats) = self.cached_client.get_or_connect(self.settings.listen.client, None, CONNECT_TIMEOUT).await else {
+            return self.decide_role(observed, &nodes, None, None);
         };
-        let ledger = Ledger::of(api.clone());
-        self.renew(&ledger, nodes.alone).await;
-        if let Ok(found) = ledger.read().await {
-            self.tenure.saw(found, SystemClock.boottime());
+        let lease_stream = LeaseStream::new(nats.clone());
+        self.renew_lease(&lease_stream, nodes.failover_disabled).await;
+        if let Ok(stored) = lease_stream.read_lease().await {
+            self.tracker.record_read(stored, SystemClock.boottime());
         }
-        let standing = self.tenure.standing(SystemClock.boottime(), false);
-        if nodes.by_founder && self.tenure.last().is_none() && standing == Standing::Free {
-            return self.tell(Ruling::Founder);
+        let lease_state = self.tracker.state(SystemClock.boottime(), false);
+        if nodes.founder_runs_by_default && self.tracker.last_lease().is_none() && lease_state == LeaderLeaseState::Available {
+            return self.publish_role(DesiredRole::Founder);
         }
-        let runs = nimsforest(seen).is_some();
-        let holds = self.tenure.standing(SystemClock.boottime(), runs) == Standing::Mine;
-        let contents = match holds {
-            true => timeout(ACT, streams::look(&api, &streams::KEPT)).await.ok().and_then(Result::ok),
+        let nimsforest_running = nimsforest_pid(observed).is_some();
+        let holds_lease = self.tracker.state(SystemClock.boottime(), nimsforest_running) == LeaderLeaseState::Held;
+        let contents = match holds_lease {
+            true => timeout(ACTION_TIMEOUT, streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS)).await.ok().and_then(Result::ok),
             false => None,
         };
-        let is_whole = |contents: &Contents| contents.streams.iter().all(|stream| stream.replicas >= ENOUGH);
-        self.is_whole = contents.as_ref().is_some_and(is_whole);
+        let is_fully_replicated = |contents: &NimsforestStreams| contents.streams.iter().all(|stream| stream.replicas >= MIN_NODES_FOR_FAILOVER);
+        self.is_fully_replicated = contents.as_ref().is_some_and(is_fully_replicated);
         // The first lease goes to the founder, which may already be running NimsForest.
-        let unclaimed = self.tenure.last().is_none() && self.tenure.hold().is_none();
-        let first = unclaimed.then(|| record.founder.clone());
-        let wish = match first {
+        let no_lease_yet = self.tracker.last_lease().is_none() && self.tracker.held().is_none();
+        let first_holder = no_lease_yet.then(|| record.founder.clone());
+        let promote_target = match first_holder {
             Some(founder) => Some(founder),
-            None => self.wish(&ledger, holds).await,
+            None => self.active_promote_request(&lease_stream, holds_lease).await,
         };
-        if wish.as_deref() == Some(&me) && holds && runs && self.tenure.last().is_some() {
+        if promote_target.as_deref() == Some(&local_node) && holds_lease && nimsforest_running && self.tracker.last_lease().is_some() {
             // The promote request is fulfilled, so withdraw it.
-            let _ = ledger.wish_for("").await;
+            let _ = lease_stream.publish_promote_request("").await;
         }
-        self.cut_from_the_dead(seen).await;
+        self.close_routes_to_dead_holders(observed).await;
         match &contents {
-            Some(contents) => self.tell_single(&nodes.stay, contents),
+            Some(contents) => self.publish_under_replicated(&nodes.remaining, contents),
             // Only the lease holder reports under-replicated streams.
-            None if !holds => self.tell_single(&nodes.stay, &Contents::default()),
+            None if !holds_lease => self.publish_under_replicated(&nodes.remaining, &NimsforestStreams::default()),
             None => {}
         }
         // Refresh the observed state, because the requests above may have been slow.
-        let mut seen = latest.borrow().clone();
-        self.see_who_leads(&mut seen).await;
-        let seen = &seen;
-        self.rule(seen, &nodes, contents.as_ref(), wish.as_deref());
-        if let Some(next) = self.said.clone()
-            && let Ok(Err(err)) = timeout(ACT, self.act(seen, &api, &ledger, &next, nodes.alone)).await
+        let mut observed = latest.borrow().clone();
+        self.refresh_meta_leader(&mut observed).await;
+        let observed = &observed;
+        self.decide_role(observed, &nodes, contents.as_ref(), promote_target.as_deref());
+        if let Some(action) = self.last_action.clone()
+            && let Ok(Err(err)) = timeout(ACTION_TIMEOUT, self.apply_action(observed, &nats, &lease_stream, &action, nodes.failover_disabled)).await
         {
-            tracing::info!(?next, %err, "failover action failed; retrying");
+            tracing::info!(?action, %err, "failover action failed; retrying");
         }
-        self.keep();
+        self.persist_held_lease();
     }
 
     /// Returns the node named in an unexpired promote request. The lease holder withdraws an expired request.
-    async fn wish(&mut self, ledger: &Ledger, holds: bool) -> Option<String> {
-        let (node, sequence) = ledger.wish().await.ok().flatten()?;
+    async fn active_promote_request(&mut self, lease_stream: &LeaseStream, holds_lease: bool) -> Option<String> {
+        let (node, sequence) = lease_stream.read_promote_request().await.ok().flatten()?;
         let now = SystemClock.boottime();
         let (_, since) = *self
-            .wished
-            .insert(self.wished.filter(|(known, _)| *known == sequence).unwrap_or((sequence, now)));
-        if now.saturating_sub(since) < WISH {
+            .last_promote_request
+            .insert(self.last_promote_request.filter(|(known_sequence, _)| *known_sequence == sequence).unwrap_or((sequence, now)));
+        if now.saturating_sub(since) < PROMOTE_REQUEST_TTL {
             return Some(node);
         }
-        if holds {
+        if holds_lease {
             tracing::info!(node, "withdrawing expired promote request");
             // A failed request is retried in the next iteration.
-            let _ = ledger.wish_for("").await;
+            let _ = lease_stream.publish_promote_request("").await;
         }
         None
     }
 
     /// Refreshes the meta leader in `observed` if the next decision depends on it. The observed value may be a poll
     /// interval old.
-    async fn see_who_leads(&self, seen: &mut Seen) {
-        let (Some(group), Some(monitor)) = (&seen.view.group, &self.monitor) else { return };
-        let claim = self.tenure.last().map(|found| &found.claim);
-        let concerns = |claim: &Claim| claim.holder == group.leader || !claim.lead.is_empty();
-        if (claim.is_some_and(concerns) || !self.due.is_empty())
-            && let Ok(Jsz { meta_cluster: Some(now), .. }) = monitor.jsz(self.settings.listen.monitor).await
-            && !now.leader.is_empty()
+    async fn refresh_meta_leader(&self, observed: &mut ObservedState) {
+        let (Some(group), Some(monitor)) = (&observed.view.meta_group, &self.monitor) else { return };
+        let lease = self.tracker.last_lease().map(|stored| &stored.lease);
+        let depends_on_leader = |lease: &LeaderLease| lease.holder == group.leader || !lease.requested_meta_leader.is_empty();
+        if (lease.is_some_and(depends_on_leader) || !self.pending_leaders.is_empty())
+            && let Ok(Jsz { meta_cluster: Some(meta), .. }) = monitor.jsz(self.settings.listen.monitor).await
+            && !meta.leader.is_empty()
         {
-            let group = Some(Group { leader: now.leader, ..group.clone() });
-            seen.view = Arc::new(View { group, ..(*seen.view).clone() });
+            let meta_group = Some(MetaGroup { leader: meta.leader, ..group.clone() });
+            observed.view = Arc::new(ClusterView { meta_group, ..(*observed.view).clone() });
         }
     }
 
     /// Decides the next action and publishes the desired role for the engine step. Also stops NimsForest if it has lost
     /// the lease.
-    fn rule(&mut self, seen: &Seen, nodes: &Nodes, contents: Option<&Contents>, wish: Option<&str>) {
-        let program = program(&self.settings, seen);
-        let runs = program == Program::Nimsforest;
-        let standing = self.tenure.standing(SystemClock.boottime(), runs);
-        if let Some(group) = &seen.view.group {
-            self.due.saw(group, &nodes.stay);
+    fn decide_role(&mut self, observed: &ObservedState, nodes: &ForestMembers, contents: Option<&NimsforestStreams>, promote_target: Option<&str>) {
+        let process = running_process(&self.settings, observed);
+        let nimsforest_running = process == EngineProcess::Nimsforest;
+        let lease_state = self.tracker.state(SystemClock.boottime(), nimsforest_running);
+        if let Some(group) = &observed.view.meta_group {
+            self.pending_leaders.observe(group, &nodes.remaining);
         }
-        let claim = self.tenure.last().map(|found| &found.claim);
-        if standing == Standing::Unread && claim.is_none() && self.tenure.hold().is_none() {
+        let lease = self.tracker.last_lease().map(|stored| &stored.lease);
+        if lease_state == LeaderLeaseState::Unknown && lease.is_none() && self.tracker.held().is_none() {
             // It is not known yet whether a lease exists.
-            self.said = None;
-            if program != Program::Nimsforest {
-                self.tell(Ruling::StandsBy);
+            self.last_action = None;
+            if process != EngineProcess::Nimsforest {
+                self.publish_role(DesiredRole::Standby);
             }
             return;
         }
-        let next = decide(&Inputs {
-            me: self.settings.node.as_str(),
-            nodes: &nodes.stay,
-            leaver: nodes.leaver.as_deref(),
-            program,
-            standing: &standing,
-            claim,
-            wish,
-            group: seen.view.group.as_ref(),
+        let action = next_failover_action(&FailoverInputs {
+            local_node: self.settings.node.as_str(),
+            nodes: &nodes.remaining,
+            leaving_node: nodes.leaving_node.as_deref(),
+            process,
+            lease_state: &lease_state,
+            lease,
+            promote_target,
+            group: observed.view.meta_group.as_ref(),
             contents,
-            tries: seen.lives.failures,
-            cut: claim.and_then(|claim| self.away.get(&claim.before)).is_some_and(|(_, cut)| *cut),
-            lingers: self.lingers.is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEAD),
+            failed_starts: observed.nimsforest_runs.failures,
+            previous_holder_disconnected: lease.and_then(|lease| self.down_nodes.get(&lease.previous_holder)).is_some_and(|(_, routes_closed)| *routes_closed),
+            awaits_leader_transfer: self.leader_transfer_since.is_none_or(|since| SystemClock.boottime().saturating_sub(since) < LEADER_TRANSFER_TIMEOUT),
         });
-        self.lingers = match next {
-            Next::Wait(Wait::Lead) => self.lingers.or(Some(SystemClock.boottime())),
+        self.leader_transfer_since = match action {
+            FailoverAction::Wait(FailoverWait::MetaLeaderTransfer) => self.leader_transfer_since.or(Some(SystemClock.boottime())),
             // Keep the timer if the streams could not be read, because the decision is then inconclusive.
-            _ => self.lingers.filter(|_| contents.is_none() || matches!(next, Next::End(_))),
+            _ => self.leader_transfer_since.filter(|_| contents.is_none() || matches!(action, FailoverAction::Stop(_))),
         };
         // Never remove replicas based on a registry that a previous run of the agent cached.
-        let is_old = next == Next::End(End::Moving) && !is_fresh(&self.settings, seen);
-        let next = if is_old { Next::Rest } else { next };
-        let (before, pid) = (self.rulings.borrow().ruling, seen.engine.pid.unwrap_or_default());
-        let ruling = match (&next, program) {
-            (Next::End(End::Moving), _) => Ruling::Prepares,
-            (Next::End(_) | Next::GiveUp(_), _) => Ruling::StandsBy,
-            (Next::Start, _) => Ruling::Runs(pid),
-            (_, Program::Nimsforest) if standing == Standing::Mine => Ruling::Runs(pid),
+        let is_stale = action == FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval) && !is_share_data_fresh(&self.settings, observed);
+        let action = if is_stale { FailoverAction::Idle } else { action };
+        let (previous_role, pid) = (self.role_tx.borrow().role, observed.engine.pid.unwrap_or_default());
+        let role = match (&action, process) {
+            (FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => DesiredRole::Preparing,
+            (FailoverAction::Stop(_) | FailoverAction::ReleaseLease(_), _) => DesiredRole::Standby,
+            (FailoverAction::Start, _) => DesiredRole::Active(pid),
+            (_, EngineProcess::Nimsforest) if lease_state == LeaderLeaseState::Held => DesiredRole::Active(pid),
             // Keep the role while one process replaces the other.
-            (_, Program::Nothing) if standing == Standing::Mine => before,
-            (Next::Take | Next::Wait(_), Program::Nimsforest) => before,
-            (_, Program::Server) if standing == Standing::Mine => Ruling::Prepares,
-            _ => Ruling::StandsBy,
+            (_, EngineProcess::Nothing) if lease_state == LeaderLeaseState::Held => previous_role,
+            (FailoverAction::AcquireLease | FailoverAction::Wait(_), EngineProcess::Nimsforest) => previous_role,
+            (_, EngineProcess::Standby) if lease_state == LeaderLeaseState::Held => DesiredRole::Preparing,
+            _ => DesiredRole::Standby,
         };
-        self.tell(ruling);
-        if self.said.as_ref() != Some(&next) {
-            tracing::info!(?next, ?ruling, "next NimsForest failover action");
+        self.publish_role(role);
+        if self.last_action.as_ref() != Some(&action) {
+            tracing::info!(?action, ?role, "next NimsForest failover action");
         }
-        if let (Next::End(why), Some(pid)) = (&next, nimsforest(seen))
-            && !matches!(why, End::HandsOver(_) | End::Moving)
+        if let (FailoverAction::Stop(cause), Some(pid)) = (&action, nimsforest_pid(observed))
+            && !matches!(cause, NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval)
         {
-            end(&self.wants, pid, GRACE);
+            stop_nimsforest(&self.supervisor_tx, pid, KILL_DELAY);
         }
-        self.said = Some(next);
+        self.last_action = Some(action);
     }
 
-    fn tell(&self, ruling: Ruling) {
-        self.rulings.send_if_modified(|told| std::mem::replace(&mut told.ruling, ruling) != ruling);
+    fn publish_role(&self, role: DesiredRole) {
+        self.role_tx.send_if_modified(|published| std::mem::replace(&mut published.role, role) != role);
     }
 
     /// Publishes the streams that have a single replica although the forest has three or more nodes.
-    fn tell_single(&self, nodes: &BTreeSet<String>, contents: &Contents) {
-        let is_single = |stream: &&Stream| nodes.len() >= ENOUGH && stream.replicas < 2;
-        let single = contents.streams.iter().filter(is_single);
-        let single: Vec<_> =
-            single.map(|stream| (stream.name.clone(), stream.leader.clone().unwrap_or_default())).collect();
-        self.rulings.send_if_modified(|told| {
-            let differs = told.single != single;
-            told.single = single;
-            differs
+    fn publish_under_replicated(&self, nodes: &BTreeSet<String>, contents: &NimsforestStreams) {
+        let is_single = |stream: &&StreamStatus| nodes.len() >= MIN_NODES_FOR_FAILOVER && stream.replicas < 2;
+        let under_replicated = contents.streams.iter().filter(is_single);
+        let under_replicated: Vec<_> =
+            under_replicated.map(|stream| (stream.name.clone(), stream.leader.clone().unwrap_or_default())).collect();
+        self.role_tx.send_if_modified(|published| {
+            let changed = published.under_replicated != under_replicated;
+            published.under_replicated = under_replicated;
+            changed
         });
     }
 
-    async fn act(
+    async fn apply_action(
         &mut self,
-        seen: &Seen,
-        api: &Api,
-        ledger: &Ledger,
-        next: &Next,
-        alone: bool,
-    ) -> Result<(), Unanswered> {
-        if let Some((stream, change)) = next.change() {
-            if matches!(change, Change::Raise(_)) {
-                all_have_caught_up(seen.monitors(&self.settings)).await?;
+        observed: &ObservedState,
+        nats: &NatsClient,
+        lease_stream: &LeaseStream,
+        action: &FailoverAction,
+        failover_disabled: bool,
+    ) -> Result<(), RequestError> {
+        if let Some((stream, change)) = action.stream_change() {
+            if matches!(change, StreamChange::ScaleUp(_)) {
+                check_all_caught_up(observed.monitor_addresses(&self.settings)).await?;
             }
-            if matches!(change, Change::Raise(ENOUGH..)) {
-                let single = streams::stream(api, stream).await?.filter(|stream| stream.replicas == 1);
+            if matches!(change, StreamChange::ScaleUp(MIN_NODES_FOR_FAILOVER..)) {
+                let single_replica_stream = streams::fetch_stream(nats, stream).await?.filter(|stream| stream.replicas == 1);
                 // Record this before the request, which may take effect even if it times out.
-                single.and_then(|stream| stream.leader).into_iter().for_each(|node| self.due.add(node));
+                single_replica_stream.and_then(|stream| stream.leader).into_iter().for_each(|node| self.pending_leaders.add(node));
             }
-            return streams::change(api, stream, change).await;
+            return streams::apply_change(nats, stream, change).await;
         }
-        match next {
-            Next::Take => {
-                if self.tenure.last().is_none() {
-                    ledger.make(if alone { 1 } else { ENOUGH }).await?;
+        match action {
+            FailoverAction::AcquireLease => {
+                if self.tracker.last_lease().is_none() {
+                    lease_stream.ensure_exists(if failover_disabled { 1 } else { MIN_NODES_FOR_FAILOVER }).await?;
                 }
-                let written = self.tenure.take(alone);
-                self.write(ledger, written).await
+                let lease_write = self.tracker.prepare_acquire(failover_disabled);
+                self.write_lease(lease_stream, lease_write).await
             }
-            Next::GiveUp(heir) => match self.tenure.give_up(heir) {
-                Some(written) => self.write(ledger, written).await,
+            FailoverAction::ReleaseLease(successor) => match self.tracker.prepare_release(successor) {
+                Some(lease_write) => self.write_lease(lease_stream, lease_write).await,
                 None => Ok(()),
             },
-            Next::End(End::HandsOver(_) | End::Moving) => {
-                if let Some(pid) = nimsforest(seen) {
+            FailoverAction::Stop(NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval) => {
+                if let Some(pid) = nimsforest_pid(observed) {
                     // Stop NimsForest whatever the result, because without its consumers it would keep running but read
                     // nothing.
-                    let _ = timeout(DRAIN, streams::sweep(api)).await;
-                    sleep(DRAIN).await;
+                    let _ = timeout(DRAIN_DELAY, streams::delete_observers(nats)).await;
+                    sleep(DRAIN_DELAY).await;
                     // No other node is waiting for the lease, so the server gets more time to flush its state.
-                    let stays = *next == Next::End(End::Moving);
-                    end(&self.wants, pid, if stays { CLOSES } else { GRACE });
+                    let restarts_here = *action == FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
+                    stop_nimsforest(&self.supervisor_tx, pid, if restarts_here { STORE_CLOSE_TIMEOUT } else { KILL_DELAY });
                 }
                 Ok(())
             }
-            Next::Make(copies) => streams::make(api, *copies).await,
-            Next::Sweep => streams::sweep(api).await.map(drop),
-            Next::Lead(Led::Decomposer, to) => streams::lead_decomposer(api, to).await,
-            Next::Lead(Led::Meta, to) => {
-                let Some(record) = seen.record() else {
+            FailoverAction::CreateStreams(replicas) => streams::create_streams(nats, *replicas).await,
+            FailoverAction::DeleteOldConsumers => streams::delete_observers(nats).await.map(drop),
+            FailoverAction::TransferLeader(RaftGroupKind::Decomposer, target) => streams::transfer_decomposer_leader(nats, target).await,
+            FailoverAction::TransferLeader(RaftGroupKind::Meta, target) => {
+                let Some(record) = observed.cluster_record() else {
                     return Ok(());
                 };
-                let at = self.settings.listen.client;
-                let sys = self.sys.to(at, Some(record.in_force().sys), CONNECT).await?;
-                streams::lead_meta(&sys, to).await
+                let addr = self.settings.listen.client;
+                let sys = self.cached_system_client.get_or_connect(addr, Some(record.active_credentials().sys), CONNECT_TIMEOUT).await?;
+                streams::transfer_meta_leader(&sys, target).await
             }
             _ => Ok(()),
         }
     }
 
-    async fn renew(&mut self, ledger: &Ledger, alone: bool) {
+    async fn renew_lease(&mut self, lease_stream: &LeaseStream, failover_disabled: bool) {
         let now = SystemClock.boottime();
         // Do not request a leader change while preparing a start, when this server must not lead anything.
-        let rests = self.is_whole && self.said == Some(Next::Rest);
-        let lead = self.due.next().filter(|_| rests).unwrap_or_default().to_owned();
-        if self.tenure.last().is_some_and(|found| found.claim.lead != lead) {
-            self.renewed = Duration::ZERO;
+        let is_idle = self.is_fully_replicated && self.last_action == Some(FailoverAction::Idle);
+        let requested_meta_leader = self.pending_leaders.next_leader().filter(|_| is_idle).unwrap_or_default().to_owned();
+        if self.tracker.last_lease().is_some_and(|stored| stored.lease.requested_meta_leader != requested_meta_leader) {
+            self.last_renewal = Duration::ZERO;
         }
-        if self.tenure.standing(now, true) == Standing::Mine
-            && now.saturating_sub(self.renewed) >= RENEWAL
-            && let Some((claim, follows)) = self.tenure.renew(alone, now)
+        if self.tracker.state(now, true) == LeaderLeaseState::Held
+            && now.saturating_sub(self.last_renewal) >= LEASE_RENEWAL_INTERVAL
+            && let Some((lease, expected_sequence)) = self.tracker.prepare_renewal(failover_disabled, now)
         {
             // A failed renewal is retried in the next iteration.
-            let _ = self.write(ledger, (Claim { lead, ..claim }, follows)).await;
+            let _ = self.write_lease(lease_stream, (LeaderLease { requested_meta_leader, ..lease }, expected_sequence)).await;
         }
     }
 
-    async fn write(&mut self, ledger: &Ledger, (claim, follows): (Claim, u64)) -> Result<(), Unanswered> {
-        let sent = SystemClock.boottime();
-        let sequence = ledger.write(&claim, follows).await?;
-        self.tenure.wrote(&claim, sequence, sent);
-        self.renewed = sent;
-        self.heed_lapse();
+    async fn write_lease(&mut self, lease_stream: &LeaseStream, (lease, expected_sequence): (LeaderLease, u64)) -> Result<(), RequestError> {
+        let sent_at = SystemClock.boottime();
+        let sequence = lease_stream.write_lease(&lease, expected_sequence).await?;
+        self.tracker.record_write(&lease, sequence, sent_at);
+        self.last_renewal = sent_at;
+        self.publish_lease_expiry();
         Ok(())
     }
 
     /// Closes leftover routes to the current or previous lease holder if that node is down. They would keep it from
     /// reconnecting, and would keep its consumer bound for more than a minute.
-    async fn cut_from_the_dead(&mut self, seen: &Seen) {
-        let (Some(found), Some(group)) = (self.tenure.last(), &seen.view.group) else { return };
-        let claim = &found.claim;
-        let has_part =
-            |node: &&Node| [&claim.holder, &claim.before].iter().any(|name| **name == node.id.as_str());
-        for node in seen.followed().others.iter().filter(has_part) {
-            if group.has_current(node.id.as_str()) {
-                self.away.remove(node.id.as_str());
+    async fn close_routes_to_dead_holders(&mut self, observed: &ObservedState) {
+        let (Some(stored), Some(group)) = (self.tracker.last_lease(), &observed.view.meta_group) else { return };
+        let lease = &stored.lease;
+        let is_recent_holder =
+            |node: &&PeerNode| [&lease.holder, &lease.previous_holder].iter().any(|name| **name == node.id.as_str());
+        for node in observed.peers().peers.iter().filter(is_recent_holder) {
+            if group.has_current_member(node.id.as_str()) {
+                self.down_nodes.remove(node.id.as_str());
                 continue;
             }
             let now = SystemClock.boottime();
-            let (since, is_cut) = self.away.entry(node.id.to_string()).or_insert((now, false));
-            if !*is_cut && now.saturating_sub(*since) >= AWAY {
-                *is_cut = true;
-                cut(node, self.settings.listen.cluster.port()).await;
+            let (since, routes_closed) = self.down_nodes.entry(node.id.to_string()).or_insert((now, false));
+            if !*routes_closed && now.saturating_sub(*since) >= NODE_DOWN_TIMEOUT {
+                *routes_closed = true;
+                close_routes(node, self.settings.listen.cluster.port()).await;
             }
         }
     }
 
-    fn keep(&self) {
-        let path: PathBuf = self.settings.runtime_dir.join(FILE_NAME);
-        let kept = match self.tenure.hold() {
-            Some(hold) => serde_json::to_vec(&(boot_id(), hold)).map_err(|err| err.to_string()),
+    fn persist_held_lease(&self) {
+        let path: PathBuf = self.settings.runtime_dir.join(HELD_LEASE_FILE_NAME);
+        let serialized = match self.tracker.held() {
+            Some(held) => serde_json::to_vec(&(boot_id(), held)).map_err(|err| err.to_string()),
             None => {
                 let _ = std::fs::remove_file(&path);
                 return;
             }
         };
-        let written = kept.and_then(|text| files::put(&path, &text, 0o600).map_err(|err| err.to_string()));
-        if let Err(err) = written {
+        let result = serialized.and_then(|text| files::write_atomic(&path, &text, 0o600).map_err(|err| err.to_string()));
+        if let Err(err) = result {
             tracing::warn!(path = %path.display(), %err, "failed to persist the leader lease");
         }
     }
@@ -479,15 +479,15 @@ impl Keeper {
 
 /// Closes the route connections between this host and the node `node` with `ss -K`. `local_port` is the local cluster
 /// port.
-async fn cut(to: &Node, own: u16) {
+async fn close_routes(node: &PeerNode, local_port: u16) {
     // Without brackets, `ss` takes the end of an IPv6 address for a port.
-    let (ip, theirs) = (to.address.ip(), format!(":{}", to.ports.cluster));
-    let (there, own) = (if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }, format!(":{own}"));
-    let routes = ["-K", "dst", &there, "and", "(", "dport", "=", &theirs, "or", "sport", "=", &own, ")"];
-    let ended = tokio::process::Command::new("ss").args(routes).kill_on_drop(true).output();
-    match timeout(ACT, ended).await {
-        Ok(Ok(_)) => tracing::info!(node = %to.id, "closed stale routes to unreachable node"),
-        Ok(Err(err)) => tracing::warn!(node = %to.id, %err, "failed to run ss to close stale routes"),
-        Err(_) => tracing::warn!(node = %to.id, "timed out closing stale routes"),
+    let (ip, remote_port) = (node.address.ip(), format!(":{}", node.ports.cluster));
+    let (remote_ip, local_port) = (if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }, format!(":{local_port}"));
+    let args = ["-K", "dst", &remote_ip, "and", "(", "dport", "=", &remote_port, "or", "sport", "=", &local_port, ")"];
+    let output = tokio::process::Command::new("ss").args(args).kill_on_drop(true).output();
+    match timeout(ACTION_TIMEOUT, output).await {
+        Ok(Ok(_)) => tracing::info!(node = %node.id, "closed stale routes to unreachable node"),
+        Ok(Err(err)) => tracing::warn!(node = %node.id, %err, "failed to run ss to close stale routes"),
+        Err(_) => tracing::warn!(node = %node.id, "timed out closing stale routes"),
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
-//! otherwise reprocess all of `HUMUS`. Callers of [`sweep`], [`Change::Lower`] and [`make`] must hold the lease, and
+//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`], [`Change::ScaleDown`] and [`create_streams`] must hold the lease, and
 //! NimsForest must be stopped or about to stop. [`super::machine`] ensures this.
 
 use std::time::Duration;
@@ -10,10 +10,10 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::streams::Stream;
-use crate::nimsforest::claim::ledger::STREAM;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
+use crate::jetstream::streams::StreamStatus;
+use crate::nimsforest::claim::ledger::LEASE_STREAM;
 
 /// The work queue stream that NimsForest's trees consume.
 pub const RIVER: &str = "RIVER";
@@ -22,29 +22,29 @@ pub const HUMUS: &str = "HUMUS";
 /// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
 /// The streams that NimsForest creates itself if they are missing.
-pub const ALL: [&str; 3] = [RIVER, HUMUS, SOIL];
+pub const NIMSFOREST_STREAMS: [&str; 3] = [RIVER, HUMUS, SOIL];
 /// The streams whose replicas only the lease holder may move.
-pub const KEPT: [&str; 4] = [STREAM, RIVER, HUMUS, SOIL];
+pub const HOLDER_MANAGED_STREAMS: [&str; 4] = [LEASE_STREAM, RIVER, HUMUS, SOIL];
 /// The only consumer that is kept across runs.
 pub const DECOMPOSER: &str = "decomposer";
 
 /// Timeout of a query. No response arrives during a leader change, so retrying is faster than waiting.
-const QUESTION: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a change. A change that times out may still have taken effect, so the state is read again.
-const CHANGE: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for deleting all old consumers.
-const SWEEP: Duration = Duration::from_secs(20);
+const CONSUMER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Wait for the responses to delete requests, which take milliseconds if they come at all.
-const DELETION: Duration = Duration::from_millis(300);
-const PAUSE: Duration = Duration::from_millis(100);
+const DELETE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// JetStream's error codes for "stream not found" and "consumer not found".
-const NO_STREAM: u64 = 10059;
-const NO_CONSUMER: u64 = 10014;
+const STREAM_NOT_FOUND_CODE: u64 = 10059;
+const CONSUMER_NOT_FOUND_CODE: u64 = 10014;
 
 /// State of the `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Decomposer {
+pub struct DecomposerState {
     /// The server that leads the consumer.
     pub leader: Option<String>,
     /// Whether a subscriber is bound: a running NimsForest, or one that the server still considers connected. No other
@@ -54,19 +54,19 @@ pub struct Decomposer {
 
 /// Current state of NimsForest's streams and consumers.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Contents {
+pub struct NimsforestStreams {
     /// The requested streams that exist.
-    pub streams: Vec<Stream>,
+    pub streams: Vec<StreamStatus>,
     /// Names of NimsForest's consumers on `RIVER`, from the current run or previous ones.
     pub observers: Vec<String>,
     /// The `decomposer` consumer, or `None` if it does not exist yet.
-    pub decomposer: Option<Decomposer>,
+    pub decomposer: Option<DecomposerState>,
 }
 
-impl Contents {
+impl NimsforestStreams {
     /// Returns the stream with this name.
     #[must_use]
-    pub fn stream(&self, name: &str) -> Option<&Stream> {
+    pub fn stream(&self, name: &str) -> Option<&StreamStatus> {
         self.streams.iter().find(|stream| stream.name == name)
     }
 }
@@ -74,35 +74,35 @@ impl Contents {
 /// Returns whether `name` has the form that NimsForest uses for its consumers on `RIVER`: `observer-` followed by
 /// digits.
 #[must_use]
-pub fn is_observer(name: &str) -> bool {
+pub fn is_observer_name(name: &str) -> bool {
     let digits = name.strip_prefix("observer-");
     digits.is_some_and(|digits| !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
 /// Returns whether `node` has a current replica of `stream`.
 #[must_use]
-pub fn is_current_on(stream: &Stream, node: &str) -> bool {
+pub fn has_current_replica_on(stream: &StreamStatus, node: &str) -> bool {
     stream.leader.as_deref() == Some(node)
-        || stream.others.iter().any(|(other, current)| other == node && *current)
+        || stream.followers.iter().any(|(other, current)| other == node && *current)
 }
 
 /// Reads the state of the named streams and of NimsForest's consumers.
 ///
 /// # Errors
 /// Fails if any request fails. The caller retries in its next iteration.
-pub async fn look(api: &Api, names: &[&str]) -> Result<Contents, Unanswered> {
-    let streams = futures::future::try_join_all(names.iter().map(|name| stream(api, name)));
-    let (streams, observers, decomposer) = tokio::try_join!(streams, observers(api), decomposer(api))?;
-    Ok(Contents { streams: streams.into_iter().flatten().collect(), observers, decomposer })
+pub async fn fetch_state(nats: &NatsClient, names: &[&str]) -> Result<NimsforestStreams, RequestError> {
+    let streams = futures::future::try_join_all(names.iter().map(|name| fetch_stream(nats, name)));
+    let (streams, observers, decomposer) = tokio::try_join!(streams, fetch_observer_names(nats), fetch_decomposer(nats))?;
+    Ok(NimsforestStreams { streams: streams.into_iter().flatten().collect(), observers, decomposer })
 }
 
 /// Returns the stream with this name, or `None` if it does not exist.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn stream(api: &Api, name: &str) -> Result<Option<Stream>, Unanswered> {
-    let told = ask(api, &format!("STREAM.INFO.{name}"), &Value::Null, QUESTION, NO_STREAM).await?;
-    Ok(told.as_ref().and_then(Stream::of))
+pub async fn fetch_stream(nats: &NatsClient, name: &str) -> Result<Option<StreamStatus>, RequestError> {
+    let response = request_optional(nats, &format!("STREAM.INFO.{name}"), &Value::Null, QUERY_TIMEOUT, STREAM_NOT_FOUND_CODE).await?;
+    Ok(response.as_ref().and_then(StreamStatus::from_json))
 }
 
 /// Returns the names of NimsForest's consumers on `RIVER`. It gets the names from the meta leader, because the full
@@ -110,35 +110,35 @@ pub async fn stream(api: &Api, name: &str) -> Result<Option<Stream>, Unanswered>
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
-pub async fn observers(api: &Api) -> Result<Vec<String>, Unanswered> {
-    let (mut found, mut offset) = (Vec::new(), 0);
+pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, RequestError> {
+    let (mut observer_names, mut offset) = (Vec::new(), 0);
     loop {
         let body = json!({"offset": offset});
-        let page = ask(api, &format!("CONSUMER.NAMES.{RIVER}"), &body, QUESTION, NO_STREAM).await?;
+        let page = request_optional(nats, &format!("CONSUMER.NAMES.{RIVER}"), &body, QUERY_TIMEOUT, STREAM_NOT_FOUND_CODE).await?;
         let page = page.unwrap_or_default();
         let names = page.get("consumers").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-        found.extend(
-            names.iter().filter_map(Value::as_str).filter(|name| is_observer(name)).map(str::to_owned),
+        observer_names.extend(
+            names.iter().filter_map(Value::as_str).filter(|name| is_observer_name(name)).map(str::to_owned),
         );
         offset += names.len();
         let total = page.get("total").and_then(Value::as_u64).and_then(|total| usize::try_from(total).ok());
         if names.is_empty() || offset >= total.unwrap_or_default() {
-            return Ok(found);
+            return Ok(observer_names);
         }
     }
 }
 
-async fn decomposer(api: &Api) -> Result<Option<Decomposer>, Unanswered> {
+async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerState>, RequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     // An error is expected if the stream does not exist, and means that there is no consumer.
-    let told = match ask(api, &subject, &Value::Null, QUESTION, NO_CONSUMER).await {
-        Err(err) if stream(api, HUMUS).await?.is_some() => return Err(err),
+    let response = match request_optional(nats, &subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE).await {
+        Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
         Err(_) => None,
-        Ok(told) => told,
+        Ok(response) => response,
     };
-    Ok(told.map(|told| Decomposer {
-        leader: told.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
-        bound: told.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
+    Ok(response.map(|response| DecomposerState {
+        leader: response.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
+        bound: response.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
     }))
 }
 
@@ -147,61 +147,61 @@ async fn decomposer(api: &Api) -> Result<Option<Decomposer>, Unanswered> {
 ///
 /// # Errors
 /// Fails if the consumers are not gone within the timeout.
-pub async fn sweep(api: &Api) -> Result<Vec<String>, Unanswered> {
-    let (mut swept, until) = (Vec::new(), Instant::now() + SWEEP);
+pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestError> {
+    let (mut deleted_names, deadline) = (Vec::new(), Instant::now() + CONSUMER_CLEANUP_TIMEOUT);
     loop {
-        let left = observers(api).await;
-        let late = Instant::now() >= until;
-        match left {
-            Ok(left) if left.is_empty() => return Ok(swept),
-            Ok(left) if late => {
-                let why = format!("timed out with {} remaining", left.join(", "));
-                return Err(Unanswered { what: format!("failed to delete the consumers of {RIVER}"), why });
+        let remaining = fetch_observer_names(nats).await;
+        let timed_out = Instant::now() >= deadline;
+        match remaining {
+            Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
+            Ok(remaining) if timed_out => {
+                let cause = format!("timed out with {} remaining", remaining.join(", "));
+                return Err(RequestError { request: format!("failed to delete the consumers of {RIVER}"), cause });
             }
-            Err(err) if late => return Err(err),
+            Err(err) if timed_out => return Err(err),
             // A delete request takes effect even if it gets no response.
-            Ok(left) => {
+            Ok(remaining) => {
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
-                let subjects: Vec<_> = left.iter().map(delete).collect();
-                let deleted = subjects.iter().map(|at| ask(api, at, &Value::Null, QUESTION, NO_CONSUMER));
+                let subjects: Vec<_> = remaining.iter().map(delete).collect();
+                let deletions = subjects.iter().map(|subject| request_optional(nats, subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE));
                 // No response arrives for a consumer whose leader is down.
-                let _ = timeout(DELETION, futures::future::join_all(deleted)).await;
-                swept.extend(left.into_iter().filter(|name| !swept.contains(name)).collect::<Vec<_>>());
+                let _ = timeout(DELETE_RESPONSE_TIMEOUT, futures::future::join_all(deletions)).await;
+                deleted_names.extend(remaining.into_iter().filter(|name| !deleted_names.contains(name)).collect::<Vec<_>>());
             }
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }
 
 /// A change to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Change<'a> {
+pub enum StreamChange<'a> {
     /// Transfer leadership to the named server.
-    Lead(&'a str),
+    TransferLeader(&'a str),
     /// Scale up to this number of replicas.
-    Raise(usize),
+    ScaleUp(usize),
     /// Scale down to this number of replicas, including the leader's. Never do this to [`RIVER`] while NimsForest reads
     /// it, because that has been seen to lose messages.
-    Lower(usize),
+    ScaleDown(usize),
     /// Peer-remove the named node from the stream. The replica moves to a free node if there is one.
-    Release(&'a str),
+    PeerRemove(&'a str),
 }
 
 /// Requests a change to the stream `name`. The caller must read the stream again to confirm it.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn change(api: &Api, name: &str, change: Change<'_>) -> Result<(), Unanswered> {
+pub async fn apply_change(nats: &NatsClient, name: &str, change: StreamChange<'_>) -> Result<(), RequestError> {
     match change {
-        Change::Lead(to) => lead(api, &format!("STREAM.LEADER.STEPDOWN.{name}"), to).await,
-        Change::Release(node) => {
+        StreamChange::TransferLeader(target) => transfer_leader(nats, &format!("STREAM.LEADER.STEPDOWN.{name}"), target).await,
+        StreamChange::PeerRemove(node) => {
             let subject = format!("STREAM.PEER.REMOVE.{name}");
-            ask(api, &subject, &json!({"peer": node}), CHANGE, NO_STREAM).await.map(drop)
+            request_optional(nats, &subject, &json!({"peer": node}), CHANGE_TIMEOUT, STREAM_NOT_FOUND_CODE).await.map(drop)
         }
-        Change::Raise(count) | Change::Lower(count) => {
-            let Some(stream) = stream(api, name).await? else { return Ok(()) };
-            let config = stream.with("num_replicas", count.into());
-            ask(api, &format!("STREAM.UPDATE.{name}"), &config, CHANGE, NO_STREAM).await.map(drop)
+        StreamChange::ScaleUp(count) | StreamChange::ScaleDown(count) => {
+            let Some(stream) = fetch_stream(nats, name).await? else { return Ok(()) };
+            let config = stream.config_with("num_replicas", count.into());
+            request_optional(nats, &format!("STREAM.UPDATE.{name}"), &config, CHANGE_TIMEOUT, STREAM_NOT_FOUND_CODE).await.map(drop)
         }
     }
 }
@@ -210,24 +210,24 @@ pub async fn change(api: &Api, name: &str, change: Change<'_>) -> Result<(), Una
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn lead_decomposer(api: &Api, to: &str) -> Result<(), Unanswered> {
-    lead(api, &format!("CONSUMER.LEADER.STEPDOWN.{HUMUS}.{DECOMPOSER}"), to).await
+pub async fn transfer_decomposer_leader(nats: &NatsClient, target: &str) -> Result<(), RequestError> {
+    transfer_leader(nats, &format!("CONSUMER.LEADER.STEPDOWN.{HUMUS}.{DECOMPOSER}"), target).await
 }
 
 /// Transfers meta leadership to the server `target`. `sys` must be a client of the system account.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn lead_meta(sys: &Api, to: &str) -> Result<(), Unanswered> {
-    lead(sys, "META.LEADER.STEPDOWN", to).await
+pub async fn transfer_meta_leader(sys: &NatsClient, target: &str) -> Result<(), RequestError> {
+    transfer_leader(sys, "META.LEADER.STEPDOWN", target).await
 }
 
-async fn lead(api: &Api, subject: &str, to: &str) -> Result<(), Unanswered> {
-    let body = json!({"placement": {"preferred": to}}).to_string();
-    let reply = api.request(&format!("$JS.API.{subject}"), body.into(), CHANGE).await;
+async fn transfer_leader(nats: &NatsClient, subject: &str, target: &str) -> Result<(), RequestError> {
+    let body = json!({"placement": {"preferred": target}}).to_string();
+    let reply = nats.request(&format!("$JS.API.{subject}"), body.into(), CHANGE_TIMEOUT).await;
     match reply {
-        Err(err) if err.why.contains("is already leader") => Ok(()),
-        Err(err) => Err(Unanswered { what: format!("$JS.API.{subject} (preferred leader {to})"), why: err.why }),
+        Err(err) if err.cause.contains("is already leader") => Ok(()),
+        Err(err) => Err(RequestError { request: format!("$JS.API.{subject} (preferred leader {target})"), cause: err.cause }),
         Ok(_) => Ok(()),
     }
 }
@@ -237,51 +237,51 @@ async fn lead(api: &Api, subject: &str, to: &str) -> Result<(), Unanswered> {
 ///
 /// # Errors
 /// Fails if a request times out or is rejected.
-pub async fn make(api: &Api, copies: usize) -> Result<(), Unanswered> {
-    for (name, config) in configs(copies) {
-        if stream(api, name).await?.is_none() {
-            ask(api, &format!("STREAM.CREATE.{name}"), &config, CHANGE, 0).await?;
+pub async fn create_streams(nats: &NatsClient, replicas: usize) -> Result<(), RequestError> {
+    for (name, config) in stream_configs(replicas) {
+        if fetch_stream(nats, name).await?.is_none() {
+            request_optional(nats, &format!("STREAM.CREATE.{name}"), &config, CHANGE_TIMEOUT, 0).await?;
         }
     }
     Ok(())
 }
 
-fn configs(copies: usize) -> [(&'static str, Value); 3] {
+fn stream_configs(replicas: usize) -> [(&'static str, Value); 3] {
     let nanoseconds = |hours: u64| hours * 3_600_000_000_000;
     let river = json!({
         "name": RIVER, "subjects": ["river.>"], "retention": "workqueue", "storage": "file", "discard": "old",
         "max_msgs": 100_000, "max_age": nanoseconds(24), "duplicate_window": 120_000_000_000_u64,
-        "num_replicas": copies,
+        "num_replicas": replicas,
     });
     let humus = json!({
         "name": HUMUS, "subjects": ["humus.>"], "retention": "limits", "storage": "file", "discard": "old",
-        "max_msgs": 1_000_000, "max_age": nanoseconds(24 * 7), "num_replicas": copies,
+        "max_msgs": 1_000_000, "max_age": nanoseconds(24 * 7), "num_replicas": replicas,
     });
     let soil = json!({
         "name": SOIL, "description": "NimsForest current state storage", "subjects": ["$KV.SOIL.>"],
         "retention": "limits", "storage": "file", "discard": "new", "max_msgs_per_subject": 10,
-        "allow_direct": true, "deny_delete": true, "allow_rollup_hdrs": true, "num_replicas": copies,
+        "allow_direct": true, "deny_delete": true, "allow_rollup_hdrs": true, "num_replicas": replicas,
     });
     [(RIVER, river), (HUMUS, humus), (SOIL, soil)]
 }
 
 /// Sends a JetStream API request. Returns `None` if the response has the error code `not_found_code`.
-async fn ask(
-    api: &Api,
+async fn request_optional(
+    nats: &NatsClient,
     subject: &str,
     body: &Value,
-    deadline: Duration,
-    missing: u64,
-) -> Result<Option<Value>, Unanswered> {
+    request_timeout: Duration,
+    not_found_code: u64,
+) -> Result<Option<Value>, RequestError> {
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let subject = format!("$JS.API.{subject}");
-    let reply = api.answer(&subject, body.into(), deadline).await?;
+    let reply = nats.request_allowing_api_error(&subject, body.into(), request_timeout).await?;
     let Some(error) = reply.get("error").filter(|error| !error.is_null()) else { return Ok(Some(reply)) };
-    if error.get("err_code").and_then(Value::as_u64) == Some(missing) {
+    if error.get("err_code").and_then(Value::as_u64) == Some(not_found_code) {
         return Ok(None);
     }
-    let why = error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned();
-    Err(Unanswered { what: subject, why })
+    let cause = error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned();
+    Err(RequestError { request: subject, cause })
 }
 
 #[cfg(test)]
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn only_nimsforest_consumer_names_are_selected_for_deletion() {
-        for (name, is) in [
+        for (name, expected) in [
             ("observer-1766000000000000000", true),
             ("observer-0", true),
             ("observer-", false),
@@ -299,7 +299,7 @@ mod tests {
             ("my-observer-12", false),
             (DECOMPOSER, false),
         ] {
-            assert_eq!(is_observer(name), is, "{name}");
+            assert_eq!(is_observer_name(name), expected, "{name}");
         }
     }
 }

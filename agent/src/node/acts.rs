@@ -6,29 +6,29 @@ use std::time::Duration;
 
 /// Apply statistics by step name. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Acts(Arc<BTreeMap<&'static str, Tally>>);
+pub struct StepStats(Arc<BTreeMap<&'static str, ApplyStats>>);
 
 /// Apply statistics of one step.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Tally {
-    pub done: u64,
+pub struct ApplyStats {
+    pub succeeded: u64,
     pub failed: u64,
     /// Total duration of the applies, including time spent waiting.
-    pub took: Duration,
+    pub total_duration: Duration,
 }
 
-impl Acts {
+impl StepStats {
     /// Records a finished apply.
-    pub fn count(&mut self, step: &'static str, is_done: bool, took: Duration) {
-        let tally = Arc::make_mut(&mut self.0).entry(step).or_default();
-        tally.done += u64::from(is_done);
-        tally.failed += u64::from(!is_done);
-        tally.took += took;
+    pub fn record(&mut self, step: &'static str, succeeded: bool, duration: Duration) {
+        let entry = Arc::make_mut(&mut self.0).entry(step).or_default();
+        entry.succeeded += u64::from(succeeded);
+        entry.failed += u64::from(!succeeded);
+        entry.total_duration += duration;
     }
 
     /// Returns the statistics of every step that has been applied.
-    pub fn iter(&self) -> impl Iterator<Item = (&'static str, Tally)> {
-        self.0.iter().map(|(step, tally)| (*step, *tally))
+    pub fn iter(&self) -> impl Iterator<Item = (&'static str, ApplyStats)> {
+        self.0.iter().map(|(step, entry)| (*step, *entry))
     }
 }
 
@@ -38,12 +38,12 @@ mod tests {
 
     #[test]
     fn each_apply_is_counted_once_and_clones_are_unaffected() {
-        let mut acts = Acts::default();
-        acts.count("registry", true, Duration::from_secs(2));
-        let before = acts.clone();
-        acts.count("registry", false, Duration::from_secs(3));
-        let tally = Tally { done: 1, failed: 1, took: Duration::from_secs(5) };
-        assert_eq!(acts.iter().collect::<Vec<_>>(), [("registry", tally)]);
-        assert_eq!(before.iter().next().map(|(_, tally)| tally.failed), Some(0));
+        let mut stats = StepStats::default();
+        stats.record("registry", true, Duration::from_secs(2));
+        let before = stats.clone();
+        stats.record("registry", false, Duration::from_secs(3));
+        let entry = ApplyStats { succeeded: 1, failed: 1, total_duration: Duration::from_secs(5) };
+        assert_eq!(stats.iter().collect::<Vec<_>>(), [("registry", entry)]);
+        assert_eq!(before.iter().next().map(|(_, entry)| entry.failed), Some(0));
     }
 }

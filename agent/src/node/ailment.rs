@@ -8,46 +8,46 @@ use crate::fault::Fault;
 
 /// The kind of hang. Each kind lasts until the process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Illness {
+pub enum HangKind {
     /// Neither the monitoring port nor the client port responds.
-    Silent,
+    Unresponsive,
     /// JetStream is no longer available.
-    JetStreamGone,
+    JetStreamUnavailable,
     /// Writes failed, and the affected streams remain unusable.
     StoreFailed,
     /// The server follows a meta leader, but its clients' JetStream API requests get no response.
-    Deaf,
+    ApiUnreachable,
 }
 
 /// A hung process that must be restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Ailment {
+pub struct Hang {
     pub pid: u32,
-    pub illness: Illness,
+    pub kind: HangKind,
     /// Time at which the hang was detected.
     pub since: Instant,
 }
 
-impl Ailment {
+impl Hang {
     /// Returns the fault to report. `timeout` is the time for which a server may be unresponsive.
-    pub fn fault(&self, limit: Duration) -> Fault {
-        let message = match self.illness {
-            Illness::Silent => format!(
+    pub fn fault(&self, timeout: Duration) -> Fault {
+        let message = match self.kind {
+            HangKind::Unresponsive => format!(
                 "the server is hung: its monitoring and client ports have not responded for over {} s",
-                limit.as_secs()
+                timeout.as_secs()
             ),
-            Illness::JetStreamGone => {
+            HangKind::JetStreamUnavailable => {
                 "the server is running but JetStream is unavailable, although the disk has free space".to_owned()
             }
-            Illness::StoreFailed => {
+            HangKind::StoreFailed => {
                 "streams are still unusable after failed store writes, although the disk has free space"
                     .to_owned()
             }
-            Illness::Deaf => {
+            HangKind::ApiUnreachable => {
                 "the server has a meta leader, but JetStream API requests get no response even after a reload"
                     .to_owned()
             }
         };
-        Fault::new(Reason::EngineHung, message).open()
+        Fault::new(Reason::EngineHung, message).mark_public()
     }
 }

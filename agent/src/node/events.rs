@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Number of events kept. That covers months on a quiet node, or a night on a failing one.
-const KEPT: usize = 500;
+const MAX_EVENTS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRecord {
@@ -24,22 +24,22 @@ pub struct EventRecord {
 }
 
 /// Prefix of the message with which an agent reports that it refused a reload.
-pub const NO_RELOAD: &str = "not reloading";
+pub const RELOAD_REFUSED_PREFIX: &str = "not reloading";
 
 /// Ring buffer of recent events, oldest first. Clones share it until one is modified.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Events {
+pub struct EventLog {
     ring: Arc<VecDeque<EventRecord>>,
     /// Total number of events, including evicted ones.
     count: usize,
 }
 
-impl Events {
+impl EventLog {
     /// Appends an event with the current time, evicting the oldest if the buffer is full.
     pub fn push(&mut self, step: &str, status: &str, reason: Option<Reason>, message: &str) {
         self.count += 1;
         let ring = Arc::make_mut(&mut self.ring);
-        while ring.len() >= KEPT {
+        while ring.len() >= MAX_EVENTS {
             ring.pop_front();
         }
         ring.push_back(EventRecord {
@@ -63,14 +63,14 @@ impl Events {
 
     /// Returns the retained events that came after the first `count`.
     pub fn after(&self, count: usize) -> Vec<EventRecord> {
-        let known = self.ring.len().saturating_sub(self.count.saturating_sub(count));
-        self.ring.iter().skip(known).cloned().collect()
+        let skip_count = self.ring.len().saturating_sub(self.count.saturating_sub(count));
+        self.ring.iter().skip(skip_count).cloned().collect()
     }
 }
 
-impl From<Vec<EventRecord>> for Events {
-    fn from(all: Vec<EventRecord>) -> Self {
-        Self { count: all.len(), ring: Arc::new(all.into()) }
+impl From<Vec<EventRecord>> for EventLog {
+    fn from(records: Vec<EventRecord>) -> Self {
+        Self { count: records.len(), ring: Arc::new(records.into()) }
     }
 }
 
@@ -80,16 +80,16 @@ mod tests {
 
     #[test]
     fn oldest_event_is_evicted_when_the_buffer_is_full() {
-        let mut events = Events::default();
-        for n in 0..=KEPT {
+        let mut events = EventLog::default();
+        for n in 0..=MAX_EVENTS {
             events.push("share", "pass", None, &n.to_string());
         }
-        let all = events.all();
-        assert_eq!(all.len(), KEPT);
-        assert_eq!(all[0].message, "1");
-        assert_eq!(all[KEPT - 1].message, KEPT.to_string());
+        let records = events.all();
+        assert_eq!(records.len(), MAX_EVENTS);
+        assert_eq!(records[0].message, "1");
+        assert_eq!(records[MAX_EVENTS - 1].message, MAX_EVENTS.to_string());
         assert_eq!(events.after(events.count()), []);
-        assert_eq!(events.after(KEPT)[0].message, KEPT.to_string());
-        assert_eq!(events.after(0).len(), KEPT, "the oldest event was evicted");
+        assert_eq!(events.after(MAX_EVENTS)[0].message, MAX_EVENTS.to_string());
+        assert_eq!(events.after(0).len(), MAX_EVENTS, "the oldest event was evicted");
     }
 }

@@ -4,51 +4,51 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 const MINUTE: Duration = Duration::from_secs(60);
-const MINUTES: usize = 60;
+const MAX_MINUTES: usize = 60;
 
 /// Ring buffer of per-minute CPU peaks, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hour {
-    minutes: VecDeque<u16>,
+pub struct CpuHistory {
+    peaks: VecDeque<u16>,
     /// Start of the current minute.
-    since: Option<Instant>,
+    minute_start: Option<Instant>,
 }
 
-impl Hour {
+impl CpuHistory {
     /// Records a sample at `now`, in percent of one core. `None` means that the engine did not respond, and counts as
     /// 0.
-    pub fn see(&mut self, cpu_percent: Option<f64>, now: Instant) {
-        let mut since = *self.since.get_or_insert(now);
-        if self.minutes.is_empty() {
-            self.minutes.push_back(0);
+    pub fn record(&mut self, cpu_percent: Option<f64>, now: Instant) {
+        let mut minute_start = *self.minute_start.get_or_insert(now);
+        if self.peaks.is_empty() {
+            self.peaks.push_back(0);
         }
         // Start again after a gap of more than an hour, such as a suspend.
-        if now.saturating_duration_since(since) > MINUTE * 60 {
-            *self = Self { minutes: [0].into(), since: Some(now) };
-            since = now;
+        if now.saturating_duration_since(minute_start) > MINUTE * 60 {
+            *self = Self { peaks: [0].into(), minute_start: Some(now) };
+            minute_start = now;
         }
-        while now.saturating_duration_since(since) >= MINUTE {
-            since += MINUTE;
-            self.minutes.push_back(0);
+        while now.saturating_duration_since(minute_start) >= MINUTE {
+            minute_start += MINUTE;
+            self.peaks.push_back(0);
         }
-        self.since = Some(since);
-        while self.minutes.len() > MINUTES {
-            self.minutes.pop_front();
+        self.minute_start = Some(minute_start);
+        while self.peaks.len() > MAX_MINUTES {
+            self.peaks.pop_front();
         }
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
             reason = "clamped, and rounded on purpose"
         )]
-        let seen = cpu_percent.unwrap_or_default().clamp(0.0, f64::from(u16::MAX)).round() as u16;
-        if let Some(last) = self.minutes.back_mut() {
-            *last = seen.max(*last);
+        let sample = cpu_percent.unwrap_or_default().clamp(0.0, f64::from(u16::MAX)).round() as u16;
+        if let Some(last) = self.peaks.back_mut() {
+            *last = sample.max(*last);
         }
     }
 
     /// Returns the peak of each minute, oldest first.
-    pub fn minutes(&self) -> Vec<u16> {
-        self.minutes.iter().copied().collect()
+    pub fn peaks(&self) -> Vec<u16> {
+        self.peaks.iter().copied().collect()
     }
 }
 
@@ -58,18 +58,18 @@ mod tests {
 
     #[test]
     fn history_keeps_the_peak_of_each_minute_for_one_hour() {
-        let (mut hour, begun) = (Hour::default(), Instant::now());
+        let (mut history, start) = (CpuHistory::default(), Instant::now());
         for (second, load) in
             [(0, Some(3.4)), (30, Some(120.6)), (59, None), (60, Some(7.0)), (185, Some(9.0))]
         {
-            hour.see(load, begun + Duration::from_secs(second));
+            history.record(load, start + Duration::from_secs(second));
         }
-        assert_eq!(hour.minutes(), [121, 7, 0, 9]);
+        assert_eq!(history.peaks(), [121, 7, 0, 9]);
         for minute in 4..100 {
-            hour.see(Some(f64::from(minute)), begun + MINUTE * minute);
+            history.record(Some(f64::from(minute)), start + MINUTE * minute);
         }
-        assert_eq!((hour.minutes().len(), hour.minutes()[0], hour.minutes()[59]), (60, 40, 99));
-        hour.see(Some(1.0), begun + MINUTE * 1000);
-        assert_eq!(hour.minutes(), [1], "a suspend resets the history");
+        assert_eq!((history.peaks().len(), history.peaks()[0], history.peaks()[59]), (60, 40, 99));
+        history.record(Some(1.0), start + MINUTE * 1000);
+        assert_eq!(history.peaks(), [1], "a suspend resets the history");
     }
 }

@@ -1,6 +1,6 @@
 //! The known state of this node and its forest: plain data and pure functions of it.
 //!
-//! Only the reconciler updates [`Seen`] and publishes a [`Snapshot`]. All other code gets copies. This module does not
+//! Only the reconciler updates [`ObservedState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This module does not
 //! depend on the code that probes, decides or applies.
 
 mod acts;
@@ -17,15 +17,15 @@ mod turn;
 pub mod verdict;
 mod view;
 
-pub use acts::Acts;
-pub use ailment::{Ailment, Illness};
-pub use application::Said;
-pub use events::{EventRecord, Events, NO_RELOAD};
-pub use hour::Hour;
-pub use lives::Lives;
-pub use observation::{EngineObservation, LONGEST_LOOK, Observation};
-pub use ruling::{Ruling, Rulings, Told};
-pub use seen::{ChildName, ChildView, Fact, LastRead, Place, SecretsRead, Seen, Wants};
-pub use snapshot::{EngineView, Finding, Findings, Observed, Onward, Peer, Snapshot};
-pub use turn::Turns;
-pub use view::{Limits, SysAt, View};
+pub use acts::StepStats;
+pub use ailment::{Hang, HangKind};
+pub use application::NimsforestStartup;
+pub use events::{EventRecord, EventLog, RELOAD_REFUSED_PREFIX};
+pub use hour::CpuHistory;
+pub use lives::RunHistory;
+pub use observation::{EngineProbeResult, MAX_PROBE_DURATION, ProbeResult};
+pub use ruling::{DesiredRole, FailoverStatusReceiver, FailoverStatus};
+pub use seen::{ChildName, ChildSummary, StateUpdate, RegistrySnapshot, NodeAddresses, SecretsSnapshot, ObservedState, DesiredRunSender};
+pub use snapshot::{EngineSnapshot, CheckResult, CheckResults, ObservedValue, ProxyTarget, PeerProbe, NodeSnapshot};
+pub use turn::JoinSlotTracker;
+pub use view::{JetStreamLimits, SystemEndpoint, ClusterView};

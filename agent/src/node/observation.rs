@@ -4,38 +4,38 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::health::{JetStreamReport, Load};
+use forest_core::health::{JetStreamReport, EngineLoad};
 use forest_core::id::NodeId;
 
-use crate::jetstream::client::RoundTrip;
-use crate::jetstream::monitor::{Healthz, Jsz, Routez, Unanswered, Varz, dialable};
-use crate::jetstream::signs::{Signs, Sound};
-use crate::node::verdict::{jetstream_check, nats_check};
-use crate::node::{Peer, View};
+use crate::jetstream::client::RoundTripResult;
+use crate::jetstream::monitor::{Healthz, Jsz, Routez, RequestError, Varz, dial_address};
+use crate::jetstream::signs::{Liveness, PortStatus};
+use crate::node::verdict::{check_jetstream, check_server};
+use crate::node::{PeerProbe, ClusterView};
 
 /// Maximum duration of a probe: five sequential requests that each take almost their full timeout.
-pub const LONGEST_LOOK: Duration = Duration::from_secs(10);
+pub const MAX_PROBE_DURATION: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
-pub struct Observation {
+pub struct ProbeResult {
     /// Pid of the engine when the probe began.
     pub pid: Option<u32>,
-    pub engine: Option<EngineObservation>,
+    pub engine: Option<EngineProbeResult>,
     /// Pid and liveness of the witness, if it runs on this node.
-    pub witness: Option<(u32, Signs)>,
-    pub peers: Vec<Peer>,
+    pub witness: Option<(u32, Liveness)>,
+    pub peers: Vec<PeerProbe>,
     /// Result of NimsForest's own `/health`, if it has one.
-    pub application: Option<Result<(), String>>,
-    pub view: View,
+    pub nimsforest_health: Option<Result<(), String>>,
+    pub view: ClusterView,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamReport>>,
     /// The reason why the proxy cannot accept clients although the engine can.
-    pub shut: Option<Arc<str>>,
+    pub proxy_error: Option<Arc<str>>,
     /// Time at which the probe finished.
-    pub at: Instant,
+    pub finished_at: Instant,
 }
 
-impl Observation {
+impl ProbeResult {
     /// Returns the version from `/varz`, if the expected server responded.
     pub fn version(&self) -> Option<String> {
         let varz = self.engine.as_ref()?.varz.as_ref().ok()?;
@@ -44,16 +44,16 @@ impl Observation {
 
     /// Returns the CPU, memory and connection figures from `/varz`. They are empty unless the expected server
     /// responded.
-    pub fn load(&self) -> Load {
+    pub fn load(&self) -> EngineLoad {
         let engine = self.engine.as_ref();
-        let told = engine.and_then(|engine| engine.varz.as_ref().ok().map(|varz| (engine, varz)));
-        match told.filter(|(engine, varz)| varz.server_name == engine.node.as_str()) {
-            Some((_, varz)) => Load {
+        let response = engine.and_then(|engine| engine.varz.as_ref().ok().map(|varz| (engine, varz)));
+        match response.filter(|(engine, varz)| varz.server_name == engine.node.as_str()) {
+            Some((_, varz)) => EngineLoad {
                 cpu_percent: Some(varz.cpu),
-                mem_mb: Some(megabytes(varz.mem)),
+                mem_mb: Some(to_mib(varz.mem)),
                 connections: Some(varz.connections),
             },
-            None => Load::default(),
+            None => EngineLoad::default(),
         }
     }
 
@@ -65,70 +65,70 @@ impl Observation {
     }
 
     /// Returns the address at which local clients can reach the server.
-    pub fn client_at(&self) -> Option<SocketAddr> {
+    pub fn client_address(&self) -> Option<SocketAddr> {
         let (port, engine) = (self.client_port()?, self.engine.as_ref()?);
         let host = engine.varz.as_ref().ok()?.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
-        Some(dialable(SocketAddr::new(host, port)))
+        Some(dial_address(SocketAddr::new(host, port)))
     }
 
-    pub fn jetstream_is_well(&self) -> bool {
+    pub fn is_jetstream_healthy(&self) -> bool {
         let engine = self.engine.as_ref();
-        engine.is_some_and(|engine| jetstream_check(engine).reason.is_none())
+        engine.is_some_and(|engine| check_jetstream(engine).reason.is_none())
     }
 
     /// Returns whether the server accepts clients and follows a remote meta leader, but JetStream API requests fail.
-    pub fn is_deaf(&self) -> bool {
+    pub fn is_api_unreachable(&self) -> bool {
         let Some(engine) = &self.engine else { return false };
-        let elsewhere = self.view.own_leader.as_ref().is_some_and(|leader| leader != engine.node.as_str());
-        elsewhere && engine.round_trip.is_ok() && engine.api.is_err()
+        let has_remote_leader = self.view.reported_leader.as_ref().is_some_and(|leader| leader != engine.node.as_str());
+        has_remote_leader && engine.round_trip.is_ok() && engine.api.is_err()
     }
 
     /// Returns whether a route is missing to a peer whose cluster port is reachable.
-    pub fn lacks_a_route(&self) -> bool {
+    pub fn has_missing_route(&self) -> bool {
         self.engine.as_ref().is_some_and(|engine| engine.routez.is_ok())
-            && self.peers.iter().any(|peer| peer.tcp && !peer.route)
+            && self.peers.iter().any(|peer| peer.reachable && !peer.has_route)
     }
 
     /// Returns whether the JetStream API is unreachable despite a meta leader, or a route to a reachable peer is
     /// missing.
-    pub fn lacks_anything(&self) -> bool {
-        self.is_deaf() || self.lacks_a_route()
+    pub fn has_connectivity_problem(&self) -> bool {
+        self.is_api_unreachable() || self.has_missing_route()
     }
 
     /// Returns whether the `nats:server` check passes.
-    pub fn engine_is_well(&self) -> bool {
+    pub fn is_engine_healthy(&self) -> bool {
         let engine = self.engine.as_ref();
-        engine.is_some_and(|engine| nats_check(engine).reason.is_none())
+        engine.is_some_and(|engine| check_server(engine).reason.is_none())
     }
 }
 
 /// Converts bytes to MiB, rounded to one decimal place.
 #[expect(clippy::cast_precision_loss, reason = "no server has petabytes of memory")]
-fn megabytes(bytes: u64) -> f64 {
+fn to_mib(bytes: u64) -> f64 {
     (bytes as f64 / 1_048_576.0 * 10.0).round() / 10.0
 }
 
 /// The responses from one probe of the engine.
 #[derive(Debug, Clone, PartialEq)]
-pub struct EngineObservation {
+pub struct EngineProbeResult {
     /// The expected `server_name`.
     pub node: NodeId,
-    pub varz: Result<Varz, Unanswered>,
-    pub healthz: Result<Healthz, Unanswered>,
-    pub jsz: Result<Jsz, Unanswered>,
-    pub routez: Result<Routez, Unanswered>,
-    pub round_trip: Result<RoundTrip, Unanswered>,
+    pub varz: Result<Varz, RequestError>,
+    pub healthz: Result<Healthz, RequestError>,
+    pub jsz: Result<Jsz, RequestError>,
+    pub routez: Result<Routez, RequestError>,
+    pub round_trip: Result<RoundTripResult, RequestError>,
     /// Result of a JetStream API request over the same client connection.
-    pub api: Result<(), Unanswered>,
+    pub api: Result<(), RequestError>,
     /// Whether the engine's ports respond at all.
-    pub sound: Sound,
+    pub port_status: PortStatus,
 }
 
-impl EngineObservation {
+impl EngineProbeResult {
     /// Returns the liveness signals that the watchdog evaluates.
-    pub fn signs(&self) -> Signs {
-        let answers = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
-        let jetstream = answers.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));
-        Signs { sound: self.sound, jetstream }
+    pub fn liveness(&self) -> Liveness {
+        let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
+        let jetstream_available = is_serving.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));
+        Liveness { port_status: self.port_status, jetstream_available }
     }
 }

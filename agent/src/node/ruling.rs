@@ -5,49 +5,49 @@ use tokio::sync::watch;
 /// Whether this node should run NimsForest. The failover controller ([`crate::nimsforest`]) sets it, and the engine
 /// step reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum Ruling {
+pub enum DesiredRole {
     /// Not determined yet. The running process continues, and NimsForest is not started.
     #[default]
     Unknown,
     /// There is no lease, because the forest has never had three nodes. The founder runs NimsForest.
     Founder,
     /// This node should run the standby server.
-    StandsBy,
+    Standby,
     /// NimsForest should run here, but the preparations are not finished.
-    Prepares,
+    Preparing,
     /// NimsForest is running here, or should replace the standby server with this pid.
-    Runs(u32),
+    Active(u32),
 }
 
 /// State that the failover controller publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct FailoverStatus {
     /// The desired role of this node.
-    pub ruling: Ruling,
+    pub role: DesiredRole,
     /// (stream, node) pairs of the streams that have one replica although the forest has three or more nodes.
-    pub single: Vec<(String, String)>,
+    pub under_replicated: Vec<(String, String)>,
 }
 
 /// Receiver of the failover controller's latest state.
 #[derive(Debug, Clone)]
-pub struct Rulings(pub watch::Receiver<Told>);
+pub struct FailoverStatusReceiver(pub watch::Receiver<FailoverStatus>);
 
-impl Default for Rulings {
+impl Default for FailoverStatusReceiver {
     fn default() -> Self {
-        Self(watch::channel(Told::default()).1)
+        Self(watch::channel(FailoverStatus::default()).1)
     }
 }
 
-impl Rulings {
+impl FailoverStatusReceiver {
     /// Returns the latest desired role.
     #[must_use]
-    pub fn latest(&self) -> Ruling {
-        self.0.borrow().ruling
+    pub fn desired_role(&self) -> DesiredRole {
+        self.0.borrow().role
     }
 
-    /// See [`Told::single`].
+    /// See [`Told::under_replicated`].
     #[must_use]
-    pub fn single(&self) -> Vec<(String, String)> {
-        self.0.borrow().single.clone()
+    pub fn under_replicated(&self) -> Vec<(String, String)> {
+        self.0.borrow().under_replicated.clone()
     }
 }

@@ -6,131 +6,131 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use forest_core::address::Address;
-use forest_core::health::{CertificateReport, Outside};
-use forest_core::registry::{Followed, Node, Registry};
-use forest_core::secrets::{Progress, Record, Secrets, Turn};
+use forest_core::address::NodeAddress;
+use forest_core::health::{CertificateReport, IngressReport};
+use forest_core::registry::{PeerSet, PeerNode, Registry};
+use forest_core::secrets::{RotationProgress, ClusterRecord, ClusterDocument, JoinSlot};
 use tokio::sync::mpsc;
 
-use crate::child::{ChildPhase, ChildStatus, Want};
+use crate::child::{ChildPhase, ChildStatus, DesiredRun};
 use crate::files::FileIdentity;
-use crate::node::{Ailment, Lives, Observation, Ruling, Rulings, Turns, View};
-use crate::settings::{EngineKind, Settings};
+use crate::node::{Hang, RunHistory, ProbeResult, DesiredRole, FailoverStatusReceiver, JoinSlotTracker, ClusterView};
+use crate::settings::{EngineKind, AgentSettings};
 use crate::share::ShareDir;
 
 /// Limit on the number of witness names to generate, because the witness count is written by other nodes.
-const MOST_NAMES: usize = 10_000;
+const MAX_WITNESS_NAMES: usize = 10_000;
 /// Minimum interval between probes that count towards a missing route. A server redials only once a second.
-const REDIAL: Duration = Duration::from_millis(900);
+const ROUTE_REDIAL_INTERVAL: Duration = Duration::from_millis(900);
 
 /// The observed state that all steps share. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
-pub struct Seen {
+pub struct ObservedState {
     /// The node's address.
-    pub address: Option<Address>,
+    pub address: Option<NodeAddress>,
     /// Other source addresses from which the node may connect.
-    pub sends_from: Arc<[Address]>,
+    pub source_addresses: Arc<[NodeAddress]>,
     /// The verified share directory.
-    pub dir: Option<Arc<ShareDir>>,
+    pub share_dir: Option<Arc<ShareDir>>,
     /// Response time of the share, or `None` if no share is configured.
     pub share_latency: Option<Duration>,
     /// The last valid registry, read from the share or cached by a previous run.
-    pub registry: Option<Arc<LastRead>>,
+    pub registry: Option<Arc<RegistrySnapshot>>,
     /// The forest's secrets, read from the share or cached by a previous run.
-    pub secrets: Option<Arc<SecretsRead>>,
+    pub secrets: Option<Arc<SecretsSnapshot>>,
     /// State of the engine process.
-    pub engine: ChildView,
+    pub engine: ChildSummary,
     /// Pid and kind of the engine process. A NimsForest node sometimes runs a standby server instead.
-    pub runs: Option<(u32, EngineKind)>,
+    pub running_engine: Option<(u32, EngineKind)>,
     /// Desired NimsForest role, from the failover controller.
-    pub rulings: Rulings,
+    pub failover_status: FailoverStatusReceiver,
     /// Run history of NimsForest on this node.
-    pub lives: Lives,
+    pub nimsforest_runs: RunHistory,
     /// State of the witness process.
-    pub witness: ChildView,
+    pub witness: ChildSummary,
     /// State of the ingress server process.
-    pub front: ChildView,
+    pub ingress_server: ChildSummary,
     /// Endpoint for external clients, once the ingress server accepts them.
-    pub outside: Option<Outside>,
+    pub ingress: Option<IngressReport>,
     /// Details of this node's certificate.
     pub certificate: Option<CertificateReport>,
     /// The engine's hang, if the watchdog has detected one.
-    pub ailing: Option<Ailment>,
+    pub engine_hang: Option<Hang>,
     /// The witness's hang, if the watchdog has detected one.
-    pub witness_ailing: Option<Ailment>,
+    pub witness_hang: Option<Hang>,
     /// The cluster as the servers last reported it.
-    pub view: Arc<View>,
+    pub view: Arc<ClusterView>,
     /// Pid of an engine that has not had a meta leader yet, and the time of its first probe.
-    pub leaderless: Option<(u32, Instant)>,
+    pub leaderless_since: Option<(u32, Instant)>,
     /// Pid of the last engine process that has had a meta leader.
-    pub led: Option<u32>,
+    pub last_pid_with_leader: Option<u32>,
     /// Join slots as observed by this node.
-    pub turns: Turns,
+    pub join_slot_tracker: JoinSlotTracker,
     /// Number of consecutive probes in which the JetStream API was unreachable despite a meta leader.
-    pub deaf_looks: u32,
+    pub api_failures: u32,
     /// Number of consecutive probes in which a route to a reachable peer was missing, and the time of the last one
     /// counted.
-    pub routeless: Option<(u32, Instant)>,
+    pub missing_route_probes: Option<(u32, Instant)>,
     /// Whether this node's server has a route to every peer.
-    pub routed: bool,
+    pub has_all_routes: bool,
     /// Stage of the credential rotation that the engine has applied.
-    pub engine_carried: Option<Progress>,
+    pub engine_rotation: Option<RotationProgress>,
     /// Stage of the credential rotation that the witness has applied. It is also set if there is no witness.
-    pub witness_carried: Option<Progress>,
+    pub witness_rotation: Option<RotationProgress>,
     /// Stage of the credential rotation that the ingress server has applied. It is also set if there is no ingress
     /// server.
-    pub front_carried: Option<Progress>,
+    pub ingress_rotation: Option<RotationProgress>,
     /// Whether the engine's routes use TLS, or `None` if no running engine has been checked.
-    pub encrypts: Option<bool>,
+    pub routes_encrypted: Option<bool>,
     /// Names of the quarantined corrupt registry files next to the registry.
-    pub corrupt_copies: Arc<[String]>,
+    pub quarantined_files: Arc<[String]>,
     /// File identity of the engine binary.
-    pub binary: Option<FileIdentity>,
+    pub binary_identity: Option<FileIdentity>,
     /// Number of the agent's firewall rules that are installed. It is `None` if none are desired or they could not be
     /// read.
     pub firewall_rules: Option<u64>,
     /// Client port that the engine reports. NimsForest picks it at random.
     pub client_port: Option<u16>,
     /// Time at which this node was removed on purpose.
-    pub removed: Option<Arc<str>>,
+    pub removed_at: Option<Arc<str>>,
     /// Whether the node is idle and is therefore polled less often.
-    pub at_rest: bool,
+    pub is_idle: bool,
 }
 
 /// A successfully parsed registry.
 #[derive(Debug, Clone)]
-pub struct LastRead {
+pub struct RegistrySnapshot {
     /// The registry's contents.
     pub registry: Registry,
     /// Time at which it was read from the share, or `None` for the cached copy in `state_dir`.
-    pub at: Option<Instant>,
+    pub read_at: Option<Instant>,
     /// The peer set derived from it, cached because it is needed many times a second.
-    followed: Arc<Followed>,
+    peers: Arc<PeerSet>,
 }
 
-impl LastRead {
+impl RegistrySnapshot {
     /// Wraps `registry` and derives this node's peer set from it.
     #[must_use]
-    pub fn new(settings: &Settings, registry: Registry, at: Option<Instant>) -> Self {
-        let followed = Arc::new(registry.followed(&settings.forest, &settings.node));
-        Self { registry, at, followed }
+    pub fn new(settings: &AgentSettings, registry: Registry, read_at: Option<Instant>) -> Self {
+        let peers = Arc::new(registry.peer_set(&settings.forest, &settings.node));
+        Self { registry, read_at, peers }
     }
 }
 
 /// Successfully read secrets, which also hold the cluster's bootstrap record.
 #[derive(Debug, Clone)]
-pub struct SecretsRead {
+pub struct SecretsSnapshot {
     /// The contents of the secrets file.
-    pub secrets: Secrets,
+    pub secrets: ClusterDocument,
     /// Time at which they were read from the share, or `None` for the cached copy in `state_dir`.
-    pub at: Option<Instant>,
+    pub read_at: Option<Instant>,
     /// Whether the cached copy in `state_dir` is up to date.
-    pub kept: bool,
+    pub is_cached: bool,
 }
 
 /// The part of a child process's status that steps need.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ChildView {
+pub struct ChildSummary {
     /// Pid of the process while it is running and has not been asked to stop.
     pub pid: Option<u32>,
     /// Whether the process is running or its supervisor will start it.
@@ -139,7 +139,7 @@ pub struct ChildView {
     pub stopped: bool,
 }
 
-impl From<&ChildStatus> for ChildView {
+impl From<&ChildStatus> for ChildSummary {
     fn from(status: &ChildStatus) -> Self {
         let stopped = matches!(status.phase, ChildPhase::Stopped { .. });
         let active = !stopped && status.phase != ChildPhase::Idle;
@@ -155,195 +155,195 @@ pub enum ChildName {
     /// The witness.
     Witness,
     /// The admin server.
-    Companion,
+    AdminServer,
     /// The ingress server.
-    Front,
+    Ingress,
 }
 
 /// Channel on which steps send the desired state of a child process.
-pub type Wants = mpsc::UnboundedSender<(ChildName, Want)>;
+pub type DesiredRunSender = mpsc::UnboundedSender<(ChildName, DesiredRun)>;
 
 /// The addresses under which peers see a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct NodeAddresses {
     /// The address that the node advertises.
-    pub address: Address,
+    pub address: NodeAddress,
     /// Other source addresses from which it may connect, most important first.
-    pub sends_from: Arc<[Address]>,
+    pub source_addresses: Arc<[NodeAddress]>,
 }
 
 /// An update to the observed state, produced by a step's check.
 #[derive(Debug, Clone)]
-pub enum Fact {
+pub enum StateUpdate {
     /// The node's advertised address and its other source addresses.
-    Address(Place),
+    Address(NodeAddresses),
     /// The share directory, and its latency if a share is configured.
-    Dir(Arc<ShareDir>, Option<Duration>),
+    ShareDir(Arc<ShareDir>, Option<Duration>),
     /// The share directory must not be used.
-    NoDir,
+    ShareDirUnavailable,
     /// A valid registry.
-    Registry(Arc<LastRead>),
+    Registry(Arc<RegistrySnapshot>),
     /// Valid secrets.
-    Secrets(Arc<SecretsRead>),
+    Secrets(Arc<SecretsSnapshot>),
     /// Names of the quarantined corrupt registry files that currently exist.
-    CorruptCopies(Vec<String>),
+    QuarantinedFiles(Vec<String>),
     /// Current file identity of the engine binary.
     Binary(FileIdentity),
     /// Number of the agent's firewall rules that are installed.
     FirewallRules(Option<u64>),
     /// Whether the engine's routes use TLS, or `None` if no engine is running.
-    Encrypts(Option<bool>),
+    RoutesEncrypted(Option<bool>),
     /// Endpoint for external clients.
-    Outside(Option<Outside>),
+    Ingress(Option<IngressReport>),
     /// Details of this node's certificate.
     Certificate(Option<CertificateReport>),
     /// Stage of the credential rotation that a child process has applied.
-    Carried(ChildName, Option<Progress>),
+    RotationApplied(ChildName, Option<RotationProgress>),
     /// Time at which the node was removed on purpose, or `None` if it is not removed.
     Removed(Option<String>),
 }
 
-impl Seen {
+impl ObservedState {
     /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the steps must
     /// see.
-    pub(crate) fn observed(&mut self, observation: &Observation) -> bool {
-        let reached = |node: &str| observation.peers.iter().any(|peer| peer.node == node && peer.tcp);
-        let joining = self.joining().iter().map(|turn| (turn.node.clone(), reached(&turn.node)));
-        self.turns = self.turns.seen(joining, observation.at);
-        self.deaf_looks = if observation.is_deaf() { self.deaf_looks.saturating_add(1) } else { 0 };
-        self.routed = observation.peers.iter().all(|peer| peer.route);
-        self.routeless = observation.lacks_a_route().then(|| match self.routeless {
-            Some((looks, at)) if observation.at < at + REDIAL => (looks, at),
-            before => (before.map_or(1, |(looks, _)| looks.saturating_add(1)), observation.at),
+    pub(crate) fn merge_probe(&mut self, probe: &ProbeResult) -> bool {
+        let is_reachable = |node: &str| probe.peers.iter().any(|peer| peer.node == node && peer.reachable);
+        let holders = self.join_slots().iter().map(|slot| (slot.node.clone(), is_reachable(&slot.node)));
+        self.join_slot_tracker = self.join_slot_tracker.updated(holders, probe.finished_at);
+        self.api_failures = if probe.is_api_unreachable() { self.api_failures.saturating_add(1) } else { 0 };
+        self.has_all_routes = probe.peers.iter().all(|peer| peer.has_route);
+        self.missing_route_probes = probe.has_missing_route().then(|| match self.missing_route_probes {
+            Some((count, at)) if probe.finished_at < at + ROUTE_REDIAL_INTERVAL => (count, at),
+            previous => (previous.map_or(1, |(count, _)| count.saturating_add(1)), probe.finished_at),
         });
-        if observation.view.own_leader.is_some() {
-            self.led = observation.pid;
+        if probe.view.reported_leader.is_some() {
+            self.last_pid_with_leader = probe.pid;
         }
-        self.leaderless = observation
+        self.leaderless_since = probe
             .pid
-            .filter(|_| self.led != observation.pid)
-            .map(|pid| self.leaderless.filter(|(known, _)| *known == pid).unwrap_or((pid, observation.at)));
-        let port = observation.client_port();
-        let mut view = observation.view.clone();
-        view.group = view.group.map(|group| group.named(&self.servers()));
-        let news = *self.view != view || self.client_port != port;
+            .filter(|_| self.last_pid_with_leader != probe.pid)
+            .map(|pid| self.leaderless_since.filter(|(known_pid, _)| *known_pid == pid).unwrap_or((pid, probe.finished_at)));
+        let port = probe.client_port();
+        let mut view = probe.view.clone();
+        view.meta_group = view.meta_group.map(|group| group.resolve_names(&self.known_server_names()));
+        let has_changed = *self.view != view || self.client_port != port;
         self.view = Arc::new(view);
         self.client_port = port;
-        news
+        has_changed
     }
 
     /// Returns whether the engine process is a nats-server, whose config the agent writes. That includes a standby
     /// server.
     #[must_use]
-    pub fn runs_server(&self, settings: &Settings) -> bool {
+    pub fn runs_nats_server(&self, settings: &AgentSettings) -> bool {
         let is_server = |(pid, kind)| self.engine.pid == Some(pid) && kind == EngineKind::NatsServer;
         match settings.engine.kind {
             EngineKind::NatsServer => self.engine.pid.is_some(),
-            EngineKind::Nimsforest => self.runs.is_some_and(is_server),
+            EngineKind::Nimsforest => self.running_engine.is_some_and(is_server),
         }
     }
 
     /// Returns whether this is the active NimsForest node, as opposed to a standby node.
     #[must_use]
-    pub fn is_active(&self, settings: &Settings) -> bool {
-        let record = self.record();
-        let founded = || record.is_none_or(|record| record.founder == settings.node.as_str());
+    pub fn is_active_node(&self, settings: &AgentSettings) -> bool {
+        let record = self.cluster_record();
+        let is_founder = || record.is_none_or(|record| record.founder == settings.node.as_str());
         settings.engine.kind == EngineKind::Nimsforest
-            && match self.rulings.latest() {
-                Ruling::Unknown | Ruling::Founder => founded(),
-                Ruling::StandsBy => false,
-                Ruling::Prepares | Ruling::Runs(_) => true,
+            && match self.failover_status.desired_role() {
+                DesiredRole::Unknown | DesiredRole::Founder => is_founder(),
+                DesiredRole::Standby => false,
+                DesiredRole::Preparing | DesiredRole::Active(_) => true,
             }
     }
 
     /// Returns the cluster's bootstrap record from the secrets that were last read.
     #[must_use]
-    pub fn record(&self) -> Option<&Record> {
+    pub fn cluster_record(&self) -> Option<&ClusterRecord> {
         self.secrets.as_ref()?.secrets.record()
     }
 
     /// Returns the peer set from the last valid registry.
     #[must_use]
-    pub fn followed(&self) -> Arc<Followed> {
-        self.registry.as_ref().map(|read| Arc::clone(&read.followed)).unwrap_or_default()
+    pub fn peers(&self) -> Arc<PeerSet> {
+        self.registry.as_ref().map(|snapshot| Arc::clone(&snapshot.peers)).unwrap_or_default()
     }
 
     /// Returns the monitoring addresses of the local server and of all peers that the meta leader reports as current.
     #[must_use]
-    pub fn monitors(&self, settings: &Settings) -> Vec<SocketAddr> {
-        let group = self.view.group.as_ref();
-        let is_there = |node: &&Node| group.is_some_and(|group| group.has_current(node.id.as_str()));
-        let followed = self.followed();
-        let others = followed.others.iter().filter(is_there).map(Node::monitor);
+    pub fn monitor_addresses(&self, settings: &AgentSettings) -> Vec<SocketAddr> {
+        let group = self.view.meta_group.as_ref();
+        let is_current = |node: &&PeerNode| group.is_some_and(|group| group.has_current_member(node.id.as_str()));
+        let peers = self.peers();
+        let others = peers.peers.iter().filter(is_current).map(PeerNode::monitor_addr);
         others.chain([settings.listen.monitor]).collect()
     }
 
     /// Returns this node's addresses, once they are known.
     #[must_use]
-    pub fn place(&self) -> Option<Place> {
-        Some(Place { address: self.address?, sends_from: Arc::clone(&self.sends_from) })
+    pub fn addresses(&self) -> Option<NodeAddresses> {
+        Some(NodeAddresses { address: self.address?, source_addresses: Arc::clone(&self.source_addresses) })
     }
 
     /// Returns the names of all servers that this forest may have had, including witnesses.
-    fn servers(&self) -> BTreeSet<String> {
-        let Some(secrets) = self.secrets.as_ref().map(|read| &read.secrets) else { return BTreeSet::new() };
+    fn known_server_names(&self) -> BTreeSet<String> {
+        let Some(secrets) = self.secrets.as_ref().map(|snapshot| &snapshot.secrets) else { return BTreeSet::new() };
         let record = secrets.record();
-        let nodes = self.registry.iter().flat_map(|read| read.registry.every_node());
-        let keepers = record.iter().flat_map(|record| {
-            let duty = record.witness.as_ref().map(|duty| duty.node.clone());
-            duty.into_iter().chain([record.founder.clone()])
+        let nodes = self.registry.iter().flat_map(|snapshot| snapshot.registry.all_node_ids());
+        let witness_hosts = record.iter().flat_map(|record| {
+            let assignment = record.witness.as_ref().map(|assignment| assignment.node.clone());
+            assignment.into_iter().chain([record.founder.clone()])
         });
-        let mut names: BTreeSet<String> = nodes.chain(keepers).collect();
-        let witnesses = secrets.witnesses(names.iter().map(String::as_str)).take(MOST_NAMES);
+        let mut names: BTreeSet<String> = nodes.chain(witness_hosts).collect();
+        let witnesses = secrets.possible_witness_names(names.iter().map(String::as_str)).take(MAX_WITNESS_NAMES);
         names.extend(witnesses.collect::<Vec<_>>());
         names
     }
 
     /// Returns the join slots from the secrets that were last read.
-    pub(crate) fn joining(&self) -> &[Turn] {
-        let record = self.record();
-        record.map_or(&[], |record| &record.joining)
+    pub(crate) fn join_slots(&self) -> &[JoinSlot] {
+        let record = self.cluster_record();
+        record.map_or(&[], |record| &record.join_slots)
     }
 
     /// Returns the stage of the credential rotation from the secrets that were last read.
     #[must_use]
-    pub fn progress(&self) -> Option<Progress> {
-        Some(self.record()?.progress())
+    pub fn rotation_progress(&self) -> Option<RotationProgress> {
+        Some(self.cluster_record()?.rotation_progress())
     }
 
     /// Returns the current stage of the credential rotation if all of this node's servers and its cached secrets have
     /// reached it.
     #[must_use]
-    pub fn carried(&self) -> Option<Progress> {
-        let progress = self.progress().filter(|_| self.secrets.as_ref().is_some_and(|read| read.kept));
-        let carried = [self.engine_carried, self.witness_carried, self.front_carried];
-        progress.filter(|_| carried.iter().all(|carried| *carried == progress))
+    pub fn applied_rotation(&self) -> Option<RotationProgress> {
+        let progress = self.rotation_progress().filter(|_| self.secrets.as_ref().is_some_and(|snapshot| snapshot.is_cached));
+        let applied = [self.engine_rotation, self.witness_rotation, self.ingress_rotation];
+        progress.filter(|_| applied.iter().all(|applied| *applied == progress))
     }
 
     /// Applies a fact to the observed state.
-    pub fn learn(&mut self, fact: Fact) {
-        match fact {
-            Fact::Address(place) => {
-                self.address = Some(place.address);
-                self.sends_from = place.sends_from;
+    pub fn apply_update(&mut self, update: StateUpdate) {
+        match update {
+            StateUpdate::Address(addresses) => {
+                self.address = Some(addresses.address);
+                self.source_addresses = addresses.source_addresses;
             }
-            Fact::Dir(dir, latency) => {
-                self.dir = Some(dir);
+            StateUpdate::ShareDir(dir, latency) => {
+                self.share_dir = Some(dir);
                 self.share_latency = latency;
             }
-            Fact::NoDir => self.dir = None,
-            Fact::Registry(read) => self.registry = Some(read),
-            Fact::Secrets(read) => self.secrets = Some(read),
-            Fact::CorruptCopies(names) => self.corrupt_copies = names.into(),
-            Fact::Binary(identity) => self.binary = Some(identity),
-            Fact::FirewallRules(count) => self.firewall_rules = count,
-            Fact::Encrypts(encrypts) => self.encrypts = encrypts,
-            Fact::Outside(outside) => self.outside = outside,
-            Fact::Certificate(certificate) => self.certificate = certificate,
-            Fact::Carried(ChildName::Engine, progress) => self.engine_carried = progress,
-            Fact::Carried(ChildName::Front, progress) => self.front_carried = progress,
-            Fact::Carried(_, progress) => self.witness_carried = progress,
-            Fact::Removed(since) => self.removed = since.map(Into::into),
+            StateUpdate::ShareDirUnavailable => self.share_dir = None,
+            StateUpdate::Registry(snapshot) => self.registry = Some(snapshot),
+            StateUpdate::Secrets(snapshot) => self.secrets = Some(snapshot),
+            StateUpdate::QuarantinedFiles(names) => self.quarantined_files = names.into(),
+            StateUpdate::Binary(identity) => self.binary_identity = Some(identity),
+            StateUpdate::FirewallRules(count) => self.firewall_rules = count,
+            StateUpdate::RoutesEncrypted(encrypted) => self.routes_encrypted = encrypted,
+            StateUpdate::Ingress(ingress) => self.ingress = ingress,
+            StateUpdate::Certificate(certificate) => self.certificate = certificate,
+            StateUpdate::RotationApplied(ChildName::Engine, progress) => self.engine_rotation = progress,
+            StateUpdate::RotationApplied(ChildName::Ingress, progress) => self.ingress_rotation = progress,
+            StateUpdate::RotationApplied(_, progress) => self.witness_rotation = progress,
+            StateUpdate::Removed(removed_at) => self.removed_at = removed_at.map(Into::into),
         }
     }
 }

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use forest_core::yaml::{self, ConfigError, raw};
 
-use super::{Settings, validate};
+use super::{AgentSettings, validate};
 
-impl Settings {
+impl AgentSettings {
     /// Reads and validates the file at `path`. It neither reads the environment nor checks that the configured paths
     /// exist.
     ///
@@ -21,8 +21,8 @@ impl Settings {
     /// # Errors
     /// Returns [`ConfigError`] if the text is not YAML or has an invalid value.
     pub fn parse(text: &str, path: &Path) -> Result<Self, ConfigError> {
-        raw::read(text)
-            .and_then(|node| validate::settings(&node))
+        raw::parse(text)
+            .and_then(|node| validate::parse_settings(&node))
             .map_err(|problem| ConfigError::invalid(path, problem))
     }
 }

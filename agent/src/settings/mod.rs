@@ -1,7 +1,7 @@
 //! The agent's configuration. agent.yaml is validated completely before the agent acts, so other modules can trust its
 //! values.
 //!
-//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`Settings`]. Only `main`
+//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. Only `main`
 //! reads the environment, so `${VAR}` in a value is not expanded.
 
 mod gifts;
@@ -15,24 +15,24 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::id::{ForestId, NodeId};
 use forest_core::secret::Secret;
 use ipnet::IpNet;
 
-pub use forest_core::agent_yaml::File;
-pub use forest_core::program::{Download, EngineKind};
+pub use forest_core::agent_yaml::EngineFileEntry;
+pub use forest_core::program::{DownloadSource, EngineKind};
 pub use forest_core::yaml::ConfigError;
 
 /// The validated content of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Settings {
+pub struct AgentSettings {
     /// The forest this node belongs to.
     pub forest: ForestId,
     /// This node's id, also its NATS server_name.
     pub node: NodeId,
     /// The node's address, or how to find it.
-    pub address: AddressChoice,
+    pub address: AddressSetting,
     /// Path of registry.json. With a share, it is below the mountpoint.
     pub registry: PathBuf,
     /// Interval between reconcile passes.
@@ -42,17 +42,17 @@ pub struct Settings {
     /// Validity period of the certificate of this node's servers. It is renewed after two thirds of the period.
     pub certificate_lifetime: Duration,
     /// The share to mount, or `None` if the registry is in a plain directory.
-    pub share: Option<Share>,
+    pub share: Option<ShareSettings>,
     /// The child process that provides the NATS server.
-    pub engine: Engine,
+    pub engine: EngineSettings,
     /// The small second nats-server that a forest with fewer than three nodes needs.
-    pub witness: Witness,
+    pub witness: WitnessSettings,
     /// Addresses to listen on.
-    pub listen: Listen,
+    pub listen: ListenAddresses,
     /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
-    pub outside: Option<ServerListen>,
+    pub ingress: Option<AuxServerAddresses>,
     /// Host firewall settings.
-    pub firewall: Firewall,
+    pub firewall: FirewallSettings,
     /// Directory for state that survives a reboot.
     pub state_dir: PathBuf,
     /// Directory for state that lasts until the next boot.
@@ -62,30 +62,30 @@ pub struct Settings {
 }
 
 /// Default path of a nats-server that is downloaded for a NimsForest node.
-const FETCHED: &str = "/opt/nimsforest/bin/nats-server";
+const DEFAULT_NATS_SERVER_PATH: &str = "/opt/nimsforest/bin/nats-server";
 
-impl Program {
+impl BinarySettings {
     /// Builds the value from the `binary` and `download` keys. Returns `None` if neither is set.
     #[must_use]
-    fn given(binary: Option<PathBuf>, download: Option<Download>) -> Option<Self> {
-        let is_given = binary.is_some() || download.is_some();
-        is_given.then(|| Self { path: binary.unwrap_or_else(|| FETCHED.into()), download })
+    fn from_keys(binary: Option<PathBuf>, download: Option<DownloadSource>) -> Option<Self> {
+        let is_configured = binary.is_some() || download.is_some();
+        is_configured.then(|| Self { path: binary.unwrap_or_else(|| DEFAULT_NATS_SERVER_PATH.into()), download })
     }
 }
 
-impl Witness {
+impl WitnessSettings {
     /// Returns the witness's own binary, if one is configured.
     #[must_use]
-    pub fn program(&self) -> Option<Program> {
-        Program::given(self.binary.clone(), self.download.clone())
+    pub fn configured_binary(&self) -> Option<BinarySettings> {
+        BinarySettings::from_keys(self.binary.clone(), self.download.clone())
     }
 }
 
-impl Settings {
+impl AgentSettings {
     /// Returns the witness's configured listen addresses, or its default ports on the hosts of `listen`.
     #[must_use]
-    pub fn witness_listen(&self) -> ServerListen {
-        self.witness.listen.unwrap_or(ServerListen {
+    pub fn witness_listen(&self) -> AuxServerAddresses {
+        self.witness.listen.unwrap_or(AuxServerAddresses {
             client: SocketAddr::new(self.listen.client.ip(), 4223),
             cluster: SocketAddr::new(self.listen.cluster.ip(), 6223),
         })
@@ -93,24 +93,24 @@ impl Settings {
 
     /// Returns the ingress server's configured listen addresses, or its default ports on the host of `listen.cluster`.
     #[must_use]
-    pub fn front_listen(&self) -> ServerListen {
-        let at = |port| SocketAddr::new(self.listen.cluster.ip(), port);
-        self.outside.unwrap_or(ServerListen { client: at(4224), cluster: at(6224) })
+    pub fn ingress_listen(&self) -> AuxServerAddresses {
+        let address_with_port = |port| SocketAddr::new(self.listen.cluster.ip(), port);
+        self.ingress.unwrap_or(AuxServerAddresses { client: address_with_port(4224), cluster: address_with_port(6224) })
     }
 }
 
 /// `address:` of agent.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum AddressChoice {
+pub enum AddressSetting {
     /// The best address of this machine's interfaces.
     Auto,
     /// An explicitly configured address.
-    Given(Address),
+    Explicit(NodeAddress),
 }
 
 /// `share:` of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Share {
+pub struct ShareSettings {
     /// Host part of `//host/share/dir`: a name or an IP literal (IPv6 without brackets).
     pub host: String,
     /// The share name and any directories below it, without a leading slash.
@@ -127,28 +127,28 @@ pub struct Share {
 
 /// `engine:` of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Engine {
+pub struct EngineSettings {
     /// The kind of engine.
     pub kind: EngineKind,
     /// Path of the engine binary.
     pub binary: PathBuf,
     /// Download source, used if the binary is missing.
-    pub download: Option<Download>,
+    pub download: Option<DownloadSource>,
     /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
-    pub server: Option<Program>,
+    pub server: Option<BinarySettings>,
     /// The JetStream store directory.
     pub data_dir: PathBuf,
     /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
     /// own user.
     pub user: Option<String>,
     /// The engine's launch options.
-    pub gifts: Gifts,
+    pub launch_options: LaunchSettings,
 }
 
 /// The engine's launch options from agent.yaml, in addition to those that it needs to run. In a NimsForest forest they
 /// are never passed to a nats-server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Gifts {
+pub struct LaunchSettings {
     /// `env`: environment variables.
     pub env: Vec<(String, Secret)>,
     /// `env_file`: a file with more variables, mode 0600.
@@ -158,33 +158,33 @@ pub struct Gifts {
     /// `args`: command-line arguments. Every user on the machine can read them.
     pub args: Vec<String>,
     /// `files`: forest.yaml and the files that it references.
-    pub files: Vec<File>,
+    pub files: Vec<EngineFileEntry>,
 }
 
 /// A binary for which a path or a download source is configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Program {
+pub struct BinarySettings {
     /// Path of the binary.
     pub path: PathBuf,
     /// Download source, used if the binary is missing.
-    pub download: Option<Download>,
+    pub download: Option<DownloadSource>,
 }
 
 /// `witness:` of agent.yaml. It applies only while this node runs the witness.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Witness {
+pub struct WitnessSettings {
     /// Path of a nats-server binary. Defaults to the engine's binary if that is nats-server, or else to the one in
     /// `PATH`.
     pub binary: Option<PathBuf>,
     /// Download source, used if the binary is missing.
-    pub download: Option<Download>,
+    pub download: Option<DownloadSource>,
     /// Client and cluster addresses. Defaults to ports 4223 and 6223 on the hosts of `listen`.
-    pub listen: Option<ServerListen>,
+    pub listen: Option<AuxServerAddresses>,
 }
 
 /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ServerListen {
+pub struct AuxServerAddresses {
     /// Client connections.
     pub client: SocketAddr,
     /// Routes.
@@ -193,7 +193,7 @@ pub struct ServerListen {
 
 /// `listen:` of agent.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Listen {
+pub struct ListenAddresses {
     /// NATS clients.
     pub client: SocketAddr,
     /// NATS routes.
@@ -206,17 +206,17 @@ pub struct Listen {
 
 /// `firewall:` of agent.yaml.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Firewall {
+pub struct FirewallSettings {
     /// Whether the agent may write firewall rules.
     pub manage: bool,
     /// Sources, in addition to the forest's nodes, that may reach the monitoring port. They also apply to the health
     /// port, except for [`Sources::Peers`].
-    pub monitoring_from: Sources,
+    pub monitoring_from: AllowedSources,
 }
 
 /// The allowed sources of connections.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sources {
+pub enum AllowedSources {
     /// Any source.
     Any,
     /// Only these networks. A single address is a network with one host.

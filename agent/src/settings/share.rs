@@ -4,9 +4,9 @@
 use std::net::Ipv6Addr;
 use std::path::PathBuf;
 
-use forest_core::yaml::{Field, Problem};
+use forest_core::yaml::{ConfigField, ConfigProblem};
 
-use super::Share;
+use super::ShareSettings;
 use super::validate::path_or;
 use super::value;
 
@@ -14,7 +14,7 @@ use super::value;
 ///
 /// `nolease` avoids a Samba hang: if one node has an SMB lease on a file and another replaces the file at the wrong
 /// moment, Samba never responds to a third open. This was measured with two nodes, whose reads then hung permanently.
-const OPTIONS: [&str; 8] = [
+const DEFAULT_MOUNT_OPTIONS: [&str; 8] = [
     "seal",
     "vers=3.1.1",
     "soft",
@@ -26,7 +26,7 @@ const OPTIONS: [&str; 8] = [
 ];
 
 /// Options that the agent sets itself, each with the key that provides its value.
-const OWN: [(&str, &str); 15] = [
+const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [
     ("username", "share.username"),
     ("user", "share.username"),
     ("password", "share.password_file"),
@@ -45,26 +45,26 @@ const OWN: [(&str, &str); 15] = [
 ];
 
 /// Validates the `share` section.
-pub(super) fn settings(field: Field<'_>) -> Result<Share, Problem> {
+pub(super) fn parse_share(field: ConfigField<'_>) -> Result<ShareSettings, ConfigProblem> {
     let table = field.table()?;
-    let (host, path) = source(&table.require("source", "//host/share")?)?;
-    Ok(Share {
+    let (host, path) = parse_source(&table.require("source", "//host/share")?)?;
+    Ok(ShareSettings {
         host,
         path,
         mountpoint: table
             .get("mountpoint")
-            .map_or_else(|| Ok(PathBuf::from("/mnt/forest")), |field| mountpoint(&field))?,
-        username: username(&table.require("username", "u12345")?)?,
+            .map_or_else(|| Ok(PathBuf::from("/mnt/forest")), |field| parse_mountpoint(&field))?,
+        username: parse_username(&table.require("username", "u12345")?)?,
         password_file: path_or(&table, "password_file", "/etc/morpheus/storagebox.password")?,
         options: match table.get("options") {
-            Some(field) => field.list()?.iter().map(option).collect::<Result<_, _>>()?,
-            None => OPTIONS.map(str::to_owned).to_vec(),
+            Some(field) => field.list()?.iter().map(parse_mount_option).collect::<Result<_, _>>()?,
+            None => DEFAULT_MOUNT_OPTIONS.map(str::to_owned).to_vec(),
         },
     })
 }
 
-fn mountpoint(field: &Field<'_>) -> Result<PathBuf, Problem> {
-    let path = value::path(field)?;
+fn parse_mountpoint(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
+    let path = value::parse_absolute_path(field)?;
     match path.parent() {
         Some(_) => Ok(path),
         None => {
@@ -75,40 +75,40 @@ fn mountpoint(field: &Field<'_>) -> Result<PathBuf, Problem> {
 
 /// Splits `//host/share[/directory…]` into host and path. Errors do not show the value, because it may contain a
 /// password.
-fn source(field: &Field<'_>) -> Result<(String, String), Problem> {
-    let wrong = |what: &str| field.problem(what, "use the form //host/share or //host/share/directory");
+fn parse_source(field: &ConfigField<'_>) -> Result<(String, String), ConfigProblem> {
+    let invalid = |message: &str| field.problem(message, "use the form //host/share or //host/share/directory");
     let text = field.text()?;
     if text.contains('\\') {
-        return Err(wrong("contains backslashes"));
+        return Err(invalid("contains backslashes"));
     }
-    let rest = text.strip_prefix("//").ok_or_else(|| wrong("does not begin with two slashes"))?;
+    let rest = text.strip_prefix("//").ok_or_else(|| invalid("does not begin with two slashes"))?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let path = path.strip_suffix('/').unwrap_or(path);
     if host.contains('@') {
-        return Err(wrong("contains a user name, which belongs in share.username"));
+        return Err(invalid("contains a user name, which belongs in share.username"));
     }
     if path.is_empty() {
-        return Err(wrong("has no share name"));
+        return Err(invalid("has no share name"));
     }
     if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(wrong("has an empty component, `.` or `..` in its path"));
+        return Err(invalid("has an empty component, `.` or `..` in its path"));
     }
-    let host = self::host(host).ok_or_else(|| wrong("has no valid host name or IP address"))?;
+    let host = self::parse_host(host).ok_or_else(|| invalid("has no valid host name or IP address"))?;
     Ok((host, path.to_owned()))
 }
 
 /// Parses a host name or an IP literal, removing any brackets.
-fn host(text: &str) -> Option<String> {
+fn parse_host(text: &str) -> Option<String> {
     let literal = text.strip_prefix('[').map_or(Some(text), |rest| rest.strip_suffix(']'))?;
     if literal.contains(':') || literal.len() != text.len() {
         return literal.parse::<Ipv6Addr>().ok().map(|ip| ip.to_string());
     }
-    let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
-    ((1..=253).contains(&text.len()) && text.chars().all(plain)).then(|| text.to_owned())
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_');
+    ((1..=253).contains(&text.len()) && text.chars().all(is_allowed)).then(|| text.to_owned())
 }
 
 /// Validates the user name. It is passed verbatim in the mount options, where the kernel cannot escape a comma.
-fn username(field: &Field<'_>) -> Result<String, Problem> {
+fn parse_username(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     let text = field.text()?;
     if text.contains([',', '%']) {
         return Err(field.problem(
@@ -120,12 +120,12 @@ fn username(field: &Field<'_>) -> Result<String, Problem> {
 }
 
 /// Validates a mount option, `name` or `name=value`. Errors do not show the value.
-fn option(field: &Field<'_>) -> Result<String, Problem> {
+fn parse_mount_option(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     let text = field.text()?;
     let name = text.split_once('=').map_or(text, |(name, _)| name);
-    if let Some((own, key)) = OWN.iter().find(|(own, _)| own.eq_ignore_ascii_case(name)) {
+    if let Some((reserved, key)) = RESERVED_MOUNT_OPTIONS.iter().find(|(reserved, _)| reserved.eq_ignore_ascii_case(name)) {
         return Err(field.problem(
-            format!("the option `{own}` is set by the agent from {key}"),
+            format!("the option `{reserved}` is set by the agent from {key}"),
             "remove it from the list",
         ));
     }

@@ -1,59 +1,59 @@
-//! Converts the YAML tree to [`Settings`], applying the defaults and all cross-field rules.
+//! Converts the YAML tree to [`AgentSettings`], applying the defaults and all cross-field rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
-use forest_core::agent_yaml::VOCABULARY;
-use forest_core::authority::LIFETIME;
-use forest_core::yaml::raw::Node;
-use forest_core::yaml::{Field, Problem, Table};
+use forest_core::agent_yaml::KEY_SCHEMA;
+use forest_core::authority::DEFAULT_CERTIFICATE_TTL;
+use forest_core::yaml::raw::YamlNode;
+use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
 
 use super::{
-    AddressChoice, Download, Engine, EngineKind, Firewall, Listen, Program, ServerListen, Settings, Share,
-    Sources, Witness,
+    AddressSetting, DownloadSource, EngineSettings, EngineKind, FirewallSettings, ListenAddresses, BinarySettings, AuxServerAddresses, AgentSettings, ShareSettings,
+    AllowedSources, WitnessSettings,
 };
 use super::{gifts, share, taken, value};
 
 /// Validates the whole file, stopping at the first problem.
-pub(super) fn settings(node: &Node) -> Result<Settings, Problem> {
-    let root = Table::root(node, &VOCABULARY)?;
-    let share = root.get("share").map(share::settings).transpose()?;
+pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
+    let root = ConfigTable::root(node, &KEY_SCHEMA)?;
+    let share = root.get("share").map(share::parse_share).transpose()?;
     // With a share, the registry defaults to a file at its mountpoint.
     let registry = match &share {
         Some(share) => share.mountpoint.join("registry.json"),
         None => PathBuf::from("/mnt/forest/registry.json"),
     };
-    let mut settings = Settings {
+    let mut settings = AgentSettings {
         forest: root.require("forest_id", "grove")?.parse("")?,
         node: root.require("node_id", "grove-node-1")?.parse("")?,
-        address: root.get("address").map_or(Ok(AddressChoice::Auto), |field| address(&field))?,
+        address: root.get("address").map_or(Ok(AddressSetting::Auto), |field| parse_address(&field))?,
         registry: path_or(&root, "registry", registry)?,
         poll_interval: root
             .get("poll_interval")
-            .map_or(Ok(value::POLL_INTERVAL), |field| value::interval(&field))?,
-        hung_after: root.get("hung_after").map_or(Ok(value::HUNG_AFTER), |field| value::patience(&field))?,
+            .map_or(Ok(value::DEFAULT_POLL_INTERVAL), |field| value::parse_poll_interval(&field))?,
+        hung_after: root.get("hung_after").map_or(Ok(value::DEFAULT_HANG_TIMEOUT), |field| value::parse_hang_timeout(&field))?,
         certificate_lifetime: root
             .get("certificate_lifetime")
-            .map_or(Ok(LIFETIME), |field| value::lifetime(&field))?,
+            .map_or(Ok(DEFAULT_CERTIFICATE_TTL), |field| value::parse_certificate_lifetime(&field))?,
         share,
-        engine: engine(&root.section("engine")?)?,
-        witness: witness(&root.section("witness")?)?,
-        listen: listen(&root.section("listen")?)?,
-        outside: root.get("ingress").map(beside).transpose()?,
-        firewall: firewall(&root.section("firewall")?)?,
+        engine: parse_engine(&root.section("engine")?)?,
+        witness: parse_witness(&root.section("witness")?)?,
+        listen: parse_listen(&root.section("listen")?)?,
+        ingress: root.get("ingress").map(parse_aux_addresses).transpose()?,
+        firewall: parse_firewall(&root.section("firewall")?)?,
         state_dir: path_or(&root, "state_dir", "/var/lib/forest-agent")?,
         runtime_dir: path_or(&root, "runtime_dir", "/run/forest-agent")?,
         node_info: path_or(&root, "node_info", "/etc/morpheus/node-info.json")?,
     };
     // Check the cross-field rules only after each value is known to be valid.
-    ports(&root, &settings)?;
-    paths(&root, &settings)?;
-    witness_download(&root, &settings)?;
-    server_program(&root, &settings)?;
+    check_port_conflicts(&root, &settings)?;
+    check_paths(&root, &settings)?;
+    check_witness_download(&root, &settings)?;
+    check_standby_server(&root, &settings)?;
     let server = settings.engine.server.as_ref().map(|server| &server.path);
-    let programs = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
+    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
     if let Some(share) = &mut settings.share
-        && programs.into_iter().flatten().any(|program| program.starts_with(&share.mountpoint))
+        && binaries.into_iter().flatten().any(|binary| binary.starts_with(&share.mountpoint))
     {
         // Insert it first, so that the configured options override it.
         share.options.insert(0, "exec".to_owned());
@@ -63,132 +63,132 @@ pub(super) fn settings(node: &Node) -> Result<Settings, Problem> {
 
 /// Returns the path at `key`, or the default.
 pub(super) fn path_or(
-    table: &Table<'_>,
+    table: &ConfigTable<'_>,
     key: &'static str,
     default: impl Into<PathBuf>,
-) -> Result<PathBuf, Problem> {
-    table.get(key).map_or_else(|| Ok(default.into()), |field| value::path(&field))
+) -> Result<PathBuf, ConfigProblem> {
+    table.get(key).map_or_else(|| Ok(default.into()), |field| value::parse_absolute_path(&field))
 }
 
-fn address(field: &Field<'_>) -> Result<AddressChoice, Problem> {
+fn parse_address(field: &ConfigField<'_>) -> Result<AddressSetting, ConfigProblem> {
     match field.text()? {
-        "auto" => Ok(AddressChoice::Auto),
-        _ => field.parse("use an IP address of this machine, or `auto`").map(AddressChoice::Given),
+        "auto" => Ok(AddressSetting::Auto),
+        _ => field.parse("use an IP address of this machine, or `auto`").map(AddressSetting::Explicit),
     }
 }
 
 /// Parses the `engine` section. The default binary depends on the kind.
-fn engine(table: &Table<'_>) -> Result<Engine, Problem> {
-    let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| engine_kind(&field))?;
+fn parse_engine(table: &ConfigTable<'_>) -> Result<EngineSettings, ConfigProblem> {
+    let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| parse_engine_kind(&field))?;
     let binary = match kind {
         EngineKind::NatsServer => "/opt/nimsforest/bin/nats-server",
         EngineKind::Nimsforest => "/opt/nimsforest/bin/forest",
     };
-    Ok(Engine {
+    Ok(EngineSettings {
         kind,
         binary: path_or(table, "binary", binary)?,
-        download: table.get("download").map(download).transpose()?,
-        server: table.get("server").map(server).transpose()?.flatten(),
+        download: table.get("download").map(parse_download).transpose()?,
+        server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
         data_dir: path_or(table, "data_dir", "/var/lib/nimsforest/jetstream")?,
-        user: table.get("user").map(|field| user(&field)).transpose()?,
-        gifts: gifts::gifts(table, kind)?,
+        user: table.get("user").map(|field| parse_user(&field)).transpose()?,
+        launch_options: gifts::parse_launch_options(table, kind)?,
     })
 }
 
-fn server(field: Field<'_>) -> Result<Option<Program>, Problem> {
+fn parse_standby_server(field: ConfigField<'_>) -> Result<Option<BinarySettings>, ConfigProblem> {
     let table = field.table()?;
-    let binary = table.get("binary").map(|field| value::path(&field)).transpose()?;
-    Ok(Program::given(binary, table.get("download").map(download).transpose()?))
+    let binary = table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?;
+    Ok(BinarySettings::from_keys(binary, table.get("download").map(parse_download).transpose()?))
 }
 
-fn user(field: &Field<'_>) -> Result<String, Problem> {
+fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     let text = field.text()?;
-    let plain = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    match !text.is_empty() && text.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    match !text.is_empty() && text.chars().all(is_allowed) {
         true => Ok(text.to_owned()),
         false => Err(field.problem("is not a valid user name", "use a user from /etc/passwd, such as nimsforest")),
     }
 }
 
-fn engine_kind(field: &Field<'_>) -> Result<EngineKind, Problem> {
+fn parse_engine_kind(field: &ConfigField<'_>) -> Result<EngineKind, ConfigProblem> {
     let text = field.text()?;
-    EngineKind::named(text).ok_or_else(|| {
+    EngineKind::from_name(text).ok_or_else(|| {
         let remedy = format!("use {}", EngineKind::NAMES.join(" or "));
         field.problem(format!("`{text}` is not a supported engine kind"), remedy)
     })
 }
 
 /// Parses a download source. The digest is mandatory, because the file is executed as root.
-fn download(field: Field<'_>) -> Result<Download, Problem> {
+fn parse_download(field: ConfigField<'_>) -> Result<DownloadSource, ConfigProblem> {
     let table = field.table()?;
-    Ok(Download {
-        url: value::url(&table.require("url", "https://…")?)?,
-        sha256: value::sha256(&table.require("sha256", "…")?)?,
+    Ok(DownloadSource {
+        url: value::parse_download_url(&table.require("url", "https://…")?)?,
+        sha256: value::parse_sha256(&table.require("sha256", "…")?)?,
     })
 }
 
 /// Parses the `witness` section. Omitted values are derived later from the engine and `listen`.
-fn witness(table: &Table<'_>) -> Result<Witness, Problem> {
-    Ok(Witness {
-        binary: table.get("binary").map(|field| value::path(&field)).transpose()?,
-        download: table.get("download").map(download).transpose()?,
-        listen: table.get("listen").map(beside).transpose()?,
+fn parse_witness(table: &ConfigTable<'_>) -> Result<WitnessSettings, ConfigProblem> {
+    Ok(WitnessSettings {
+        binary: table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?,
+        download: table.get("download").map(parse_download).transpose()?,
+        listen: table.get("listen").map(parse_aux_addresses).transpose()?,
     })
 }
 
 /// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
 /// other.
-fn witness_download(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
+fn check_witness_download(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let (engine, witness) = (&settings.engine, &settings.witness);
-    let own = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
-    if witness.download.is_none() || own || engine.kind == EngineKind::Nimsforest && witness.binary.is_none()
+    let has_own_binary = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
+    if witness.download.is_none() || has_own_binary || engine.kind == EngineKind::Nimsforest && witness.binary.is_none()
     {
         return Ok(());
     }
-    let what = "would overwrite the engine's binary, which the witness also uses";
+    let message = "would overwrite the engine's binary, which the witness also uses";
     Err(root.problem(
         "witness.download",
-        what,
+        message,
         "move it to engine.download, or set a separate witness.binary",
     ))
 }
 
 /// Validates `engine.server`. Only NimsForest has a standby server, and its download must not conflict with the
 /// witness's.
-fn server_program(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
+fn check_standby_server(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let Some(server) = &settings.engine.server else { return Ok(()) };
     if settings.engine.kind == EngineKind::NatsServer {
-        let what = "configures the standby server, which only `engine.kind: nimsforest` uses";
-        return Err(root.problem("engine.server", what, "remove it, and set the nats-server path in engine.binary"));
+        let message = "configures the standby server, which only `engine.kind: nimsforest` uses";
+        return Err(root.problem("engine.server", message, "remove it, and set the nats-server path in engine.binary"));
     }
-    match settings.witness.program() {
+    match settings.witness.configured_binary() {
         Some(witness)
             if witness.path == server.path
                 && witness.download.is_some()
                 && server.download.is_some()
                 && witness.download != server.download =>
         {
-            let what = "conflicts with witness.download, which downloads to the same path";
-            Err(root.problem("engine.server.download", what, "remove one of them; both servers use the same binary"))
+            let message = "conflicts with witness.download, which downloads to the same path";
+            Err(root.problem("engine.server.download", message, "remove one of them; both servers use the same binary"))
         }
         _ => Ok(()),
     }
 }
 
 /// Parses the listen addresses of the witness or the ingress server.
-fn beside(field: Field<'_>) -> Result<ServerListen, Problem> {
+fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerAddresses, ConfigProblem> {
     let table = field.table()?;
-    Ok(ServerListen {
-        client: value::socket(&table.require("client", "\"127.0.0.1:4223\"")?)?,
-        cluster: value::socket(&table.require("cluster", "\"[::]:6223\"")?)?,
+    Ok(AuxServerAddresses {
+        client: value::parse_listen_address(&table.require("client", "\"127.0.0.1:4223\"")?)?,
+        cluster: value::parse_listen_address(&table.require("cluster", "\"[::]:6223\"")?)?,
     })
 }
 
 /// Parses `listen`. By default the client port is bound to loopback, and the other ports to all addresses.
-fn listen(table: &Table<'_>) -> Result<Listen, Problem> {
-    let get = |key, default: SocketAddr| table.get(key).map_or(Ok(default), |field| value::socket(&field));
+fn parse_listen(table: &ConfigTable<'_>) -> Result<ListenAddresses, ConfigProblem> {
+    let get = |key, default: SocketAddr| table.get(key).map_or(Ok(default), |field| value::parse_listen_address(&field));
     let (loopback, any) = ([127, 0, 0, 1], [0; 8]);
-    Ok(Listen {
+    Ok(ListenAddresses {
         client: get("client", (loopback, 4222).into())?,
         cluster: get("cluster", (any, 6222).into())?,
         monitor: get("monitor", (any, 8222).into())?,
@@ -197,31 +197,31 @@ fn listen(table: &Table<'_>) -> Result<Listen, Problem> {
 }
 
 /// Parses the `firewall` section. An empty `monitoring_from` is valid and allows only peers.
-fn firewall(table: &Table<'_>) -> Result<Firewall, Problem> {
-    Ok(Firewall {
-        manage: table.get("manage").map_or(Ok(true), |field| field.flag())?,
-        monitoring_from: table.get("monitoring_from").map_or(Ok(Sources::Any), |field| sources(&field))?,
+fn parse_firewall(table: &ConfigTable<'_>) -> Result<FirewallSettings, ConfigProblem> {
+    Ok(FirewallSettings {
+        manage: table.get("manage").map_or(Ok(true), |field| field.as_bool())?,
+        monitoring_from: table.get("monitoring_from").map_or(Ok(AllowedSources::Any), |field| parse_allowed_sources(&field))?,
     })
 }
 
-fn sources(field: &Field<'_>) -> Result<Sources, Problem> {
-    let given = field.list()?;
-    let (peers, given): (Vec<_>, Vec<_>) =
-        given.iter().partition(|item| item.text().is_ok_and(|text| text == "peers"));
-    let given: Vec<_> = given.into_iter().map(value::network).collect::<Result<_, _>>()?;
-    let nets = if peers.is_empty() { Sources::Nets } else { Sources::Peers };
+fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<AllowedSources, ConfigProblem> {
+    let items = field.list()?;
+    let (peers, items): (Vec<_>, Vec<_>) =
+        items.iter().partition(|item| item.text().is_ok_and(|text| text == "peers"));
+    let items: Vec<_> = items.into_iter().map(value::parse_network).collect::<Result<_, _>>()?;
+    let nets = if peers.is_empty() { AllowedSources::Nets } else { AllowedSources::Peers };
     // A `None` item means `any`, which allows every source regardless of the other items.
-    Ok(given.into_iter().collect::<Option<Vec<_>>>().map_or(Sources::Any, nets))
+    Ok(items.into_iter().collect::<Option<Vec<_>>>().map_or(AllowedSources::Any, nets))
 }
 
 /// Checks that no two listen addresses conflict. The error names a key that the file sets in preference to a default.
-fn ports(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
-    let Listen { client, cluster, monitor, health } = settings.listen;
+fn check_port_conflicts(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+    let ListenAddresses { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
-    let outside = settings
-        .outside
-        .map(|outside| [("ingress.client", outside.client), ("ingress.cluster", outside.cluster)]);
-    let own = [
+    let ingress = settings
+        .ingress
+        .map(|ingress| [("ingress.client", ingress.client), ("ingress.cluster", ingress.cluster)]);
+    let node_addresses = [
         ("listen.client", client),
         ("listen.cluster", cluster),
         ("listen.monitor", monitor),
@@ -229,31 +229,31 @@ fn ports(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
         ("witness.listen.client", witness.client),
         ("witness.listen.cluster", witness.cluster),
     ];
-    let all: Vec<_> = own.into_iter().chain(outside.into_iter().flatten()).collect();
-    for (index, (name, address)) in all.iter().enumerate().rev() {
-        for (other, taken) in &all[..index] {
-            if overlap(*address, *taken) {
-                let (key, against) = if root.find(name).is_some() { (name, other) } else { (other, name) };
+    let addresses: Vec<_> = node_addresses.into_iter().chain(ingress.into_iter().flatten()).collect();
+    for (index, (name, address)) in addresses.iter().enumerate().rev() {
+        for (other, other_address) in &addresses[..index] {
+            if addresses_conflict(*address, *other_address) {
+                let (key, conflicting_key) = if root.find(name).is_some() { (name, other) } else { (other, name) };
                 return Err(root.problem(
                     key,
-                    format!("port {} conflicts with {against}", taken.port()),
+                    format!("port {} conflicts with {conflicting_key}", other_address.port()),
                     "use different ports",
                 ));
             }
         }
     }
-    taken::beside_nimsforest(root, settings, &all)
+    taken::check_nimsforest_ports(root, settings, &addresses)
 }
 
 /// Returns whether binding both addresses would fail. `::` also covers IPv4.
-pub(super) fn overlap(a: SocketAddr, b: SocketAddr) -> bool {
-    let takes = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
-    a.port() == b.port() && (takes(a.ip(), b.ip()) || takes(b.ip(), a.ip()))
+pub(super) fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
+    let covers = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
+    a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
 }
 
 /// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no
 /// node-local path is. Errors do not show the mountpoint, because it comes from another line.
-fn paths(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
+fn check_paths(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     if settings.state_dir == settings.runtime_dir {
         let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };
         return Err(root.problem(
@@ -262,27 +262,27 @@ fn paths(root: &Table<'_>, settings: &Settings) -> Result<(), Problem> {
             "use different directories",
         ));
     }
-    let Some(Share { mountpoint, password_file, .. }) = &settings.share else {
+    let Some(ShareSettings { mountpoint, password_file, .. }) = &settings.share else {
         return Ok(());
     };
-    let below = |path: &Path| path.starts_with(mountpoint);
-    if !below(&settings.registry) || settings.registry == *mountpoint {
-        let what = format!("`{}` is not below the share's mountpoint", settings.registry.display());
-        return Err(root.problem("registry", what, "put it below share.mountpoint, or remove the `share` section"));
+    let is_on_share = |path: &Path| path.starts_with(mountpoint);
+    if !is_on_share(&settings.registry) || settings.registry == *mountpoint {
+        let message = format!("`{}` is not below the share's mountpoint", settings.registry.display());
+        return Err(root.problem("registry", message, "put it below share.mountpoint, or remove the `share` section"));
     }
-    let own = [
+    let local_paths = [
         ("state_dir", &settings.state_dir),
         ("runtime_dir", &settings.runtime_dir),
         ("node_info", &settings.node_info),
         ("engine.data_dir", &settings.engine.data_dir),
         ("share.password_file", password_file),
     ];
-    let env_file = settings.engine.gifts.env_file.as_ref().map(|path| ("engine.env_file", path));
-    let own = own.into_iter().chain(env_file);
-    match own.into_iter().find(|(_, path)| below(path)) {
+    let env_file = settings.engine.launch_options.env_file.as_ref().map(|path| ("engine.env_file", path));
+    let local_paths = local_paths.into_iter().chain(env_file);
+    match local_paths.into_iter().find(|(_, path)| is_on_share(path)) {
         Some((key, path)) => {
-            let what = format!("`{}` is on the share, which every node can write to", path.display());
-            Err(root.problem(key, what, "use a path on a local disk"))
+            let message = format!("`{}` is on the share, which every node can write to", path.display());
+            Err(root.problem(key, message, "use a path on a local disk"))
         }
         None => Ok(()),
     }

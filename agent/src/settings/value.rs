@@ -4,19 +4,19 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Component, PathBuf};
 use std::time::Duration;
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::program::Sha256;
-use forest_core::yaml::{Field, Problem};
+use forest_core::yaml::{ConfigField, ConfigProblem};
 use ipnet::IpNet;
 use jiff::SignedDuration;
 use url::Url;
 
-pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(5);
+pub(super) const DEFAULT_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-pub(super) const HUNG_AFTER: Duration = Duration::from_secs(60);
+pub(super) const DEFAULT_HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Parses an absolute path without `..`, so that containment can be checked lexically.
-pub(super) fn path(field: &Field<'_>) -> Result<PathBuf, Problem> {
+pub(super) fn parse_absolute_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
     let text = field.text()?;
     let path = PathBuf::from(text);
     if !path.is_absolute() {
@@ -29,52 +29,52 @@ pub(super) fn path(field: &Field<'_>) -> Result<PathBuf, Problem> {
 }
 
 /// Parses a poll interval from 100 ms to 10 min.
-pub(super) fn interval(field: &Field<'_>) -> Result<Duration, Problem> {
-    let interval = duration(field)?;
+pub(super) fn parse_poll_interval(field: &ConfigField<'_>) -> Result<Duration, ConfigProblem> {
+    let interval = parse_duration(field)?;
     if !(Duration::from_millis(100)..=Duration::from_secs(600)).contains(&interval) {
-        return Err(out_of_bounds(field, "use a value from 100ms to 10m"));
+        return Err(out_of_range(field, "use a value from 100ms to 10m"));
     }
     Ok(interval)
 }
 
 /// Parses a timeout from 1 s to 1 h, or 0 for no timeout.
-pub(super) fn patience(field: &Field<'_>) -> Result<Duration, Problem> {
+pub(super) fn parse_hang_timeout(field: &ConfigField<'_>) -> Result<Duration, ConfigProblem> {
     if field.text()? == "0" {
         return Ok(Duration::ZERO);
     }
-    let patience = duration(field)?;
-    if !patience.is_zero() && !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&patience) {
-        return Err(out_of_bounds(field, "use a value from 1s to 1h, or 0 to disable the timeout"));
+    let timeout = parse_duration(field)?;
+    if !timeout.is_zero() && !(Duration::from_secs(1)..=Duration::from_hours(1)).contains(&timeout) {
+        return Err(out_of_range(field, "use a value from 1s to 1h, or 0 to disable the timeout"));
     }
-    Ok(patience)
+    Ok(timeout)
 }
 
 /// Parses a certificate lifetime from 1 min to one year.
-pub(super) fn lifetime(field: &Field<'_>) -> Result<Duration, Problem> {
-    let lifetime = duration(field)?;
+pub(super) fn parse_certificate_lifetime(field: &ConfigField<'_>) -> Result<Duration, ConfigProblem> {
+    let lifetime = parse_duration(field)?;
     if !(Duration::from_mins(1)..=Duration::from_hours(8760)).contains(&lifetime) {
-        return Err(out_of_bounds(field, "use a value from 1m to 8760h (one year)"));
+        return Err(out_of_range(field, "use a value from 1m to 8760h (one year)"));
     }
     Ok(lifetime)
 }
 
-fn duration(field: &Field<'_>) -> Result<Duration, Problem> {
+fn parse_duration(field: &ConfigField<'_>) -> Result<Duration, ConfigProblem> {
     let text = field.text()?;
-    let wrong = || {
+    let invalid = || {
         let remedy = "use a number with a unit, such as 500ms, 5s or 1m";
         field.problem(format!("`{text}` is not a duration"), remedy)
     };
-    let duration: SignedDuration = text.parse().map_err(|_| wrong())?;
-    Duration::try_from(duration).map_err(|_| wrong())
+    let duration: SignedDuration = text.parse().map_err(|_| invalid())?;
+    Duration::try_from(duration).map_err(|_| invalid())
 }
 
-fn out_of_bounds(field: &Field<'_>, remedy: &str) -> Problem {
+fn out_of_range(field: &ConfigField<'_>, remedy: &str) -> ConfigProblem {
     let text = field.text().unwrap_or_default();
     field.problem(format!("`{text}` is out of range"), remedy)
 }
 
 /// Parses a listen address with a non-zero port.
-pub(super) fn socket(field: &Field<'_>) -> Result<SocketAddr, Problem> {
+pub(super) fn parse_listen_address(field: &ConfigField<'_>) -> Result<SocketAddr, ConfigProblem> {
     let text = field.text()?;
     let address: SocketAddr = text.parse().map_err(|_| {
         field.problem(
@@ -91,24 +91,24 @@ pub(super) fn socket(field: &Field<'_>) -> Result<SocketAddr, Problem> {
 }
 
 /// Parses an allowed source: an address, or a network with its host bits cleared. Returns `None` for `any`.
-pub(super) fn network(field: &Field<'_>) -> Result<Option<IpNet>, Problem> {
+pub(super) fn parse_network(field: &ConfigField<'_>) -> Result<Option<IpNet>, ConfigProblem> {
     let text = field.text()?;
     let remedy = "use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8";
     if text == "any" {
         return Ok(None);
     }
     let Some((ip, prefix)) = text.split_once('/') else {
-        return Ok(Some(field.parse::<Address>(remedy)?.ip().into()));
+        return Ok(Some(field.parse::<NodeAddress>(remedy)?.ip().into()));
     };
     let ip: IpAddr = ip.parse().map_err(|_| field.problem(format!("`{text}` is not a network"), remedy))?;
     let net = prefix.parse().ok().and_then(|bits| IpNet::new(ip, bits).ok());
-    let most = if ip.is_ipv4() { 32 } else { 128 };
-    let wrong = || field.problem(format!("`{text}` needs a prefix length from 0 to {most}"), remedy);
-    Ok(Some(net.ok_or_else(wrong)?.trunc()))
+    let max_prefix_len = if ip.is_ipv4() { 32 } else { 128 };
+    let invalid = || field.problem(format!("`{text}` needs a prefix length from 0 to {max_prefix_len}"), remedy);
+    Ok(Some(net.ok_or_else(invalid)?.trunc()))
 }
 
 /// Parses a download URL. Errors never show it, because it may contain a token.
-pub(super) fn url(field: &Field<'_>) -> Result<Url, Problem> {
+pub(super) fn parse_download_url(field: &ConfigField<'_>) -> Result<Url, ConfigProblem> {
     let url: Url = field.text()?.parse().map_err(|err| {
         field.problem(format!("is not a URL: {err}"), "use https://host/path or file:///path")
     })?;
@@ -128,6 +128,6 @@ pub(super) fn url(field: &Field<'_>) -> Result<Url, Problem> {
 }
 
 /// Parses a digest in the format that `sha256sum` prints.
-pub(super) fn sha256(field: &Field<'_>) -> Result<Sha256, Problem> {
+pub(super) fn parse_sha256(field: &ConfigField<'_>) -> Result<Sha256, ConfigProblem> {
     field.parse("use the digest printed by `sha256sum FILE`")
 }

@@ -7,52 +7,52 @@ use std::time::Instant;
 use forest_core::reason::Reason;
 use rustix::io::Errno;
 
-use super::cifs::Request;
+use super::cifs::MountRequest;
 use super::dir::DirError;
 use super::errno;
-use super::mounter::Mounter;
-use super::mountinfo::Mount;
-use super::step::Look;
-use crate::fault::{Fault, chain};
-use crate::settings::Share;
+use super::mounter::MountSyscalls;
+use super::mountinfo::MountEntry;
+use super::step::ShareProbe;
+use crate::fault::{Fault, format_chain};
+use crate::settings::ShareSettings;
 
-pub(super) enum Seen {
+pub(super) enum MountState {
     Absent,
     /// A file system is mounted and responds.
-    Alive(Look),
+    Alive(ShareProbe),
     /// A file system is mounted but returns an error.
-    Failing(Mount, Errno),
+    Failing(MountEntry, Errno),
 }
 
 /// Finds the mount at `mountpoint` and probes it.
-pub(super) fn see(kernel: &dyn Mounter, mountpoint: &Path) -> Result<Seen, Fault> {
-    let Some(mount) = standing(kernel, mountpoint)? else {
-        return Ok(Seen::Absent);
+pub(super) fn probe_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<MountState, Fault> {
+    let Some(mount) = current_mount(mounter, mountpoint)? else {
+        return Ok(MountState::Absent);
     };
-    let begun = Instant::now();
-    Ok(match kernel.probe(mountpoint, &mount) {
-        Ok(()) => Seen::Alive(Look { mount, latency: begun.elapsed() }),
-        Err(DirError::NotMounted { .. }) => Seen::Absent,
-        Err(DirError::Io { source, .. }) => Seen::Failing(mount, source),
+    let start = Instant::now();
+    Ok(match mounter.probe(mountpoint, &mount) {
+        Ok(()) => MountState::Alive(ShareProbe { mount, latency: start.elapsed() }),
+        Err(DirError::NotMounted { .. }) => MountState::Absent,
+        Err(DirError::Io { source, .. }) => MountState::Failing(mount, source),
     })
 }
 
 /// Detaches `dead_mount` if it is still current, then mounts `request`. Any other mount that has appeared at the
 /// mountpoint is left alone, and the next check evaluates it.
 pub(super) fn mount(
-    kernel: &dyn Mounter,
-    share: &Share,
+    mounter: &dyn MountSyscalls,
+    share: &ShareSettings,
     address: SocketAddr,
-    request: &Request,
-    dead: Option<&Mount>,
+    request: &MountRequest,
+    dead_mount: Option<&MountEntry>,
 ) -> Result<(), Fault> {
     let mountpoint = &share.mountpoint;
-    if let Some(there) = standing(kernel, mountpoint)? {
-        if dead.is_none_or(|dead| dead.id != there.id || dead.source != there.source) {
+    if let Some(existing) = current_mount(mounter, mountpoint)? {
+        if dead_mount.is_none_or(|dead_mount| dead_mount.id != existing.id || dead_mount.source != existing.source) {
             return Ok(());
         }
         tracing::warn!(source = request.source, mountpoint = %mountpoint.display(), "detaching the dead share");
-        kernel.detach(mountpoint).map_err(|errno| {
+        mounter.detach(mountpoint).map_err(|errno| {
             let message = format!(
                 "failed to detach the dead {} from {}: {}",
                 request.source,
@@ -61,21 +61,21 @@ pub(super) fn mount(
             );
             Fault::new(Reason::ShareMountFailed, message)
         })?;
-        if standing(kernel, mountpoint)?.is_some() {
+        if current_mount(mounter, mountpoint)?.is_some() {
             return Ok(());
         }
     }
-    kernel.create(mountpoint).map_err(|err| {
-        let message = chain(&err);
+    mounter.create_mountpoint(mountpoint).map_err(|err| {
+        let message = format_chain(&err);
         Fault::new(Reason::ShareMountFailed, message)
     })?;
-    kernel.mount(request).map_err(|errno| errno::mount_fault(share, address, errno))?;
+    mounter.mount(request).map_err(|errno| errno::mount_fault(share, address, errno))?;
     tracing::info!(source = request.source, mountpoint = %mountpoint.display(), %address, "mounted the share");
     Ok(())
 }
 
-fn standing(kernel: &dyn Mounter, mountpoint: &Path) -> Result<Option<Mount>, Fault> {
-    match kernel.mount_at(mountpoint) {
+fn current_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Result<Option<MountEntry>, Fault> {
+    match mounter.mount_at(mountpoint) {
         Ok(mount) => Ok(Some(mount)),
         Err(DirError::NotMounted { .. }) => Ok(None),
         Err(err) => Err(err.into_fault()),

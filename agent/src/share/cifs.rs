@@ -14,16 +14,16 @@ use forest_core::secret::Secret;
 use rustix::mount::MountFlags;
 
 use crate::fault::Fault;
-use crate::settings::Share;
+use crate::settings::ShareSettings;
 
 /// Default SMB port, used unless the options contain `port=`.
 const SMB_PORT: u16 = 445;
 /// Maximum size of the data argument. `mount(2)` reads one page and truncates the rest.
-const DATA_MAX: usize = 4096;
+const MAX_MOUNT_DATA_BYTES: usize = 4096;
 
 /// The arguments of one `mount(2)` call for the `cifs` file system.
 #[derive(Clone)]
-pub struct Request {
+pub struct MountRequest {
     /// `//host/share/directory`.
     pub source: String,
     pub target: PathBuf,
@@ -33,7 +33,7 @@ pub struct Request {
     data: Secret,
 }
 
-impl fmt::Debug for Request {
+impl fmt::Debug for MountRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Request")
             .field("source", &self.source)
@@ -43,25 +43,25 @@ impl fmt::Debug for Request {
     }
 }
 
-impl Request {
+impl MountRequest {
     /// Builds the request to mount `share` from `address`.
     ///
     /// # Errors
     /// Fails with `share_mount_failed` if the options are too long for `mount(2)` or contain a NUL byte.
-    pub fn new(share: &Share, address: SocketAddr, password: &Secret) -> Result<Self, Fault> {
+    pub fn new(share: &ShareSettings, address: SocketAddr, password: &Secret) -> Result<Self, Fault> {
         let (flags, options) = split_options(&share.options);
-        let data = data(share, address, password.expose(), &options);
+        let data = build_mount_data(share, address, password.expose(), &options);
         let fault = |problem: &str| {
-            let message = format!("the mount options of {} {problem}", source(share));
+            let message = format!("the mount options of {} {problem}", mount_source(share));
             Fault::new(Reason::ShareMountFailed, message)
         };
-        if data.expose().len() > DATA_MAX {
-            return Err(fault(&format!("exceed the {DATA_MAX}-byte limit of mount(2)")));
+        if data.expose().len() > MAX_MOUNT_DATA_BYTES {
+            return Err(fault(&format!("exceed the {MAX_MOUNT_DATA_BYTES}-byte limit of mount(2)")));
         }
         if CStr::from_bytes_with_nul(data.expose().as_bytes()).is_err() {
             return Err(fault("contain a NUL byte"));
         }
-        Ok(Self { source: source(share), target: share.mountpoint.clone(), flags, data })
+        Ok(Self { source: mount_source(share), target: share.mountpoint.clone(), flags, data })
     }
 
     /// Returns the data argument: options, user name and password. It must be passed only to the kernel.
@@ -71,40 +71,40 @@ impl Request {
 }
 
 /// Returns `//host/share/directory`, the form that the kernel expects and mountinfo shows.
-pub fn source(share: &Share) -> String {
+pub fn mount_source(share: &ShareSettings) -> String {
     format!("//{}/{}", share.host, share.path)
 }
 
 /// Returns the TCP port of the share's server.
-pub fn port(share: &Share) -> u16 {
+pub fn smb_port(share: &ShareSettings) -> u16 {
     let (_, options) = split_options(&share.options);
-    let given = options.iter().rev().find_map(|option| option.strip_prefix("port="));
-    given.and_then(|port| port.parse().ok()).unwrap_or(SMB_PORT)
+    let configured = options.iter().rev().find_map(|option| option.strip_prefix("port="));
+    configured.and_then(|port| port.parse().ok()).unwrap_or(SMB_PORT)
 }
 
 /// Default mount flags: no setuid, devices, execution or symlink following on the share.
-const FLAGS: MountFlags =
+const DEFAULT_MOUNT_FLAGS: MountFlags =
     MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC).union(MountFlags::NOSYMFOLLOW);
 
 /// Splits options into `mount(2)` flags and CIFS options. Options that only `mount(8)` and fstab understand are
 /// dropped, because cifs would reject them.
 fn split_options(options: &[String]) -> (MountFlags, Vec<&str>) {
-    let mut flags = FLAGS;
-    let mut rest = Vec::new();
+    let mut flags = DEFAULT_MOUNT_FLAGS;
+    let mut cifs_options = Vec::new();
     // Skip empty options, which would end the kernel's parsing or produce an escaped comma.
-    let words = options.iter().flat_map(|text| text.split(','));
-    for word in words.map(str::trim).filter(|word| !word.is_empty()) {
-        match flag(word) {
+    let items = options.iter().flat_map(|text| text.split(','));
+    for option in items.map(str::trim).filter(|option| !option.is_empty()) {
+        match parse_flag(option) {
             Some((flag, on)) => flags.set(flag, on),
-            None if is_for_fstab(word) => {}
-            None => rest.push(word),
+            None if is_fstab_option(option) => {}
+            None => cifs_options.push(option),
         }
     }
-    (flags, rest)
+    (flags, cifs_options)
 }
 
-fn flag(word: &str) -> Option<(MountFlags, bool)> {
-    Some(match word {
+fn parse_flag(option: &str) -> Option<(MountFlags, bool)> {
+    Some(match option {
         "ro" => (MountFlags::RDONLY, true),
         "rw" => (MountFlags::RDONLY, false),
         "nosuid" => (MountFlags::NOSUID, true),
@@ -129,15 +129,15 @@ fn flag(word: &str) -> Option<(MountFlags, bool)> {
     })
 }
 
-fn is_for_fstab(word: &str) -> bool {
-    let known = ["defaults", "auto", "noauto", "nofail", "_netdev", "users", "nousers"];
-    known.contains(&word) || word.starts_with("x-") || word.starts_with("comment=")
+fn is_fstab_option(option: &str) -> bool {
+    let fstab_options = ["defaults", "auto", "noauto", "nofail", "_netdev", "users", "nousers"];
+    fstab_options.contains(&option) || option.starts_with("x-") || option.starts_with("comment=")
 }
 
 /// Builds `ip=…,username=…,password=…,options` with a trailing NUL. It is allocated once, because a growing string
 /// would leave copies of the password in memory.
-fn data(share: &Share, address: SocketAddr, password: &str, options: &[&str]) -> Secret {
-    let ip = ip(address);
+fn build_mount_data(share: &ShareSettings, address: SocketAddr, password: &str, options: &[&str]) -> Secret {
+    let ip = format_ip(address);
     let mut parts = Vec::new();
     for (key, value) in [("ip=", ip.as_str()), (",username=", &share.username), (",password=", password)] {
         parts.push(key);
@@ -153,7 +153,7 @@ fn data(share: &Share, address: SocketAddr, password: &str, options: &[&str]) ->
 }
 
 /// Formats the IP address, with the interface index that a link-local address needs.
-fn ip(address: SocketAddr) -> String {
+fn format_ip(address: SocketAddr) -> String {
     match address {
         SocketAddr::V6(v6) if v6.scope_id() != 0 => format!("{}%{}", v6.ip(), v6.scope_id()),
         _ => address.ip().to_string(),

@@ -2,7 +2,7 @@
 //!
 //! I/O on a share is relative to a descriptor whose mount has been verified. When nothing is mounted, the mountpoint is
 //! an ordinary local directory and must never be written to. Everything here blocks if the file system hangs, so run it
-//! in a [`super::lane::Lane`].
+//! in a [`super::lane::IoWorker`].
 
 use std::fs;
 use std::io;
@@ -15,10 +15,10 @@ use rustix::fs::{AtFlags, CWD, Dir, Mode, OFlags, ResolveFlags, StatxFlags};
 use rustix::io::Errno;
 
 use super::errno;
-use super::mountinfo::{self, Mount};
+use super::mountinfo::{self, MountEntry};
 use crate::fault::Fault;
 
-const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Error from finding, opening or probing a directory.
 #[derive(Debug, thiserror::Error)]
@@ -27,10 +27,10 @@ pub enum DirError {
     #[error("nothing is mounted at {path}")]
     NotMounted { path: PathBuf },
     /// A system call failed.
-    #[error("failed to {verb} {path}")]
+    #[error("failed to {operation} {path}")]
     Io {
         /// The operation that failed, such as "open".
-        verb: &'static str,
+        operation: &'static str,
         path: PathBuf,
         source: Errno,
     },
@@ -67,22 +67,22 @@ impl ShareDir {
     ///
     /// # Errors
     /// Fails if nothing is mounted there or the directory cannot be opened.
-    pub fn mounted(mountpoint: &Path) -> Result<Self, DirError> {
+    pub fn open_mountpoint(mountpoint: &Path) -> Result<Self, DirError> {
         let mount = mount_at(mountpoint)?;
-        Self::of_mount(mountpoint, &mount)
+        Self::open_mount(mountpoint, &mount)
     }
 
     /// Opens the root of `mount`, which was observed at `mountpoint`.
     ///
     /// # Errors
     /// Fails if that mount is no longer there or the directory cannot be opened.
-    pub fn of_mount(mountpoint: &Path, mount: &Mount) -> Result<Self, DirError> {
-        let fd = rustix::fs::openat(CWD, mountpoint, DIRECTORY, Mode::empty())
-            .map_err(|source| failed("open", mountpoint, source))?;
+    pub fn open_mount(mountpoint: &Path, mount: &MountEntry) -> Result<Self, DirError> {
+        let fd = rustix::fs::openat(CWD, mountpoint, OPEN_DIR_FLAGS, Mode::empty())
+            .map_err(|source| io_error("open", mountpoint, source))?;
         // The mount id is local to the kernel, so this does not contact the share's server.
         let stat =
             rustix::fs::statx(&fd, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MNT_ID)
-                .map_err(|source| failed("find the mount of", mountpoint, source))?;
+                .map_err(|source| io_error("find the mount of", mountpoint, source))?;
         if stat.stx_mask & StatxFlags::MNT_ID.bits() == 0 || stat.stx_mnt_id != mount.id {
             let path = mountpoint.to_owned();
             return Err(DirError::NotMounted { path });
@@ -92,10 +92,10 @@ impl ShareDir {
     }
 
     /// Opens the local directory `path`. Creates it and its parents with mode 0700 if they are missing.
-    pub fn plain(path: &Path) -> Result<Self, DirError> {
+    pub fn open_local(path: &Path) -> Result<Self, DirError> {
         create(path)?;
-        let fd = rustix::fs::openat(CWD, path, DIRECTORY, Mode::empty())
-            .map_err(|source| failed("open", path, source))?;
+        let fd = rustix::fs::openat(CWD, path, OPEN_DIR_FLAGS, Mode::empty())
+            .map_err(|source| io_error("open", path, source))?;
         let path = path.to_owned();
         Ok(Self { fd, path })
     }
@@ -104,12 +104,12 @@ impl ShareDir {
     ///
     /// # Errors
     /// Fails if it cannot be opened, and with `EXDEV` if the path would escape.
-    pub fn below(&self, relative: &Path) -> Result<Self, DirError> {
+    pub fn open_subdir(&self, relative: &Path) -> Result<Self, DirError> {
         let path = self.path.join(relative);
         let name = if relative.as_os_str().is_empty() { Path::new(".") } else { relative };
-        let way = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
-        let fd = rustix::fs::openat2(&self.fd, name, DIRECTORY, Mode::empty(), way)
-            .map_err(|source| failed("open", &path, source))?;
+        let resolve_flags = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV | ResolveFlags::NO_MAGICLINKS;
+        let fd = rustix::fs::openat2(&self.fd, name, OPEN_DIR_FLAGS, Mode::empty(), resolve_flags)
+            .map_err(|source| io_error("open", &path, source))?;
         Ok(Self { fd, path })
     }
 
@@ -120,10 +120,10 @@ impl ShareDir {
 
     /// Checks that the file system responds, with a `statfs` and one directory read.
     pub fn probe(&self) -> Result<(), DirError> {
-        rustix::fs::fstatfs(&self.fd).map_err(|source| failed("statfs", &self.path, source))?;
-        let list = |source| failed("list", &self.path, source);
-        let mut entries = Dir::read_from(&self.fd).map_err(list)?;
-        entries.read().transpose().map_err(list)?;
+        rustix::fs::fstatfs(&self.fd).map_err(|source| io_error("statfs", &self.path, source))?;
+        let list_error = |source| io_error("list", &self.path, source);
+        let mut entries = Dir::read_from(&self.fd).map_err(list_error)?;
+        entries.read().transpose().map_err(list_error)?;
         Ok(())
     }
 }
@@ -144,11 +144,11 @@ impl From<ShareDir> for OwnedFd {
 ///
 /// # Errors
 /// Fails if there is none or `/proc` cannot be read.
-pub fn mount_at(mountpoint: &Path) -> Result<Mount, DirError> {
+pub fn mount_at(mountpoint: &Path) -> Result<MountEntry, DirError> {
     let table = "/proc/self/mountinfo";
-    let text = fs::read(table).map_err(|err| failed("read", Path::new(table), raw(&err)))?;
+    let text = fs::read(table).map_err(|err| io_error("read", Path::new(table), to_errno(&err)))?;
     let mounts = mountinfo::parse(&text);
-    mountinfo::topmost(&mounts, &real(mountpoint))
+    mountinfo::topmost(&mounts, &canonical_path(mountpoint))
         .cloned()
         .ok_or_else(|| DirError::NotMounted { path: mountpoint.to_owned() })
 }
@@ -159,22 +159,22 @@ pub fn create(path: &Path) -> Result<(), DirError> {
         .recursive(true)
         .mode(0o700)
         .create(path)
-        .map_err(|err| failed("create the directory", path, raw(&err)))
+        .map_err(|err| io_error("create the directory", path, to_errno(&err)))
 }
 
 /// Resolves symlinks, because mountinfo lists only canonical paths. This accesses the file systems along the path, but
 /// not the one mounted at its end.
-fn real(path: &Path) -> PathBuf {
+fn canonical_path(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.to_owned())
 }
 
-fn raw(err: &io::Error) -> Errno {
+fn to_errno(err: &io::Error) -> Errno {
     Errno::from_io_error(err).unwrap_or(Errno::IO)
 }
 
-fn failed(verb: &'static str, path: &Path, source: Errno) -> DirError {
+fn io_error(operation: &'static str, path: &Path, source: Errno) -> DirError {
     let path = path.to_owned();
-    DirError::Io { verb, path, source }
+    DirError::Io { operation, path, source }
 }
 
 #[cfg(test)]
@@ -187,16 +187,16 @@ mod tests {
     fn local_directory_is_created_with_mode_0700() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a/b");
-        let plain = ShareDir::plain(&path).unwrap();
+        let local = ShareDir::open_local(&path).unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o777, 0o700);
-        plain.probe().unwrap();
-        ShareDir::plain(&path).unwrap();
+        local.probe().unwrap();
+        ShareDir::open_local(&path).unwrap();
     }
 
     #[test]
     fn directory_without_a_mount_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let err = ShareDir::mounted(dir.path()).unwrap_err();
+        let err = ShareDir::open_mountpoint(dir.path()).unwrap_err();
         assert!(matches!(&err, DirError::NotMounted { path } if path == dir.path()));
         assert_eq!(err.into_fault().reason, Reason::ShareNotMounted);
     }
@@ -204,10 +204,10 @@ mod tests {
     #[test]
     fn mount_is_opened_only_if_its_id_matches() {
         let mut proc = mount_at(Path::new("/proc")).unwrap();
-        let dir = ShareDir::mounted(Path::new("/proc")).unwrap();
+        let dir = ShareDir::open_mountpoint(Path::new("/proc")).unwrap();
         dir.probe().unwrap();
         proc.id += 1;
-        let other = ShareDir::of_mount(Path::new("/proc"), &proc);
+        let other = ShareDir::open_mount(Path::new("/proc"), &proc);
         assert!(matches!(other, Err(DirError::NotMounted { .. })));
     }
 
@@ -216,7 +216,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let link = dir.path().join("link");
         symlink("/proc", &link).unwrap();
-        assert_eq!(ShareDir::mounted(&link).unwrap().path(), link);
+        assert_eq!(ShareDir::open_mountpoint(&link).unwrap().path(), link);
     }
 
     #[test]
@@ -224,14 +224,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("in/deep")).unwrap();
         symlink("/", dir.path().join("in/out")).unwrap();
-        let inside = ShareDir::plain(&dir.path().join("in")).unwrap();
-        assert_eq!(inside.below(Path::new("deep")).unwrap().path(), dir.path().join("in/deep"));
-        inside.below(Path::new("")).unwrap().probe().unwrap();
-        for way in ["..", "out", "/"] {
-            let err = inside.below(Path::new(way)).unwrap_err();
-            assert!(matches!(err, DirError::Io { source: Errno::XDEV, .. }), "{way}: {err:?}");
+        let inside = ShareDir::open_local(&dir.path().join("in")).unwrap();
+        assert_eq!(inside.open_subdir(Path::new("deep")).unwrap().path(), dir.path().join("in/deep"));
+        inside.open_subdir(Path::new("")).unwrap().probe().unwrap();
+        for escaping_path in ["..", "out", "/"] {
+            let err = inside.open_subdir(Path::new(escaping_path)).unwrap_err();
+            assert!(matches!(err, DirError::Io { source: Errno::XDEV, .. }), "{escaping_path}: {err:?}");
         }
-        let root = ShareDir::plain(Path::new("/")).unwrap();
-        assert!(root.below(Path::new("proc")).is_err(), "should not cross into another mount");
+        let root = ShareDir::open_local(Path::new("/")).unwrap();
+        assert!(root.open_subdir(Path::new("proc")).is_err(), "should not cross into another mount");
     }
 }

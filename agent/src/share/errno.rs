@@ -6,9 +6,9 @@ use forest_core::reason::Reason;
 use rustix::io::Errno;
 
 use super::cifs;
-use super::mountinfo::Mount;
+use super::mountinfo::MountEntry;
 use crate::fault::Fault;
-use crate::settings::Share;
+use crate::settings::ShareSettings;
 
 /// Returns the reason code for a failed `mount(2)` of a CIFS share.
 ///
@@ -29,7 +29,7 @@ pub fn mount_reason(errno: Errno) -> Reason {
         }
         Errno::NOENT | Errno::NXIO | Errno::NOTDIR | Errno::REMOTE => Reason::ShareNotFound,
         Errno::PERM => Reason::SharePermission,
-        Errno::AGAIN => Reason::ShareConnections,
+        Errno::AGAIN => Reason::ShareConnectionLimit,
         Errno::OPNOTSUPP => Reason::ShareNoEncryption,
         Errno::CONNREFUSED
         | Errno::CONNRESET
@@ -45,25 +45,25 @@ pub fn mount_reason(errno: Errno) -> Reason {
 }
 
 /// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
-pub fn mount_fault(share: &Share, address: SocketAddr, errno: Errno) -> Fault {
+pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> Fault {
     let reason = mount_reason(errno);
-    let (why, advice) = explain(reason, errno, share);
+    let (cause, advice) = cause_and_advice(reason, errno, share);
     let message = format!(
-        "failed to mount {} at {} from {address} as user {}: {why} ({})",
-        cifs::source(share),
+        "failed to mount {} at {} from {address} as user {}: {cause} ({})",
+        cifs::mount_source(share),
         share.mountpoint.display(),
         share.username,
         name(errno)
     );
     let fault = Fault::new(reason, message);
     match advice {
-        Some(advice) => fault.advise(advice),
+        Some(advice) => fault.with_remedy(advice),
         None => fault,
     }
 }
 
 /// Returns the cause of the failure, plus specific advice if the reason's default remedy is not enough.
-fn explain(reason: Reason, errno: Errno, share: &Share) -> (&'static str, Option<String>) {
+fn cause_and_advice(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'static str, Option<String>) {
     match reason {
         Reason::ShareNoCifs => ("the kernel does not support CIFS", None),
         Reason::ShareWrongPassword => {
@@ -74,7 +74,7 @@ fn explain(reason: Reason, errno: Errno, share: &Share) -> (&'static str, Option
         }
         Reason::ShareNotFound => ("the share or directory does not exist on the server", None),
         Reason::SharePermission => ("this process is not permitted to mount", None),
-        Reason::ShareConnections => ("the user has reached the server's connection limit", None),
+        Reason::ShareConnectionLimit => ("the user has reached the server's connection limit", None),
         Reason::ShareNoEncryption => ("the server does not support the encryption that `seal` in share.options requires", None),
         Reason::ShareUnreachable => ("the connection to the server failed", None),
         _ if errno == Errno::INVAL => {
@@ -103,7 +103,7 @@ pub fn is_dead(errno: Errno) -> bool {
 }
 
 /// Returns the fault for an existing `mount` whose probe failed with `errno`.
-pub fn look_fault(mount: &Mount, errno: Errno) -> Fault {
+pub fn probe_fault(mount: &MountEntry, errno: Errno) -> Fault {
     let reason = match errno {
         Errno::ACCESS | Errno::PERM => Reason::SharePermission,
         _ => Reason::ShareDead,
@@ -120,7 +120,7 @@ pub fn look_fault(mount: &Mount, errno: Errno) -> Fault {
 
 /// Returns the `errno(3)` name of an error that a share can return, or the number of any other error.
 pub fn name(errno: Errno) -> String {
-    let known = match errno {
+    let name = match errno {
         Errno::ACCESS => "EACCES",
         Errno::AGAIN => "EAGAIN",
         Errno::BUSY => "EBUSY",
@@ -158,15 +158,15 @@ pub fn name(errno: Errno) -> String {
         Errno::XDEV => "EXDEV",
         other => return format!("errno {}", other.raw_os_error()),
     };
-    known.to_owned()
+    name.to_owned()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn share() -> Share {
-        Share {
+    fn share() -> ShareSettings {
+        ShareSettings {
             host: "box.example".into(),
             path: "backup".into(),
             mountpoint: "/mnt/forest".into(),
@@ -198,8 +198,8 @@ mod tests {
         ] {
             let fault = mount_fault(&share(), "192.0.2.1:445".parse().unwrap(), errno);
             assert_eq!(fault.reason.code(), reason, "{fault}");
-            let told = format!("{}; {}", fault.message, fault.remedy());
-            assert!(told.contains(hint), "{hint}: {told}");
+            let text = format!("{}; {}", fault.message, fault.remedy());
+            assert!(text.contains(hint), "{hint}: {text}");
             for part in ["//box.example/backup", "/mnt/forest", "192.0.2.1:445", "user u1"] {
                 assert!(fault.message.contains(part), "{part}: {fault}");
             }
@@ -208,7 +208,7 @@ mod tests {
 
     #[test]
     fn probe_errno_distinguishes_a_dead_share_from_denied_access() {
-        let mount = Mount {
+        let mount = MountEntry {
             id: 1,
             parent: 0,
             mountpoint: "/mnt/forest".into(),
@@ -217,13 +217,13 @@ mod tests {
             options: String::new(),
             super_options: String::new(),
         };
-        let fault = look_fault(&mount, Errno::HOSTDOWN);
+        let fault = probe_fault(&mount, Errno::HOSTDOWN);
         assert_eq!(fault.reason, Reason::ShareDead);
         assert_eq!(
             fault.message,
             "//box.example/backup (cifs) is mounted at /mnt/forest, but accessing it fails with EHOSTDOWN"
         );
-        assert_eq!(look_fault(&mount, Errno::ACCESS).reason, Reason::SharePermission);
+        assert_eq!(probe_fault(&mount, Errno::ACCESS).reason, Reason::SharePermission);
         assert!(
             is_dead(Errno::HOSTDOWN)
                 && is_dead(Errno::IO)

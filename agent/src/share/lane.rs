@@ -21,61 +21,61 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 /// Error for a job that produced no result.
 #[derive(Debug, thiserror::Error)]
-pub enum LaneError {
+pub enum IoWorkerError {
     /// This caller's job, or one ahead of it, has not finished in time.
-    #[error("{what} has been blocked for {:.1?}", since.elapsed())]
-    Hung { what: String, since: Instant },
-    #[error("{what} panicked: {message}")]
+    #[error("{description} has been blocked for {:.1?}", since.elapsed())]
+    Hung { description: String, since: Instant },
+    #[error("{description} panicked: {message}")]
     Panicked {
         /// Description of the job.
-        what: String,
+        description: String,
         message: String,
     },
-    #[error("failed to start I/O worker thread {lane}")]
-    Thread { lane: String, source: io::Error },
+    #[error("failed to start I/O worker thread {worker}")]
+    SpawnFailed { worker: String, source: io::Error },
 }
 
-type Job = Box<dyn FnOnce() + Send>;
+type BlockingJob = Box<dyn FnOnce() + Send>;
 
 /// Idle time after which the thread exits.
-const SPARE: Duration = Duration::from_millis(500);
+const THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
-type Jobs = Arc<Mutex<Option<SyncSender<Job>>>>;
+type JobSender = Arc<Mutex<Option<SyncSender<BlockingJob>>>>;
 
 /// An I/O worker that runs one job at a time. Its thread starts on demand and exits when idle.
 #[derive(Debug)]
-pub struct Lane {
+pub struct IoWorker {
     name: String,
     /// Lock held by the running job. Callers queue on it, each until its own deadline.
-    turn: Arc<tokio::sync::Mutex<()>>,
-    running: Arc<Mutex<Option<Running>>>,
-    thread: Jobs,
+    queue_lock: Arc<tokio::sync::Mutex<()>>,
+    running: Arc<Mutex<Option<RunningJob>>>,
+    thread: JobSender,
 }
 
 /// The job that is currently running.
 #[derive(Debug, Clone)]
-struct Running {
-    what: String,
+struct RunningJob {
+    description: String,
     since: Instant,
-    until: Instant,
+    deadline: Instant,
 }
 
-impl Running {
-    fn hung(self) -> LaneError {
-        LaneError::Hung { what: self.what, since: self.since }
+impl RunningJob {
+    fn into_hung_error(self) -> IoWorkerError {
+        IoWorkerError::Hung { description: self.description, since: self.since }
     }
 }
 
-impl Lane {
+impl IoWorker {
     /// Creates an idle worker. `name` becomes the thread name, which the kernel truncates to 15 bytes.
     pub fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), turn: Arc::default(), running: Arc::default(), thread: Jobs::default() }
+        Self { name: name.to_owned(), queue_lock: Arc::default(), running: Arc::default(), thread: JobSender::default() }
     }
 
     /// Waits up to `max_wait` for the worker to become idle, and returns whether it did. Used to let a job finish before
     /// shutdown. Cancel safe.
-    pub async fn idle(&self, bound: Duration) -> bool {
-        timeout(bound, self.turn.lock()).await.is_ok()
+    pub async fn wait_until_idle(&self, max_wait: Duration) -> bool {
+        timeout(max_wait, self.queue_lock.lock()).await.is_ok()
     }
 
     /// Runs `job` on the worker thread and waits for at most `max_wait`, including the time spent in the queue.
@@ -85,14 +85,14 @@ impl Lane {
     ///
     /// # Errors
     /// Fails if this job or an earlier one hangs, the job panics, or the thread cannot be started.
-    pub async fn run<T, F>(&self, what: &str, deadline: Duration, job: F) -> Result<T, LaneError>
+    pub async fn run<T, F>(&self, description: &str, max_wait: Duration, job: F) -> Result<T, IoWorkerError>
     where
         T: Send + 'static,
         F: FnOnce() -> T + Send + 'static,
     {
         let since = Instant::now();
-        let running = Running { what: what.to_owned(), since, until: since + deadline };
-        let turn = self.take_turn(&running).await?;
+        let running = RunningJob { description: description.to_owned(), since, deadline: since + max_wait };
+        let queue_guard = self.acquire_queue_lock(&running).await?;
         let (sender, result) = oneshot::channel();
         let slot = Arc::clone(&self.running);
         *lock(&slot) = Some(running.clone());
@@ -102,29 +102,29 @@ impl Lane {
             // share can also hang.
             drop(sender.send(outcome));
             *lock(&slot) = None;
-            drop(turn);
+            drop(queue_guard);
         }))?;
-        match timeout_at(running.until, result).await {
+        match timeout_at(running.deadline, result).await {
             Ok(Ok(Ok(value))) => Ok(value),
-            Ok(Ok(Err(panic))) => Err(panicked(what, panic.as_ref())),
-            Ok(Err(_)) => Err(panicked(what, &"the job exited without a result")),
-            Err(_) => Err(running.hung()),
+            Ok(Ok(Err(panic))) => Err(panic_error(description, panic.as_ref())),
+            Ok(Err(_)) => Err(panic_error(description, &"the job exited without a result")),
+            Err(_) => Err(running.into_hung_error()),
         }
     }
 
     /// Waits for the worker to become free, until the deadline of the running job or of `next`, whichever is earlier.
-    async fn take_turn(&self, next: &Running) -> Result<OwnedMutexGuard<()>, LaneError> {
+    async fn acquire_queue_lock(&self, next: &RunningJob) -> Result<OwnedMutexGuard<()>, IoWorkerError> {
         loop {
-            let ahead = lock(&self.running).clone();
-            let wait = ahead.map_or(next.until, |job| job.until.min(next.until));
-            if let Ok(turn) = timeout_at(wait, Arc::clone(&self.turn).lock_owned()).await {
-                return Ok(turn);
+            let current_job = lock(&self.running).clone();
+            let wake_at = current_job.map_or(next.deadline, |job| job.deadline.min(next.deadline));
+            if let Ok(queue_guard) = timeout_at(wake_at, Arc::clone(&self.queue_lock).lock_owned()).await {
+                return Ok(queue_guard);
             }
             let now = Instant::now();
-            let ahead = lock(&self.running).clone();
-            match ahead {
-                Some(job) if job.until <= now || next.until <= now => return Err(job.hung()),
-                None if next.until <= now => return Err(next.clone().hung()),
+            let current_job = lock(&self.running).clone();
+            match current_job {
+                Some(job) if job.deadline <= now || next.deadline <= now => return Err(job.into_hung_error()),
+                None if next.deadline <= now => return Err(next.clone().into_hung_error()),
                 // Another job has started in the meantime and is still within its deadline.
                 _ => {}
             }
@@ -133,22 +133,22 @@ impl Lane {
 
     /// Sends `job` to the thread, starting it if necessary. Never blocks, because the caller holds the queue lock and
     /// the channel is therefore empty.
-    fn send(&self, job: Job) -> Result<(), LaneError> {
+    fn send(&self, job: BlockingJob) -> Result<(), IoWorkerError> {
         let mut thread = lock(&self.thread);
         let job = match thread.as_ref() {
             Some(jobs) => match jobs.send(job) {
                 Ok(()) => return Ok(()),
-                Err(back) => back.0,
+                Err(send_error) => send_error.0,
             },
             None => job,
         };
-        let (jobs, inbox) = mpsc::sync_channel::<Job>(1);
-        let own = Arc::downgrade(&self.thread);
-        let started = thread::Builder::new().name(self.name.clone()).spawn(move || work(&inbox, &own));
-        if let Err(source) = started {
+        let (jobs, receiver) = mpsc::sync_channel::<BlockingJob>(1);
+        let weak_sender = Arc::downgrade(&self.thread);
+        let spawn_result = thread::Builder::new().name(self.name.clone()).spawn(move || run_worker_loop(&receiver, &weak_sender));
+        if let Err(source) = spawn_result {
             *lock(&self.running) = None;
-            let lane = self.name.clone();
-            return Err(LaneError::Thread { lane, source });
+            let worker = self.name.clone();
+            return Err(IoWorkerError::SpawnFailed { worker, source });
         }
         // The send cannot fail, because the new thread holds the receiver.
         drop(jobs.send(job));
@@ -158,15 +158,15 @@ impl Lane {
 }
 
 /// The thread's main loop. It exits under the lock that senders hold, so no job is sent to an exiting thread.
-fn work(inbox: &Receiver<Job>, own: &Weak<Mutex<Option<SyncSender<Job>>>>) {
+fn run_worker_loop(receiver: &Receiver<BlockingJob>, weak_sender: &Weak<Mutex<Option<SyncSender<BlockingJob>>>>) {
     loop {
-        match inbox.recv_timeout(SPARE) {
+        match receiver.recv_timeout(THREAD_IDLE_TIMEOUT) {
             Ok(job) => job(),
             Err(RecvTimeoutError::Disconnected) => return,
             Err(RecvTimeoutError::Timeout) => {
-                let Some(jobs) = own.upgrade() else { return };
+                let Some(jobs) = weak_sender.upgrade() else { return };
                 let mut sender = lock(&jobs);
-                match inbox.try_recv() {
+                match receiver.try_recv() {
                     Ok(job) => {
                         drop(sender);
                         job();
@@ -186,13 +186,13 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn panicked(what: &str, panic: &(dyn Any + Send)) -> LaneError {
+fn panic_error(description: &str, panic: &(dyn Any + Send)) -> IoWorkerError {
     let message = panic
         .downcast_ref::<&str>()
         .map(|text| (*text).to_owned())
         .or_else(|| panic.downcast_ref::<String>().cloned())
         .unwrap_or_else(|| "no message".to_owned());
-    LaneError::Panicked { what: what.to_owned(), message }
+    IoWorkerError::Panicked { description: description.to_owned(), message }
 }
 
 #[cfg(test)]

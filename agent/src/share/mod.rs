@@ -25,4 +25,4 @@ pub mod resolve;
 mod step;
 
 pub use dir::ShareDir;
-pub use step::{Limits, Look, ShareStep};
+pub use step::{ShareTimeouts, ShareProbe, ShareStep};

@@ -7,26 +7,26 @@ use std::path::Path;
 use rustix::io::Errno;
 use rustix::mount::UnmountFlags;
 
-use super::cifs::Request;
+use super::cifs::MountRequest;
 use super::dir::{self, DirError, ShareDir};
-use super::mountinfo::Mount;
+use super::mountinfo::MountEntry;
 
 /// The kernel operations that the share step needs.
-pub trait Mounter: Send + Sync {
+pub trait MountSyscalls: Send + Sync {
     /// Returns the mount that is visible at `mountpoint`.
     ///
     /// # Errors
     /// Fails if there is none or the mount table cannot be read.
-    fn mount_at(&self, mountpoint: &Path) -> Result<Mount, DirError>;
+    fn mount_at(&self, mountpoint: &Path) -> Result<MountEntry, DirError>;
 
     /// Checks that `mount`, which was observed at `mountpoint`, responds.
-    fn probe(&self, mountpoint: &Path, mount: &Mount) -> Result<(), DirError>;
+    fn probe(&self, mountpoint: &Path, mount: &MountEntry) -> Result<(), DirError>;
 
     /// Creates the mountpoint directory if it is missing.
-    fn create(&self, mountpoint: &Path) -> Result<(), DirError>;
+    fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), DirError>;
 
     /// Calls `mount(2)`.
-    fn mount(&self, request: &Request) -> Result<(), Errno>;
+    fn mount(&self, request: &MountRequest) -> Result<(), Errno>;
 
     /// Unmounts lazily with `umount2(2)`, which does not wait for a dead server.
     fn detach(&self, mountpoint: &Path) -> Result<(), Errno>;
@@ -38,22 +38,22 @@ pub trait Mounter: Send + Sync {
 
 /// The implementation that makes real system calls.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Kernel;
+pub struct KernelMounter;
 
-impl Mounter for Kernel {
-    fn mount_at(&self, mountpoint: &Path) -> Result<Mount, DirError> {
+impl MountSyscalls for KernelMounter {
+    fn mount_at(&self, mountpoint: &Path) -> Result<MountEntry, DirError> {
         dir::mount_at(mountpoint)
     }
 
-    fn probe(&self, mountpoint: &Path, mount: &Mount) -> Result<(), DirError> {
-        ShareDir::of_mount(mountpoint, mount)?.probe()
+    fn probe(&self, mountpoint: &Path, mount: &MountEntry) -> Result<(), DirError> {
+        ShareDir::open_mount(mountpoint, mount)?.probe()
     }
 
-    fn create(&self, mountpoint: &Path) -> Result<(), DirError> {
+    fn create_mountpoint(&self, mountpoint: &Path) -> Result<(), DirError> {
         dir::create(mountpoint)
     }
 
-    fn mount(&self, request: &Request) -> Result<(), Errno> {
+    fn mount(&self, request: &MountRequest) -> Result<(), Errno> {
         // The kernel loads the cifs module automatically.
         rustix::mount::mount(
             request.source.as_str(),
@@ -72,13 +72,13 @@ impl Mounter for Kernel {
         let filesystems = fs::read_to_string("/proc/filesystems").unwrap_or_default();
         let release = rustix::system::uname().release().to_string_lossy().into_owned();
         let modules = fs::read_to_string(format!("/lib/modules/{release}/modules.dep")).ok();
-        knows_cifs(&filesystems, modules.as_deref())
+        is_cifs_available(&filesystems, modules.as_deref())
     }
 }
 
 /// Returns whether cifs may be available, given the contents of `/proc/filesystems` and, if it is readable,
 /// `modules.dep`.
-fn knows_cifs(filesystems: &str, modules: Option<&str>) -> bool {
+fn is_cifs_available(filesystems: &str, modules: Option<&str>) -> bool {
     let loaded = filesystems.lines().any(|line| line.split_whitespace().next_back() == Some("cifs"));
     let is_cifs = |line: &str| {
         let path = line.split(':').next().unwrap_or_default();
@@ -97,11 +97,11 @@ mod tests {
         let without = "nodev\tproc\n\text4\n";
         let module = "kernel/fs/smb/client/cifs.ko.xz: kernel/fs/netfs/netfs.ko.xz\n";
         let other = "kernel/fs/ext4.ko: kernel/fs/smb/client/cifs.ko\nkernel/fs/cifs_old.ko:\n";
-        assert!(knows_cifs(loaded, None));
-        assert!(knows_cifs(loaded, Some("")));
-        assert!(knows_cifs(without, Some(module)));
-        assert!(knows_cifs(without, None));
-        assert!(!knows_cifs(without, Some("")));
-        assert!(!knows_cifs(without, Some(other)));
+        assert!(is_cifs_available(loaded, None));
+        assert!(is_cifs_available(loaded, Some("")));
+        assert!(is_cifs_available(without, Some(module)));
+        assert!(is_cifs_available(without, None));
+        assert!(!is_cifs_available(without, Some("")));
+        assert!(!is_cifs_available(without, Some(other)));
     }
 }

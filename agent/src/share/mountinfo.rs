@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 /// One line of mountinfo.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mount {
+pub struct MountEntry {
     /// Mount id, as `statx(2)` reports it for a descriptor on this mount. It may be reused after an unmount.
     pub id: u64,
     /// Id of the parent mount.
@@ -23,7 +23,7 @@ pub struct Mount {
 }
 
 /// Parses the contents of a mountinfo file. Malformed lines are skipped.
-pub fn parse(text: &[u8]) -> Vec<Mount> {
+pub fn parse(text: &[u8]) -> Vec<MountEntry> {
     text.split(|&byte| byte == b'\n').filter_map(parse_line).collect()
 }
 
@@ -31,75 +31,75 @@ pub fn parse(text: &[u8]) -> Vec<Mount> {
 ///
 /// The lookup follows the mounts along the path, as the kernel does. A mount at `path` can be hidden by a mount on a
 /// parent directory, which happens in the namespace that systemd creates for a service.
-pub fn topmost<'a>(mounts: &'a [Mount], path: &Path) -> Option<&'a Mount> {
-    let is_first =
-        |mount: &Mount| !mounts.iter().any(|other| other.id == mount.parent && other.id != mount.id);
-    let mut at: Option<&Mount> = None;
-    let mut way: Vec<_> = path.ancestors().collect();
-    way.reverse();
-    for place in way {
+pub fn topmost<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEntry> {
+    let is_root =
+        |mount: &MountEntry| !mounts.iter().any(|other| other.id == mount.parent && other.id != mount.id);
+    let mut current: Option<&MountEntry> = None;
+    let mut ancestors: Vec<_> = path.ancestors().collect();
+    ancestors.reverse();
+    for ancestor in ancestors {
         // Limit the loop to the number of mounts, in case the input contains a cycle.
         for _ in mounts {
-            let follows = |mount: &&Mount| match at {
-                Some(at) => mount.parent == at.id && mount.id != at.id,
-                None => is_first(mount),
+            let is_child = |mount: &&MountEntry| match current {
+                Some(current) => mount.parent == current.id && mount.id != current.id,
+                None => is_root(mount),
             };
-            match mounts.iter().find(|mount| mount.mountpoint == place && follows(mount)) {
-                Some(next) => at = Some(next),
+            match mounts.iter().find(|mount| mount.mountpoint == ancestor && is_child(mount)) {
+                Some(next) => current = Some(next),
                 None => break,
             }
         }
     }
-    at.filter(|mount| mount.mountpoint == path)
+    current.filter(|mount| mount.mountpoint == path)
 }
 
 /// Parses a line such as `36 35 98:0 /root /mountpoint options [tags…] - type source super_options`.
-fn parse_line(line: &[u8]) -> Option<Mount> {
+fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|&byte| byte == b' ');
-    let id = number(fields.next()?)?;
-    let parent = number(fields.next()?)?;
+    let id = parse_number(fields.next()?)?;
+    let parent = parse_number(fields.next()?)?;
     let mut fields = fields.skip(2);
     let mountpoint = PathBuf::from(OsString::from_vec(unescape(fields.next()?)));
-    let options = text(fields.next()?);
+    let options = parse_text(fields.next()?);
     fields.find(|&field| field == b"-")?;
-    Some(Mount {
+    Some(MountEntry {
         id,
         parent,
         mountpoint,
-        fstype: text(fields.next()?),
-        source: text(fields.next()?),
+        fstype: parse_text(fields.next()?),
+        source: parse_text(fields.next()?),
         options,
-        super_options: text(fields.next()?),
+        super_options: parse_text(fields.next()?),
     })
 }
 
-fn number(field: &[u8]) -> Option<u64> {
+fn parse_number(field: &[u8]) -> Option<u64> {
     std::str::from_utf8(field).ok()?.parse().ok()
 }
 
-fn text(field: &[u8]) -> String {
+fn parse_text(field: &[u8]) -> String {
     String::from_utf8_lossy(&unescape(field)).into_owned()
 }
 
 /// The kernel writes space, tab, newline, backslash and `#` as a backslash and three octal digits.
 fn unescape(field: &[u8]) -> Vec<u8> {
-    let mut plain = Vec::with_capacity(field.len());
+    let mut unescaped = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((&first, tail)) = rest.split_first() {
         let (byte, tail) = match tail.split_first_chunk::<3>() {
-            Some((digits, after)) if first == b'\\' => match octal(*digits) {
+            Some((digits, after)) if first == b'\\' => match parse_octal(*digits) {
                 Some(byte) => (byte, after),
                 None => (first, tail),
             },
             _ => (first, tail),
         };
-        plain.push(byte);
+        unescaped.push(byte);
         rest = tail;
     }
-    plain
+    unescaped
 }
 
-fn octal(digits: [u8; 3]) -> Option<u8> {
+fn parse_octal(digits: [u8; 3]) -> Option<u8> {
     digits.iter().try_fold(0_u8, |value, digit| match digit {
         b'0'..=b'7' => value.checked_mul(8)?.checked_add(digit - b'0'),
         _ => None,
@@ -115,7 +115,7 @@ mod tests {
 
     use super::*;
 
-    const TEXT: &[u8] = b"\
+    const SAMPLE_MOUNTINFO: &[u8] = b"\
 22 1 254:0 / / rw,relatime shared:1 - ext4 /dev/root rw\n\
 40 22 0:35 / /mnt/my\\040forest rw,nosuid - cifs //box.example/back\\134up rw,vers=3.1.1,username=u1\n\
 nonsense\n\
@@ -125,11 +125,11 @@ nonsense\n\
 
     #[test]
     fn parser_handles_escapes_tags_and_an_empty_source() {
-        let mounts = parse(TEXT);
+        let mounts = parse(SAMPLE_MOUNTINFO);
         assert_eq!(mounts.len(), 5);
         assert_eq!(
             mounts[1],
-            Mount {
+            MountEntry {
                 id: 40,
                 parent: 22,
                 mountpoint: "/mnt/my forest".into(),
@@ -144,7 +144,7 @@ nonsense\n\
 
     #[test]
     fn topmost_of_stacked_mounts_is_visible() {
-        let mounts = parse(TEXT);
+        let mounts = parse(SAMPLE_MOUNTINFO);
         let id = |path: &str| topmost(&mounts, Path::new(path)).map(|mount| mount.id);
         assert_eq!(id("/mnt/forest"), Some(44));
         assert_eq!(id("/"), Some(22));
@@ -161,8 +161,8 @@ nonsense\n\
         // The view from a root directory that is not itself a mountpoint.
         let mounts = parse(b"225 205 0:33 / /mnt/forest rw - cifs seen rw\n");
         assert_eq!(topmost(&mounts, Path::new("/mnt/forest")).map(|mount| mount.id), Some(225));
-        let round = parse(b"1 2 0:1 / / rw - a b c\n2 1 0:1 / / rw - a b c\n");
-        assert_eq!(topmost(&round, Path::new("/mnt")), None);
+        let cyclic = parse(b"1 2 0:1 / / rw - a b c\n2 1 0:1 / / rw - a b c\n");
+        assert_eq!(topmost(&cyclic, Path::new("/mnt")), None);
     }
 
     #[test]

@@ -6,10 +6,10 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
 use crate::fault::Fault;
-use crate::files::private_text;
+use crate::files::read_secret_file;
 
 /// Maximum password length that cifs accepts, in bytes.
-const LONGEST: usize = 512;
+const MAX_PASSWORD_BYTES: usize = 512;
 
 /// Reads the password in `path`, without its trailing newline.
 ///
@@ -21,7 +21,7 @@ pub fn read(path: &Path) -> Result<Secret, Fault> {
         let message = format!("the share's password file {} {problem}", path.display());
         Fault::new(Reason::SharePasswordFile, message)
     };
-    let text = private_text(path, LONGEST + 3).map_err(|problem| match problem.as_str() {
+    let text = read_secret_file(path, MAX_PASSWORD_BYTES + 3).map_err(|problem| match problem.as_str() {
         "is missing" => fault("is missing: create it with mode 0600 and write the password to it"),
         problem => fault(problem),
     })?;
@@ -30,8 +30,8 @@ pub fn read(path: &Path) -> Result<Secret, Fault> {
     if line.is_empty() {
         return Err(fault("is empty: write the password to it"));
     }
-    if line.len() > LONGEST {
-        return Err(fault(&format!("exceeds the CIFS password limit of {LONGEST} bytes")));
+    if line.len() > MAX_PASSWORD_BYTES {
+        return Err(fault(&format!("exceeds the CIFS password limit of {MAX_PASSWORD_BYTES} bytes")));
     }
     if line.contains(['\0', '\n']) {
         return Err(fault("must contain exactly one line of text"));
@@ -46,7 +46,7 @@ mod tests {
 
     use super::*;
 
-    fn given(content: &[u8], mode: u32) -> (tempfile::TempDir, std::path::PathBuf) {
+    fn password_file(content: &[u8], mode: u32) -> (tempfile::TempDir, std::path::PathBuf) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("storagebox.password");
         fs::write(&path, content).unwrap();
@@ -54,8 +54,8 @@ mod tests {
         (dir, path)
     }
 
-    fn problem(content: &[u8], mode: u32) -> String {
-        let (_dir, path) = given(content, mode);
+    fn read_error(content: &[u8], mode: u32) -> String {
+        let (_dir, path) = password_file(content, mode);
         let fault = read(&path).unwrap_err();
         assert_eq!(fault.reason, Reason::SharePasswordFile);
         assert!(fault.message.contains(path.to_str().unwrap()));
@@ -68,7 +68,7 @@ mod tests {
         for (content, password) in
             [("s3cret\n", "s3cret"), ("s3cret", "s3cret"), ("s3cret\r\n", "s3cret"), (" a,b,, \n", " a,b,, ")]
         {
-            let (_dir, path) = given(content.as_bytes(), 0o600);
+            let (_dir, path) = password_file(content.as_bytes(), 0o600);
             assert_eq!(read(&path).unwrap().expose(), password);
         }
     }
@@ -76,7 +76,7 @@ mod tests {
     #[test]
     fn file_readable_by_others_is_rejected_with_a_chmod_hint() {
         for mode in [0o640, 0o604, 0o644, 0o660] {
-            let message = problem(b"s3cret\n", mode);
+            let message = read_error(b"s3cret\n", mode);
             assert!(
                 message.contains(&format!("mode {mode:04o}")) && message.contains("chmod 600 /"),
                 "{message}"
@@ -86,13 +86,13 @@ mod tests {
 
     #[test]
     fn empty_multiline_binary_or_overlong_password_is_rejected() {
-        assert!(problem(b"", 0o600).contains("is empty"));
-        assert!(problem(b"\n", 0o600).contains("is empty"));
-        assert!(problem(b"s3cret\nmore\n", 0o600).contains("one line"));
-        assert!(problem(b"s3cret\0", 0o600).contains("one line"));
-        assert!(problem(b"\xff\xfe", 0o600).contains("UTF-8"));
-        assert!(problem(&[b'x'; 513], 0o600).contains("512"));
-        assert!(problem(&[b'x'; 9000], 0o600).contains("512"));
+        assert!(read_error(b"", 0o600).contains("is empty"));
+        assert!(read_error(b"\n", 0o600).contains("is empty"));
+        assert!(read_error(b"s3cret\nmore\n", 0o600).contains("one line"));
+        assert!(read_error(b"s3cret\0", 0o600).contains("one line"));
+        assert!(read_error(b"\xff\xfe", 0o600).contains("UTF-8"));
+        assert!(read_error(&[b'x'; 513], 0o600).contains("512"));
+        assert!(read_error(&[b'x'; 9000], 0o600).contains("512"));
     }
 
     #[test]

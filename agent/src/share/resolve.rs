@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 
-use super::lane::Lane;
-use crate::fault::{Fault, chain};
+use super::lane::IoWorker;
+use crate::fault::{Fault, format_chain};
 
 /// A name resolver. Calls may block.
-pub trait Resolver: Send + Sync {
+pub trait HostResolver: Send + Sync {
     /// Returns all addresses of `host`, each with `port`, in order of preference.
     ///
     /// # Errors
@@ -23,7 +23,7 @@ pub trait Resolver: Send + Sync {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SystemResolver;
 
-impl Resolver for SystemResolver {
+impl HostResolver for SystemResolver {
     fn resolve(&self, host: &str, port: u16) -> io::Result<Vec<SocketAddr>> {
         Ok((host, port).to_socket_addrs()?.collect())
     }
@@ -34,36 +34,36 @@ impl Resolver for SystemResolver {
 ///
 /// # Errors
 /// Fails with `share_name_not_resolved` if the lookup fails, times out or returns no address.
-pub async fn addresses(
-    lane: &Lane,
-    resolver: Arc<dyn Resolver>,
+pub async fn resolve_host(
+    worker: &IoWorker,
+    resolver: Arc<dyn HostResolver>,
     host: &str,
     port: u16,
-    deadline: Duration,
+    timeout: Duration,
 ) -> Result<Vec<SocketAddr>, Fault> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, port)]);
     }
-    let fault = |why: &str| {
-        let message = format!("failed to resolve {host} from share.source: {why}");
+    let fault = |cause: &str| {
+        let message = format!("failed to resolve {host} from share.source: {cause}");
         Fault::new(Reason::ShareNameNotResolved, message)
     };
     let name = host.to_owned();
-    let answer = lane
-        .run(&format!("resolving {host}"), deadline, move || resolver.resolve(&name, port))
+    let resolved = worker
+        .run(&format!("resolving {host}"), timeout, move || resolver.resolve(&name, port))
         .await
-        .map_err(|err| fault(&chain(&err)))?
-        .map_err(|err| fault(&chain(&err)))?;
-    let addresses = in_order(answer);
+        .map_err(|err| fault(&format_chain(&err)))?
+        .map_err(|err| fault(&format_chain(&err)))?;
+    let addresses = dedup_ipv6_first(resolved);
     if addresses.is_empty() {
         return Err(fault("the lookup returned no addresses"));
     }
     Ok(addresses)
 }
 
-fn in_order(answer: Vec<SocketAddr>) -> Vec<SocketAddr> {
-    let mut addresses = Vec::with_capacity(answer.len());
-    for address in answer {
+fn dedup_ipv6_first(resolved: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    let mut addresses = Vec::with_capacity(resolved.len());
+    for address in resolved {
         if !addresses.contains(&address) {
             addresses.push(address);
         }
@@ -76,41 +76,41 @@ fn in_order(answer: Vec<SocketAddr>) -> Vec<SocketAddr> {
 mod tests {
     use super::*;
 
-    struct Answers(Result<Vec<&'static str>, io::ErrorKind>);
+    struct FakeResolver(Result<Vec<&'static str>, io::ErrorKind>);
 
-    impl Resolver for Answers {
+    impl HostResolver for FakeResolver {
         fn resolve(&self, _host: &str, _port: u16) -> io::Result<Vec<SocketAddr>> {
             let texts = self.0.clone()?;
             Ok(texts.iter().map(|text| text.parse().unwrap()).collect())
         }
     }
 
-    async fn ask(host: &str, answer: Result<Vec<&'static str>, io::ErrorKind>) -> Result<Vec<String>, Fault> {
-        let lane = Lane::new("resolve-test");
-        let found = addresses(&lane, Arc::new(Answers(answer)), host, 445, Duration::from_secs(60)).await?;
-        Ok(found.iter().map(ToString::to_string).collect())
+    async fn resolve_with(host: &str, resolved: Result<Vec<&'static str>, io::ErrorKind>) -> Result<Vec<String>, Fault> {
+        let worker = IoWorker::new("resolve-test");
+        let result = resolve_host(&worker, Arc::new(FakeResolver(resolved)), host, 445, Duration::from_secs(60)).await?;
+        Ok(result.iter().map(ToString::to_string).collect())
     }
 
     #[tokio::test]
     async fn ip_literals_bypass_the_resolver() {
-        let nobody = || Err(io::ErrorKind::NotFound);
-        assert_eq!(ask("192.0.2.1", nobody()).await.unwrap(), ["192.0.2.1:445"]);
-        assert_eq!(ask("2001:db8::1", nobody()).await.unwrap(), ["[2001:db8::1]:445"]);
+        let not_found = || Err(io::ErrorKind::NotFound);
+        assert_eq!(resolve_with("192.0.2.1", not_found()).await.unwrap(), ["192.0.2.1:445"]);
+        assert_eq!(resolve_with("2001:db8::1", not_found()).await.unwrap(), ["[2001:db8::1]:445"]);
     }
 
     #[tokio::test]
     async fn addresses_are_deduplicated_with_ipv6_first() {
-        let answer = vec!["192.0.2.1:445", "[2001:db8::2]:445", "[2001:db8::1]:445", "192.0.2.1:445"];
+        let resolved = vec!["192.0.2.1:445", "[2001:db8::2]:445", "[2001:db8::1]:445", "192.0.2.1:445"];
         assert_eq!(
-            ask("box.example", Ok(answer)).await.unwrap(),
+            resolve_with("box.example", Ok(resolved)).await.unwrap(),
             ["[2001:db8::2]:445", "[2001:db8::1]:445", "192.0.2.1:445"]
         );
     }
 
     #[tokio::test]
     async fn unknown_name_and_empty_result_fail_as_not_resolved() {
-        for answer in [Err(io::ErrorKind::NotFound), Ok(vec![])] {
-            let fault = ask("box.invalid", answer).await.unwrap_err();
+        for resolved in [Err(io::ErrorKind::NotFound), Ok(vec![])] {
+            let fault = resolve_with("box.invalid", resolved).await.unwrap_err();
             assert_eq!(fault.reason, Reason::ShareNameNotResolved);
             assert!(fault.message.contains("box.invalid"), "{fault}");
         }
@@ -118,8 +118,8 @@ mod tests {
 
     #[test]
     fn system_resolver_resolves_localhost() {
-        let found = SystemResolver.resolve("localhost", 445).unwrap();
-        assert!(found.iter().all(|address| address.ip().is_loopback() && address.port() == 445));
-        assert!(!found.is_empty());
+        let result = SystemResolver.resolve("localhost", 445).unwrap();
+        assert!(result.iter().all(|address| address.ip().is_loopback() && address.port() == 445));
+        assert!(!result.is_empty());
     }
 }

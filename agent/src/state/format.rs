@@ -15,8 +15,8 @@ use std::time::Duration;
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 
-use crate::fault::{Fault, SUDO};
-use crate::files::{FileError, put};
+use crate::fault::{Fault, SUDO_REMEDY};
+use crate::files::{FileError, write_atomic};
 
 /// The state format that this build reads and writes.
 pub const VERSION: u64 = 1;
@@ -42,7 +42,7 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
         Err(err) if matches!(err.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => return Ok(()),
         Err(err) => {
             let fault = Fault::new(Reason::StateDir, format!("cannot read {}: {err}", path.display()));
-            return Err(if err.kind() == ErrorKind::PermissionDenied { fault.advise(SUDO) } else { fault });
+            return Err(if err.kind() == ErrorKind::PermissionDenied { fault.with_remedy(SUDO_REMEDY) } else { fault });
         }
     };
     let document: Value = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -65,10 +65,10 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
 pub fn record(state_dir: &Path) -> Result<(), FileError> {
     let path = path(state_dir);
     let text = json!({VERSION_KEY: VERSION}).to_string();
-    if std::fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
+    if std::fs::read(&path).is_ok_and(|existing| existing == text.as_bytes()) {
         return Ok(());
     }
-    put(&path, text.as_bytes(), 0o600)
+    write_atomic(&path, text.as_bytes(), 0o600)
 }
 
 /// Runs `binary check-state` to find out whether another agent binary can read the state in `state_dir`.
@@ -90,9 +90,9 @@ pub async fn check_with(binary: &Path, state_dir: &Path) -> Result<(), Fault> {
         Err(_) => format!("check-state timed out after {} s", CHECK_TIMEOUT.as_secs()),
     };
     let message = format!("{} cannot read the state in {} ({cause})", binary.display(), state_dir.display());
-    let advice =
+    let remedy =
         format!("upgrade to a forest-agent that reads state format {VERSION}; the current agent keeps running");
-    Err(Fault::new(Reason::StateFormat, message).advise(advice))
+    Err(Fault::new(Reason::StateFormat, message).with_remedy(remedy))
 }
 
 #[cfg(test)]

@@ -5,42 +5,42 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::fault::Fault;
-use crate::network::choice::Choice;
-use crate::network::home::Home;
-use crate::network::senders::senders;
-use crate::network::{Network, kernel};
-use crate::node::{Fact, Place, Seen};
-use crate::settings::{AddressChoice, Settings};
-use crate::steps::{Look, Looked, Step};
+use crate::network::choice::SelectedAddress;
+use crate::network::home::StickyAddress;
+use crate::network::senders::source_addresses;
+use crate::network::{HostNetwork, kernel};
+use crate::node::{StateUpdate, NodeAddresses, ObservedState};
+use crate::settings::{AddressSetting, AgentSettings};
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 /// Time after boot during which addresses may still appear, one address family after another.
-const STARTING: Duration = Duration::from_secs(120);
+const BOOT_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Takes the address from the settings or from this machine's interfaces.
 #[derive(Debug, Clone)]
 pub struct AddressStep {
-    settings: Arc<Settings>,
-    home: Arc<Mutex<Home>>,
+    settings: Arc<AgentSettings>,
+    selector: Arc<Mutex<StickyAddress>>,
 }
 
 impl AddressStep {
     /// Creates the step. It prefers the address in this node's entry in `cached_registry`, if there is one.
-    pub fn new(settings: &Arc<Settings>, known: Option<&Registry>) -> Self {
-        let home = Home::at(known.and_then(|known| known_by(settings, known)));
-        Self { settings: Arc::clone(settings), home: Arc::new(Mutex::new(home)) }
+    pub fn new(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
+        let selector = StickyAddress::new(cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)));
+        Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
     /// Creates the step for a command that checks only once.
-    pub fn seen_once(settings: &Arc<Settings>, known: Option<&Registry>) -> Self {
-        let home = Home::seen_once(known.and_then(|known| known_by(settings, known)));
-        Self { settings: Arc::clone(settings), home: Arc::new(Mutex::new(home)) }
+    pub fn one_shot(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
+        let selector = StickyAddress::one_shot(cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)));
+        Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
     /// Returns the node's current addresses, given the peers in `registry`, and a human-readable reason for the choice.
@@ -48,84 +48,84 @@ impl AddressStep {
     /// # Errors
     /// Fails with `address_none` if the kernel cannot be queried or no address is usable. The message lists the
     /// rejected addresses.
-    pub fn find(&self, registry: Option<&Registry>) -> Result<(Place, String), Fault> {
-        let peers = registry.map(|registry| peers(&self.settings, registry)).unwrap_or_default();
+    pub fn resolve(&self, registry: Option<&Registry>) -> Result<(NodeAddresses, String), Fault> {
+        let peers = registry.map(|registry| peer_ips(&self.settings, registry)).unwrap_or_default();
         match self.settings.address {
-            AddressChoice::Given(address) => Ok(given(address, peers)),
-            AddressChoice::Auto => {
-                let network = kernel::network(peers).map_err(|err| unasked(&err))?;
-                let mut home = self.home.lock().unwrap_or_else(PoisonError::into_inner);
-                let choice = home.settle(&network, Instant::now(), is_starting()).map_err(|unfit| {
+            AddressSetting::Explicit(address) => Ok(use_configured_address(address, peers)),
+            AddressSetting::Auto => {
+                let network = kernel::query_network(peers).map_err(|err| netlink_fault(&err))?;
+                let mut selector = self.selector.lock().unwrap_or_else(PoisonError::into_inner);
+                let choice = selector.select(&network, Instant::now(), is_host_booting()).map_err(|rejected| {
                     let message = format!(
                         "`address: auto` found no address reachable by other hosts; rejected addresses: \
-                         {unfit}"
+                         {rejected}"
                     );
                     Fault::new(Reason::AddressNone, message)
                 })?;
-                Ok(placed(&network, choice))
+                Ok(to_node_addresses(&network, choice))
             }
         }
     }
 }
 
-fn placed(network: &Network, Choice { address, why }: Choice) -> (Place, String) {
-    (Place { address, sends_from: senders(network, address).into() }, why)
+fn to_node_addresses(network: &HostNetwork, SelectedAddress { address, explanation }: SelectedAddress) -> (NodeAddresses, String) {
+    (NodeAddresses { address, source_addresses: source_addresses(network, address).into() }, explanation)
 }
 
 /// Uses the configured address, even if the kernel cannot be queried or no interface has that address.
-fn given(address: Address, peers: Vec<IpAddr>) -> (Place, String) {
-    let why = format!("{address}: set in agent.yaml");
-    match kernel::network(peers) {
+fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddresses, String) {
+    let explanation = format!("{address}: set in agent.yaml");
+    match kernel::query_network(peers) {
         Ok(network) => {
             // All of 127.0.0.0/8 is local, whichever addresses the interfaces have.
-            let is_here = address.ip().is_loopback() || network.has(address);
-            let elsewhere = if is_here { "" } else { ", but not assigned to any local interface" };
-            placed(&network, Choice { address, why: why + elsewhere })
+            let is_local = address.ip().is_loopback() || network.has_address(address);
+            let warning = if is_local { "" } else { ", but not assigned to any local interface" };
+            to_node_addresses(&network, SelectedAddress { address, explanation: explanation + warning })
         }
         Err(err) => {
-            tracing::debug!("{}", unasked(&err));
-            (Place { address, sends_from: Arc::default() }, why)
+            tracing::debug!("{}", netlink_fault(&err));
+            (NodeAddresses { address, source_addresses: Arc::default() }, explanation)
         }
     }
 }
 
-fn unasked(err: &std::io::Error) -> Fault {
+fn netlink_fault(err: &std::io::Error) -> Fault {
     let message = format!("failed to list this machine's addresses over netlink: {err}");
     Fault::new(Reason::AddressNone, message)
-        .advise("allow the agent to open AF_NETLINK sockets, as the default systemd unit does, or set \
+        .with_remedy("allow the agent to open AF_NETLINK sockets, as the default systemd unit does, or set \
              `address` in agent.yaml")
 }
 
 /// Returns the IP addresses of the other nodes.
-fn peers(settings: &Settings, registry: &Registry) -> Vec<IpAddr> {
-    let others = registry.followed(&settings.forest, &settings.node).others;
+fn peer_ips(settings: &AgentSettings, registry: &Registry) -> Vec<IpAddr> {
+    let others = registry.peer_set(&settings.forest, &settings.node).peers;
     others.iter().map(|node| node.address.ip()).collect()
 }
 
 /// Returns the address in this node's registry entry, unless another instance wrote that entry.
-fn known_by(settings: &Settings, registry: &Registry) -> Option<Address> {
+fn registered_address(settings: &AgentSettings, registry: &Registry) -> Option<NodeAddress> {
     let entries = registry.entries(&settings.forest);
-    let own = entries.iter().find(|entry| entry.id == settings.node.as_str())?;
-    let instance = super::instance(&settings.state_dir);
-    own.instance().is_none_or(|found| found == instance).then(|| own.address())?
+    let own_entry = entries.iter().find(|entry| entry.id == settings.node.as_str())?;
+    let instance = super::instance_digest(&settings.state_dir);
+    own_entry.instance().is_none_or(|entry_instance| entry_instance == instance).then(|| own_entry.address())?
 }
 
-fn is_starting() -> bool {
+fn is_host_booting() -> bool {
     let uptime = u64::try_from(rustix::system::sysinfo().uptime).unwrap_or(u64::MAX);
-    Duration::from_secs(uptime) < STARTING
+    Duration::from_secs(uptime) < BOOT_SETTLE_TIMEOUT
 }
 
 impl Step for AddressStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
-        let registry = seen.registry.as_ref().map(|read| &read.registry);
-        let looked = match self.find(registry) {
-            Ok((place, why)) => Looked::with(Ok(Look::Stands(why)), vec![Fact::Address(place)]),
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
+        let outcome = match self.resolve(registry) {
+            Ok((addresses, explanation)) => CheckOutcome::new(Ok(StepCheck::InSync(explanation)), vec![StateUpdate::Address(addresses)]),
             Err(fault) => Err(fault).into(),
         };
-        std::future::ready(looked).boxed()
+        std::future::ready(outcome).boxed()
     }
 
-    fn act(&self, _seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         std::future::ready(Ok(String::new())).boxed()
     }
 }

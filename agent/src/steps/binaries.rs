@@ -6,46 +6,46 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use forest_core::reason::Reason;
-use forest_core::registry::beneath::open_named;
+use forest_core::registry::beneath::open_configured;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::disk::off_thread;
+use super::disk::run_blocking;
 use super::files::EngineFiles;
 
-use crate::engine::binary::Inspector;
-use crate::engine::download::{Bounds, copy, fetch_http, file_path};
-use crate::fault::{Fault, chain};
-use crate::files::{FileIdentity, identity};
-use crate::node::{Fact, Seen};
-use crate::settings::{Download, Settings};
-use crate::share::lane::Lane;
-use crate::steps::{Look, Looked, Step};
+use crate::engine::binary::BinaryInspector;
+use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
+use crate::fault::{Fault, format_chain};
+use crate::files::{FileIdentity, file_identity};
+use crate::node::{StateUpdate, ObservedState};
+use crate::settings::{DownloadSource, AgentSettings};
+use crate::share::lane::IoWorker;
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 /// Timeout for copying a file. It is long because the source may be on the share.
-const COPY: Duration = Duration::from_secs(240);
+const COPY_TIMEOUT: Duration = Duration::from_secs(240);
 
 #[derive(Clone)]
 pub struct BinariesStep {
     binary: PathBuf,
-    download: Option<Download>,
+    download: Option<DownloadSource>,
     /// The share's mount point, if the download source is on the share.
     share: Option<PathBuf>,
     /// The engine's files. `None` when this step fetches another binary, such as the witness's.
     files: Option<EngineFiles>,
-    inspector: Arc<Mutex<Inspector>>,
-    copies: Arc<Lane>,
+    inspector: Arc<Mutex<BinaryInspector>>,
+    copy_worker: Arc<IoWorker>,
 }
 
 impl BinariesStep {
-    pub fn new(settings: &Settings) -> Self {
+    pub fn new(settings: &AgentSettings) -> Self {
         let engine = &settings.engine;
         let files = EngineFiles::new(settings);
-        Self { files: Some(files), ..Self::of(settings, engine.binary.clone(), engine.download.clone()) }
+        Self { files: Some(files), ..Self::for_binary(settings, engine.binary.clone(), engine.download.clone()) }
     }
 
     /// Creates the step for the executable at `binary`, which is fetched from `download` if that is given.
-    pub fn of(settings: &Settings, binary: PathBuf, download: Option<Download>) -> Self {
+    pub fn for_binary(settings: &AgentSettings, binary: PathBuf, download: Option<DownloadSource>) -> Self {
         let source = download.as_ref().and_then(|download| file_path(&download.url));
         let on_share =
             |mountpoint: &PathBuf| source.as_ref().is_some_and(|source| source.starts_with(mountpoint));
@@ -56,70 +56,70 @@ impl BinariesStep {
             share,
             files: None,
             inspector: Arc::default(),
-            copies: Arc::new(Lane::new("binary-copy")),
+            copy_worker: Arc::new(IoWorker::new("binary-copy")),
         }
     }
 
     /// Makes the step assume that the share is mounted, for a dry run.
-    pub fn once_mounted(self) -> Self {
-        Self { share: None, files: self.files.map(EngineFiles::once_mounted), ..self }
+    pub fn assume_share_mounted(self) -> Self {
+        Self { share: None, files: self.files.map(EngineFiles::assume_share_mounted), ..self }
     }
 }
 
 impl BinariesStep {
-    fn is_there(&self) -> bool {
+    fn is_installed(&self) -> bool {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
         let mut inspector = self.inspector.lock().unwrap_or_else(PoisonError::into_inner);
-        inspector.look(&self.binary, sha256).fault(&self.binary).is_none()
+        inspector.inspect(&self.binary, sha256).fault(&self.binary).is_none()
     }
 
     /// Checks the binary and returns the result with the file's identity. Blocks while a changed file is hashed.
-    pub(super) fn compare(&self, seen: &Seen) -> (Result<Look, Fault>, Option<FileIdentity>) {
+    pub(super) fn compare(&self, observed: &ObservedState) -> (Result<StepCheck, Fault>, Option<FileIdentity>) {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
-        let state = self.inspector.lock().unwrap_or_else(PoisonError::into_inner).look(&self.binary, sha256);
-        let away = self.share.as_ref().filter(|_| seen.dir.is_none());
+        let state = self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
+        let unavailable_share = self.share.as_ref().filter(|_| observed.share_dir.is_none());
         let result = match state.fault(&self.binary) {
             None => {
-                let files = self.files.as_ref().map_or(Ok(None), |files| files.compare(seen.dir.is_some()));
-                files.map(|due| due.map_or(Look::Stands(self.binary.display().to_string()), Look::Differs))
+                let files = self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share_dir.is_some()));
+                files.map(|drift| drift.map_or(StepCheck::InSync(self.binary.display().to_string()), StepCheck::Drifted))
             }
-            Some(fault) if let Some(share) = away => Err(fault.advise(waits(share))),
+            Some(fault) if let Some(share) = unavailable_share => Err(fault.with_remedy(share_unavailable_remedy(share))),
             // Downloading the correct file fixes any problem with the existing one.
-            Some(fault) if self.download.is_some() => Ok(Look::Differs(fault)),
+            Some(fault) if self.download.is_some() => Ok(StepCheck::Drifted(fault)),
             Some(fault) => Err(fault),
         };
-        (result, identity(&self.binary))
+        (result, file_identity(&self.binary))
     }
 }
 
 impl Step for BinariesStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
         async move {
-            let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&seen)).await {
-                Ok(compared) => compared,
+            let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&observed)).await {
+                Ok(comparison) => comparison,
                 Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
             };
-            Looked::with(result, identity.map(Fact::Binary).into_iter().collect())
+            CheckOutcome::new(result, identity.map(StateUpdate::Binary).into_iter().collect())
         }
         .boxed()
     }
 
-    fn act(&self, _seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         let step = self.clone();
         async move {
-            let looked = step.clone();
-            let (is_there, download) = off_thread(move || Ok((looked.is_there(), looked.download))).await?;
-            match (is_there, download, step.files) {
+            let blocking_step = step.clone();
+            let (is_installed, download) = run_blocking(move || Ok((blocking_step.is_installed(), blocking_step.download))).await?;
+            match (is_installed, download, step.files) {
                 (false, Some(download), _) => {
-                    fetch(&step.copies, download, step.binary.clone()).await?;
+                    download_binary(&step.copy_worker, download, step.binary.clone()).await?;
                     Ok(format!("downloaded {}", step.binary.display()))
                 }
                 (true, _, Some(files)) => {
-                    let done = format!("copied the engine's files to {}", files.dir().display());
-                    let copied = step.copies.run("copying the engine's files", COPY, move || files.make_so());
-                    copied.await.map_err(|err| Fault::new(Reason::EngineFiles, chain(&err)))??;
-                    Ok(done)
+                    let summary = format!("copied the engine's files to {}", files.dir().display());
+                    let copy_result = step.copy_worker.run("copying the engine's files", COPY_TIMEOUT, move || files.sync());
+                    copy_result.await.map_err(|err| Fault::new(Reason::EngineFiles, format_chain(&err)))??;
+                    Ok(summary)
                 }
                 _ => Ok("nothing to download".to_owned()),
             }
@@ -128,26 +128,26 @@ impl Step for BinariesStep {
     }
 }
 
-async fn fetch(copies: &Lane, download: Download, binary: PathBuf) -> Result<(), Fault> {
+async fn download_binary(copy_worker: &IoWorker, download: DownloadSource, binary: PathBuf) -> Result<(), Fault> {
     let Some(source) = file_path(&download.url) else {
-        return fetch_http(&download, &binary, Bounds::default()).await;
+        return fetch_http(&download, &binary, DownloadLimits::default()).await;
     };
-    let what = format!("copying {}", source.display());
-    let copied = copies.run(&what, COPY, move || copy_file(&source, &download, &binary)).await;
-    copied.map_err(|err| Fault::new(Reason::DownloadFailed, chain(&err)))?
+    let operation = format!("copying {}", source.display());
+    let copy_result = copy_worker.run(&operation, COPY_TIMEOUT, move || copy_file(&source, &download, &binary)).await;
+    copy_result.map_err(|err| Fault::new(Reason::DownloadFailed, format_chain(&err)))?
 }
 
 /// Returns the remedy for an unavailable share. No download is attempted then, because its failure would delay the next
 /// attempt.
-fn waits(share: &Path) -> String {
+fn share_unavailable_remedy(share: &Path) -> String {
     format!("restore the share at {}, because the binary is downloaded from it", share.display())
 }
 
-fn copy_file(source: &Path, download: &Download, target: &Path) -> Result<(), Fault> {
-    let mut file = open_named(source).map_err(|err| {
+fn copy_file(source: &Path, download: &DownloadSource, target: &Path) -> Result<(), Fault> {
+    let mut file = open_configured(source).map_err(|err| {
         Fault::new(Reason::DownloadFailed, format!("failed to open {}: {err}", source.display()))
     })?;
-    copy(&mut file, download, target, Bounds::default())
+    copy(&mut file, download, target, DownloadLimits::default())
 }
 
 #[cfg(test)]
@@ -155,29 +155,29 @@ mod tests {
     use super::*;
     use crate::share::ShareDir;
 
-    fn step(url: &str) -> BinariesStep {
+    fn binaries_step(url: &str) -> BinariesStep {
         let text = format!(
             "{{forest_id: f, node_id: n, share: {{source: //h/s, username: u}}, \
              engine: {{binary: /no/such/engine, download: {{url: '{url}', sha256: '{}'}}}}}}",
             "0".repeat(64)
         );
-        BinariesStep::new(&Settings::parse(&text, Path::new("agent.yaml")).unwrap())
+        BinariesStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap())
     }
 
     #[tokio::test]
     async fn download_from_the_share_waits_until_the_share_is_mounted() {
-        let away = Seen::default();
+        let without_share = ObservedState::default();
         let dir = tempfile::tempdir().unwrap();
-        let there = Seen { dir: Some(Arc::new(ShareDir::plain(dir.path()).unwrap())), ..Seen::default() };
-        let on_share = || step("file:///mnt/forest/bin/nats-server");
-        let fault = on_share().look(away.clone()).await.result.unwrap_err();
+        let with_share = ObservedState { share_dir: Some(Arc::new(ShareDir::open_local(dir.path()).unwrap())), ..ObservedState::default() };
+        let on_share = || binaries_step("file:///mnt/forest/bin/nats-server");
+        let fault = on_share().check(without_share.clone()).await.result.unwrap_err();
         assert!(fault.remedy().contains("/mnt/forest"), "{fault}");
-        assert!(matches!(on_share().look(there).await.result, Ok(Look::Differs(_))));
-        assert!(matches!(on_share().once_mounted().look(away.clone()).await.result, Ok(Look::Differs(_))));
-        for elsewhere in ["https://x.example/nats-server", "file:///mnt/forest2/nats-server"] {
+        assert!(matches!(on_share().check(with_share).await.result, Ok(StepCheck::Drifted(_))));
+        assert!(matches!(on_share().assume_share_mounted().check(without_share.clone()).await.result, Ok(StepCheck::Drifted(_))));
+        for other_url in ["https://x.example/nats-server", "file:///mnt/forest2/nats-server"] {
             assert!(
-                matches!(step(elsewhere).look(away.clone()).await.result, Ok(Look::Differs(_))),
-                "{elsewhere}"
+                matches!(binaries_step(other_url).check(without_share.clone()).await.result, Ok(StepCheck::Drifted(_))),
+                "{other_url}"
             );
         }
     }

@@ -8,24 +8,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::disk::off_thread;
-use super::secrets::SecretsKeeper;
-use super::server::ServerProgram;
-use crate::child::Want;
-use crate::cluster::marker::MarkerFile;
-use crate::engine::behind::BehindFile;
-use crate::engine::certificate::Certificates;
+use super::disk::run_blocking;
+use super::secrets::SecretsStore;
+use super::server::AuxiliaryServerBinary;
+use crate::child::DesiredRun;
+use crate::cluster::marker::JoinMarkerFile;
+use crate::engine::behind::PendingRoutesFile;
+use crate::engine::certificate::CertificateManager;
 use crate::engine::encrypted::routes_use_tls;
-use crate::engine::plain::Inside;
-use crate::engine::program::Versions;
-use crate::engine::restart::RestartFile;
-use crate::engine::writer::Written;
+use crate::engine::plain::EmbeddedVersion;
+use crate::engine::program::VersionCache;
+use crate::engine::restart::RestartRequestFile;
+use crate::engine::writer::DowngradeGuard;
 use crate::fault::Fault;
-use crate::node::{ChildName, Fact, Seen, Wants};
-use crate::settings::{EngineKind, Settings};
-use crate::steps::{Look, Looked, Step, Verdict};
-use decide::{Memory, Next, Note, decide};
-use wanted::Wanted;
+use crate::node::{ChildName, StateUpdate, ObservedState, DesiredRunSender};
+use crate::settings::{EngineKind, AgentSettings};
+use crate::steps::{StepCheck, CheckOutcome, Step, Decision};
+use decide::{EngineStepState, EngineAction, EngineStateUpdate, decide};
+use wanted::DesiredEngine;
 
 mod act;
 mod decide;
@@ -38,108 +38,108 @@ mod wanted;
 /// The `engine` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct EngineStep {
-    settings: Arc<Settings>,
+    settings: Arc<AgentSettings>,
     /// The binary of NimsForest's standby server, or of the witness if the engine is a nats-server.
-    server: ServerProgram,
-    inside: Inside,
-    keeper: SecretsKeeper,
-    certificates: Certificates,
-    wants: Wants,
-    written: Written,
-    versions: Versions,
-    memory: Arc<Mutex<Memory>>,
+    server_binary: AuxiliaryServerBinary,
+    embedded_version: EmbeddedVersion,
+    secrets_store: SecretsStore,
+    certificates: CertificateManager,
+    supervisor_tx: DesiredRunSender,
+    downgrade_guard: DowngradeGuard,
+    versions: VersionCache,
+    state: Arc<Mutex<EngineStepState>>,
 }
 
 impl EngineStep {
     pub fn new(
-        settings: Arc<Settings>,
-        server: ServerProgram,
-        (keeper, certificates): (SecretsKeeper, Certificates),
-        wants: Wants,
-        versions: &Versions,
+        settings: Arc<AgentSettings>,
+        server_binary: AuxiliaryServerBinary,
+        (secrets_store, certificates): (SecretsStore, CertificateManager),
+        supervisor_tx: DesiredRunSender,
+        versions: &VersionCache,
     ) -> Self {
-        let written = Written::by_engine(&settings, versions);
-        let inside = Inside::new(&settings, versions);
+        let downgrade_guard = DowngradeGuard::for_engine(&settings, versions);
+        let embedded_version = EmbeddedVersion::new(&settings, versions);
         let versions = versions.clone();
         Self {
             settings,
-            server,
-            inside,
-            keeper,
+            server_binary,
+            embedded_version,
+            secrets_store,
             certificates,
-            wants,
-            written,
+            supervisor_tx,
+            downgrade_guard,
             versions,
-            memory: Arc::default(),
+            state: Arc::default(),
         }
     }
 
-    fn memory(&self) -> MutexGuard<'_, Memory> {
-        self.memory.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, EngineStepState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn want(&self, want: Want) {
+    fn request_run(&self, request: DesiredRun) {
         // Sending fails only while the agent is shutting down.
-        let _ = self.wants.send((ChildName::Engine, want));
+        let _ = self.supervisor_tx.send((ChildName::Engine, request));
     }
 
     /// Returns the desired state, the decision and the facts to persist. Blocks, but writes nothing.
     fn compare(
         &self,
-        seen: &Seen,
-        displaced: Option<Fault>,
-    ) -> Result<(Wanted, Verdict<Next>, Vec<Note>), Fault> {
-        let wanted = displaced.map_or_else(|| self.wanted(seen), |fault| Ok(Wanted::Displaced(fault)))?;
-        let inputs = self.found(seen, &wanted)?;
-        let (verdict, notes) = decide(&inputs, &wanted, &mut self.memory());
-        Ok((wanted, verdict, notes))
+        observed: &ObservedState,
+        id_conflict: Option<Fault>,
+    ) -> Result<(DesiredEngine, Decision<EngineAction>, Vec<EngineStateUpdate>), Fault> {
+        let desired = id_conflict.map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
+        let inputs = self.collect_inputs(observed, &desired)?;
+        let (decision, updates) = decide(&inputs, &desired, &mut self.state());
+        Ok((desired, decision, updates))
     }
 
-    async fn looked(self, seen: Seen) -> Looked {
-        let displaced = self.keeper.displaced(&seen).await;
-        let (step, known) = (self.clone(), seen.clone());
-        let compared = off_thread(move || {
+    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let comparison = run_blocking(move || {
             // Read this first, because the next configuration does not apply to the running server yet.
-            let encrypts = known.engine.pid.map(|_| routes_use_tls(&step.settings));
-            Ok((encrypts, step.compare(&known, displaced)))
+            let routes_encrypted = snapshot.engine.pid.map(|_| routes_use_tls(&step.settings));
+            Ok((routes_encrypted, step.compare(&snapshot, id_conflict)))
         })
         .await;
-        let (encrypts, compared) = compared.unwrap_or_else(|fault| (None, Err(fault)));
-        let (result, notes) = compared
-            .map_or_else(|fault| (Err(fault), Vec::new()), |(_, verdict, notes)| (verdict.into(), notes));
-        let answers = seen.engine.pid.is_some() && seen.view.answers == seen.engine.pid;
-        let has_read = answers && matches!(result, Ok(Look::Stands(_)));
-        let carried = has_read.then(|| seen.progress()).flatten();
-        let certificate = Fact::Certificate(self.certificates.report());
-        let facts = vec![Fact::Carried(ChildName::Engine, carried), Fact::Encrypts(encrypts), certificate];
-        let looked = Looked::with(result, facts);
-        looked.noting(move || notes.into_iter().try_for_each(|note| self.note(note)).map(|()| Vec::new()))
+        let (routes_encrypted, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
+        let (result, updates) = comparison
+            .map_or_else(|fault| (Err(fault), Vec::new()), |(_, decision, updates)| (decision.into(), updates));
+        let is_responding = observed.engine.pid.is_some() && observed.view.responding_pid == observed.engine.pid;
+        let is_config_loaded = is_responding && matches!(result, Ok(StepCheck::InSync(_)));
+        let rotation_progress = is_config_loaded.then(|| observed.rotation_progress()).flatten();
+        let certificate = StateUpdate::Certificate(self.certificates.report());
+        let facts = vec![StateUpdate::RotationApplied(ChildName::Engine, rotation_progress), StateUpdate::RoutesEncrypted(routes_encrypted), certificate];
+        let outcome = CheckOutcome::new(result, facts);
+        outcome.with_persist(move || updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new()))
     }
 
     /// Persists a fact for later runs of the agent.
-    fn note(&self, note: Note) -> Result<(), Fault> {
+    fn persist(&self, update: EngineStateUpdate) -> Result<(), Fault> {
         let settings = &*self.settings;
-        match note {
-            Note::Limits(limits) => limits.freeze(settings),
-            Note::Certificate => self.certificates.keep(),
-            Note::Phase(founding, phase) => MarkerFile::new(settings).note(&founding, phase),
-            Note::Started(pid, started) => started.note(pid),
-            Note::Behind(pid, config) => BehindFile::new(settings).note(pid, &config),
-            Note::Restarted => RestartFile::new(settings).remove(),
-            Note::Version(version, kind) => {
-                self.written.runs(version)?;
-                if kind == EngineKind::Nimsforest { self.inside.heard(version) } else { Ok(()) }
+        match update {
+            EngineStateUpdate::Limits(limits) => limits.persist_if_absent(settings),
+            EngineStateUpdate::Certificate => self.certificates.persist(),
+            EngineStateUpdate::JoinPhase(bootstrap_id, phase) => JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase),
+            EngineStateUpdate::LaunchDigest(pid, digest) => digest.record(pid),
+            EngineStateUpdate::PendingRoutes(pid, config) => PendingRoutesFile::new(settings).record(pid, &config),
+            EngineStateUpdate::RestartCompleted => RestartRequestFile::new(settings).remove(),
+            EngineStateUpdate::Version(version, kind) => {
+                self.downgrade_guard.record_running(version)?;
+                if kind == EngineKind::Nimsforest { self.embedded_version.record_reported(version) } else { Ok(()) }
             }
         }
     }
 }
 
 impl Step for EngineStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
-        self.clone().looked(seen).boxed()
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        self.clone().run_check(observed).boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().make_so(seen).boxed()
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
     }
 }

@@ -4,112 +4,112 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forest_core::address::Address;
+use forest_core::address::NodeAddress;
 use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
 use crate::fault::Fault;
-use crate::firewall::keeper::Keeper;
-use crate::firewall::policy::Policy;
-use crate::firewall::tools::Tools;
-use crate::node::{Fact, Seen};
-use crate::settings::Settings;
-use crate::steps::{Look, Looked, Step};
+use crate::firewall::keeper::FirewallSync;
+use crate::firewall::policy::FirewallPolicy;
+use crate::firewall::tools::FirewallTools;
+use crate::node::{StateUpdate, ObservedState};
+use crate::settings::AgentSettings;
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 #[derive(Clone)]
 pub struct FirewallStep {
-    settings: Arc<Settings>,
-    keeper: Keeper,
+    settings: Arc<AgentSettings>,
+    sync: FirewallSync,
     /// Set once the agent's rules are known to be absent. Only this step adds them, so no further check is needed.
-    cleared: Arc<AtomicBool>,
+    rules_absent: Arc<AtomicBool>,
 }
 
 /// The desired firewall state.
-enum Wanted {
-    Rules(Policy),
+enum DesiredFirewall {
+    Rules(FirewallPolicy),
     /// The agent should have no rules, for this reason.
-    Nothing(&'static str),
+    NoRules(&'static str),
 }
 
 impl FirewallStep {
-    pub fn new(settings: Arc<Settings>, tools: Arc<dyn Tools>) -> Self {
-        let keeper = keeper(&settings, tools);
-        Self { settings, keeper, cleared: Arc::default() }
+    pub fn new(settings: Arc<AgentSettings>, tools: Arc<dyn FirewallTools>) -> Self {
+        let sync = firewall_sync(&settings, tools);
+        Self { settings, sync, rules_absent: Arc::default() }
     }
 
-    fn wanted(&self, seen: &Seen) -> Wanted {
+    fn desired_state(&self, observed: &ObservedState) -> DesiredFirewall {
         if !self.settings.firewall.manage {
-            return Wanted::Nothing("not managed: firewall.manage is false");
+            return DesiredFirewall::NoRules("not managed: firewall.manage is false");
         }
-        if seen.removed.is_some() {
-            return Wanted::Nothing("no rules needed: the node was removed from the forest");
+        if observed.removed_at.is_some() {
+            return DesiredFirewall::NoRules("no rules needed: the node was removed from the forest");
         }
-        let registry = seen.registry.as_ref().map(|read| &read.registry);
-        let policy = Policy::of(&self.settings, registry, seen.client_port);
-        let clients = seen.secrets.as_ref().map(|read| read.secrets.clients());
-        Wanted::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
-            Some(clients) => policy.with_front(self.settings.front_listen(), clients.from.as_deref()),
+        let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
+        let policy = FirewallPolicy::for_node(&self.settings, registry, observed.client_port);
+        let clients = observed.secrets.as_ref().map(|last_read| last_read.secrets.clients());
+        DesiredFirewall::Rules(match clients.filter(|clients| !clients.users.is_empty()) {
+            Some(clients) => policy.with_ingress(self.settings.ingress_listen(), clients.from.as_deref()),
             None => policy,
         })
     }
 
-    async fn compare(self, seen: Seen) -> Looked {
-        match self.wanted(&seen) {
-            Wanted::Rules(policy) => {
-                self.cleared.store(false, Ordering::Relaxed);
-                let own = seen.address.map(Address::ip);
-                self.compare_rules(&policy, own).await
+    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+        match self.desired_state(&observed) {
+            DesiredFirewall::Rules(policy) => {
+                self.rules_absent.store(false, Ordering::Relaxed);
+                let own_ip = observed.address.map(NodeAddress::ip);
+                self.check_rules(&policy, own_ip).await
             }
-            Wanted::Nothing(why) => {
-                Looked::with(self.compare_nothing(why).await, vec![Fact::FirewallRules(None)])
+            DesiredFirewall::NoRules(cause) => {
+                CheckOutcome::new(self.check_no_rules(cause).await, vec![StateUpdate::FirewallRules(None)])
             }
         }
     }
 
-    async fn compare_rules(&self, policy: &Policy, own: Option<IpAddr>) -> Looked {
-        let found = match self.keeper.compare(policy).await {
-            Ok(found) => found,
-            Err(fault) => return Looked::with(Err(fault), vec![Fact::FirewallRules(None)]),
+    async fn check_rules(&self, policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> CheckOutcome {
+        let comparison = match self.sync.compare(policy).await {
+            Ok(comparison) => comparison,
+            Err(fault) => return CheckOutcome::new(Err(fault), vec![StateUpdate::FirewallRules(None)]),
         };
-        let facts = vec![Fact::FirewallRules(u64::try_from(found.rules()).ok())];
-        if !found.stands() {
-            let fault = Fault::new(Reason::FirewallDiffers, found.changes(self.keeper.tag()));
+        let facts = vec![StateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];
+        if !comparison.is_in_sync() {
+            let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
-            let fault = fault.withhold(Reason::FirewallDiffers.meaning().trim());
-            return Looked::with(Ok(Look::Differs(fault)), facts);
+            let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
+            return CheckOutcome::new(Ok(StepCheck::Drifted(fault)), facts);
         }
-        let stands = format!("{} firewall rules installed as {}", found.rules(), self.keeper.tag());
-        let result = self.keeper.unblocked(policy, own).await;
-        Looked::with(result.map(|()| Look::Stands(stands)), facts)
+        let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
+        let result = self.sync.check_conflicts(policy, own_ip).await;
+        CheckOutcome::new(result.map(|()| StepCheck::InSync(status)), facts)
     }
 
-    async fn compare_nothing(&self, why: &str) -> Result<Look, Fault> {
-        let stands = || Ok(Look::Stands(why.to_owned()));
-        if self.cleared.load(Ordering::Relaxed) {
-            return stands();
+    async fn check_no_rules(&self, cause: &str) -> Result<StepCheck, Fault> {
+        let in_sync = || Ok(StepCheck::InSync(cause.to_owned()));
+        if self.rules_absent.load(Ordering::Relaxed) {
+            return in_sync();
         }
-        match self.keeper.is_there().await {
+        match self.sync.has_rules().await {
             Ok(true) => {
-                let message = format!("this node's firewall rules are still installed as {} ({why})", self.keeper.tag());
-                Ok(Look::Differs(Fault::new(Reason::FirewallDiffers, message)))
+                let message = format!("this node's firewall rules are still installed as {} ({cause})", self.sync.tag());
+                Ok(StepCheck::Drifted(Fault::new(Reason::FirewallDrifted, message)))
             }
             Ok(false) => {
-                self.cleared.store(true, Ordering::Relaxed);
-                stands()
+                self.rules_absent.store(true, Ordering::Relaxed);
+                in_sync()
             }
             // An agent that cannot read the firewall cannot have added rules either.
-            Err(fault) if is_out_of_reach(&fault) => stands(),
+            Err(fault) if is_firewall_inaccessible(&fault) => in_sync(),
             Err(fault) => Err(fault),
         }
     }
 
-    async fn make_so(self, seen: Seen) -> Result<String, Fault> {
-        match self.wanted(&seen) {
-            Wanted::Rules(policy) => self.keeper.enforce(&policy).await,
-            Wanted::Nothing(_) => {
-                self.keeper.take_out().await?;
-                Ok(format!("removed the firewall rules installed as {}", self.keeper.tag()))
+    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+        match self.desired_state(&observed) {
+            DesiredFirewall::Rules(policy) => self.sync.apply(&policy).await,
+            DesiredFirewall::NoRules(_) => {
+                self.sync.remove_rules().await?;
+                Ok(format!("removed the firewall rules installed as {}", self.sync.tag()))
             }
         }
     }
@@ -119,28 +119,28 @@ impl FirewallStep {
 ///
 /// This is for a node that leaves. A running agent removes its rules itself once it observes that the node was removed,
 /// and would restore them until then.
-pub async fn take_out(settings: &Settings, tools: Arc<dyn Tools>) -> Result<bool, Fault> {
-    match keeper(settings, tools).take_out().await {
-        Err(fault) if is_out_of_reach(&fault) && !settings.firewall.manage => Ok(false),
+pub async fn remove_rules(settings: &AgentSettings, tools: Arc<dyn FirewallTools>) -> Result<bool, Fault> {
+    match firewall_sync(settings, tools).remove_rules().await {
+        Err(fault) if is_firewall_inaccessible(&fault) && !settings.firewall.manage => Ok(false),
         result => result,
     }
 }
 
-fn keeper(settings: &Settings, tools: Arc<dyn Tools>) -> Keeper {
-    Keeper::new(&crate::firewall::tag(&super::instance(&settings.state_dir)), tools)
+fn firewall_sync(settings: &AgentSettings, tools: Arc<dyn FirewallTools>) -> FirewallSync {
+    FirewallSync::new(&crate::firewall::rule_tag(&super::instance_digest(&settings.state_dir)), tools)
 }
 
-fn is_out_of_reach(fault: &Fault) -> bool {
+fn is_firewall_inaccessible(fault: &Fault) -> bool {
     matches!(fault.reason, Reason::NftMissing | Reason::NftUnsupported | Reason::FirewallNotPermitted)
 }
 
 impl Step for FirewallStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
-        self.clone().compare(seen).boxed()
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        self.clone().run_check(observed).boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().make_so(seen).boxed()
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
     }
 }
 

@@ -6,372 +6,372 @@ use std::time::{Duration, Instant};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry;
-use forest_core::secrets::{Record, Secrets, Stage};
+use forest_core::secrets::{ClusterRecord, ClusterDocument, LeaveStage};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use tokio::sync::Mutex;
 
-use super::disk::off_thread;
-use super::registry::Registrar;
-use super::secrets::SecretsKeeper;
-use crate::cluster::leave::intent::{Intent, IntentFile, State};
-use crate::cluster::leave::machine::{Inputs, Next, Refusal, Wait, next};
-use crate::cluster::leave::mover::{Moved, Mover};
-use crate::cluster::machine::staying;
-use crate::cluster::marker::MarkerFile;
-use crate::cluster::own_store::OwnStore;
-use crate::cluster::situation::is_fresh;
+use super::disk::run_blocking;
+use super::registry::NodeRegistrar;
+use super::secrets::SecretsStore;
+use crate::cluster::leave::intent::{LeaveRequest, LeaveRequestFile, LeaveStatus};
+use crate::cluster::leave::machine::{LeaveInputs, LeaveAction, LeaveRefusal, LeaveWait, next_leave_action};
+use crate::cluster::leave::mover::{EvacuationProgress, Evacuator};
+use crate::cluster::machine::remaining_nodes;
+use crate::cluster::marker::JoinMarkerFile;
+use crate::cluster::own_store::StoreIdentity;
+use crate::cluster::situation::is_share_data_fresh;
 use crate::engine::store;
 use crate::fault::Fault;
-use crate::jetstream::client::Link;
-use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::removal::Remover;
+use crate::jetstream::client::CachedClient;
+use crate::jetstream::monitor::RequestError;
+use crate::jetstream::removal::PeerRemover;
 use crate::nimsforest::streams;
-use crate::node::{Seen, SysAt};
-use crate::settings::{EngineKind, Settings};
+use crate::node::{ObservedState, SystemEndpoint};
+use crate::settings::{EngineKind, AgentSettings};
 use crate::share::ShareDir;
-use crate::steps::{Look, Looked, Step};
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 /// Timeout for a request to the meta leader.
-const ORDER: Duration = Duration::from_secs(5);
+const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Time for which voters must be missing before a leave is refused. A newly started agent has not probed them yet, and
 /// an election may be in progress.
-const PATIENCE: Duration = Duration::from_secs(20);
+const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The `leave` step.
 #[derive(Clone)]
 pub struct LeaveStep {
-    settings: Arc<Settings>,
-    registrar: Registrar,
-    keeper: SecretsKeeper,
-    file: IntentFile,
-    link: Arc<Mutex<Link>>,
-    remover: Remover,
-    mover: Arc<Mutex<Mover>>,
+    settings: Arc<AgentSettings>,
+    registrar: NodeRegistrar,
+    secrets_store: SecretsStore,
+    request_file: LeaveRequestFile,
+    client: Arc<Mutex<CachedClient>>,
+    remover: PeerRemover,
+    evacuator: Arc<Mutex<Evacuator>>,
     /// The time since which too few voters would remain.
-    too_few: Arc<std::sync::Mutex<Option<Instant>>>,
+    quorum_short_since: Arc<std::sync::Mutex<Option<Instant>>>,
 }
 
 /// The pending work of this step.
-enum Due {
+enum PendingLeaveWork {
     Nothing(&'static str),
     /// The node has been removed as requested. Move its store aside and record the result.
-    Settle(Box<Intent>),
+    Finish(Box<LeaveRequest>),
     /// The node has been removed as requested, but its engine must stop first.
-    SettleLater,
+    FinishAfterEngineStops,
     /// Follow the leave plan, which is derived from the cluster record.
-    Go(Box<Go>),
+    FollowPlan(Box<PlannedLeaveAction>),
 }
 
 /// The next action and the inputs that it was derived from.
-struct Go {
-    next: Next,
-    intent: Option<Intent>,
-    record: Record,
+struct PlannedLeaveAction {
+    action: LeaveAction,
+    request: Option<LeaveRequest>,
+    record: ClusterRecord,
 }
 
 impl LeaveStep {
     /// Creates the step for this node.
     #[must_use]
-    pub fn new(settings: Arc<Settings>, registrar: Registrar, keeper: SecretsKeeper) -> Self {
-        let file = IntentFile::new(&settings);
-        let (link, too_few) = (Arc::default(), Arc::default());
+    pub fn new(settings: Arc<AgentSettings>, registrar: NodeRegistrar, secrets_store: SecretsStore) -> Self {
+        let request_file = LeaveRequestFile::new(&settings);
+        let (client, quorum_short_since) = (Arc::default(), Arc::default());
         let is_nimsforest = settings.engine.kind == EngineKind::Nimsforest;
-        let mover = Mover::beside(if is_nimsforest { &streams::KEPT } else { &[] });
-        let mover = Arc::new(Mutex::new(mover));
-        Self { settings, registrar, keeper, file, link, remover: Remover::default(), mover, too_few }
+        let evacuator = Evacuator::with_nimsforest_streams(if is_nimsforest { &streams::HOLDER_MANAGED_STREAMS } else { &[] });
+        let evacuator = Arc::new(Mutex::new(evacuator));
+        Self { settings, registrar, secrets_store, request_file, client, remover: PeerRemover::default(), evacuator, quorum_short_since }
     }
 
-    fn due(&self, seen: &Seen) -> Due {
-        let intent = self.file.read().filter(|intent| intent.state == State::Wanted);
-        if seen.removed.is_some() {
-            return match intent {
-                Some(intent) if seen.engine.pid.is_none() && seen.engine.stopped => {
-                    Due::Settle(Box::new(intent))
+    fn pending_work(&self, observed: &ObservedState) -> PendingLeaveWork {
+        let request = self.request_file.read().filter(|request| request.state == LeaveStatus::Requested);
+        if observed.removed_at.is_some() {
+            return match request {
+                Some(request) if observed.engine.pid.is_none() && observed.engine.stopped => {
+                    PendingLeaveWork::Finish(Box::new(request))
                 }
-                Some(_) => Due::SettleLater,
-                None => Due::Nothing("the node has left the forest"),
+                Some(_) => PendingLeaveWork::FinishAfterEngineStops,
+                None => PendingLeaveWork::Nothing("the node has left the forest"),
             };
         }
-        let record = seen.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
-        let (Some(record), Some(read)) = (record, &seen.registry) else {
-            return Due::Nothing("nothing to do: the registry or the cluster record has not been read yet");
+        let record = observed.secrets.as_ref().and_then(|last_read| last_read.secrets.record().cloned());
+        let (Some(record), Some(last_read)) = (record, &observed.registry) else {
+            return PendingLeaveWork::Nothing("nothing to do: the registry or the cluster record has not been read yet");
         };
-        let nodes = seen.followed().names();
-        let listed = record.leaving.as_ref().is_some_and(|leaving| {
+        let nodes = observed.peers().node_ids();
+        let is_listed = record.leaving.as_ref().is_some_and(|leaving| {
             let id = leaving.node.parse::<NodeId>();
-            let stands =
-                read.registry.entries(&self.settings.forest).iter().any(|entry| entry.id == leaving.node);
-            stands || id.is_ok_and(|id| read.registry.tombstone(&self.settings.forest, &id).is_none())
+            let has_entry =
+                last_read.registry.entries(&self.settings.forest).iter().any(|entry| entry.id == leaving.node);
+            has_entry || id.is_ok_and(|id| last_read.registry.tombstone(&self.settings.forest, &id).is_none())
         });
-        let inputs = Inputs {
-            me: self.settings.node.as_str(),
+        let inputs = LeaveInputs {
+            local_node: self.settings.node.as_str(),
             nodes: &nodes,
             record: &record,
-            fresh: is_fresh(&self.settings, seen),
-            wanted: intent.as_ref().map(|intent| intent.force),
-            group: seen.view.group.as_ref(),
-            engine_runs: seen.engine.active,
-            listed,
-            orders: (self.settings.engine.kind == EngineKind::Nimsforest)
-                .then(|| SysAt::of(&self.settings, seen).is_some()),
+            is_fresh: is_share_data_fresh(&self.settings, observed),
+            requested_force: request.as_ref().map(|request| request.force),
+            group: observed.view.meta_group.as_ref(),
+            engine_running: observed.engine.active,
+            is_registered: is_listed,
+            has_system_access: (self.settings.engine.kind == EngineKind::Nimsforest)
+                .then(|| SystemEndpoint::select(&self.settings, observed).is_some()),
         };
-        let mut too_few = self.too_few.lock().unwrap_or_else(PoisonError::into_inner);
-        let next = patiently(next(&inputs), &mut too_few, Instant::now());
-        Due::Go(Box::new(Go { next, intent, record }))
+        let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let action = defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
+        PendingLeaveWork::FollowPlan(Box::new(PlannedLeaveAction { action, request, record }))
     }
 
-    fn compare(&self, seen: &Seen) -> Result<Look, Fault> {
-        let (next, record) = match self.due(seen) {
-            Due::Nothing(why) => return Ok(Look::Stands(why.to_owned())),
-            Due::Settle(_) => {
-                return Ok(Look::Differs(leaving("the node has left the forest; its store has not been moved aside yet")));
+    fn compare(&self, observed: &ObservedState) -> Result<StepCheck, Fault> {
+        let (action, record) = match self.pending_work(observed) {
+            PendingLeaveWork::Nothing(cause) => return Ok(StepCheck::InSync(cause.to_owned())),
+            PendingLeaveWork::Finish(_) => {
+                return Ok(StepCheck::Drifted(leaving_fault("the node has left the forest; its store has not been moved aside yet")));
             }
-            Due::SettleLater => return Err(leaving("the node has left the forest; waiting for its engine to stop")),
-            Due::Go(go) => (go.next, go.record),
+            PendingLeaveWork::FinishAfterEngineStops => return Err(leaving_fault("the node has left the forest; waiting for its engine to stop")),
+            PendingLeaveWork::FollowPlan(planned) => (planned.action, planned.record),
         };
         let node =
             record.leaving.as_ref().map_or(self.settings.node.as_str(), |leaving| leaving.node.as_str());
-        match next {
-            Next::Nothing => Ok(Look::Stands(match &record.leaving {
+        match action {
+            LeaveAction::Nothing => Ok(StepCheck::InSync(match &record.leaving {
                 Some(leaving) => format!("{} is leaving the forest", leaving.node),
                 None => "no node is leaving the forest".to_owned(),
             })),
-            Next::Wait(wait) => Err(leaving(waits(&wait))),
-            Next::Refuse(refusal) => {
-                let (reason, message) = refused(&refusal, self.settings.node.as_str());
-                Ok(Look::Differs(Fault::new(reason, message)))
+            LeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            LeaveAction::Refuse(refusal) => {
+                let (reason, message) = describe_refusal(&refusal, self.settings.node.as_str());
+                Ok(StepCheck::Drifted(Fault::new(reason, message)))
             }
-            Next::Begin => Ok(Look::Differs(leaving("this node was asked to leave the forest"))),
-            Next::Move => Ok(Look::Differs(leaving("evacuating this node's streams to other nodes"))),
-            Next::NoteStopped => Ok(Look::Differs(leaving("the engine of the leaving node has stopped"))),
-            Next::RemovePeer(name) => {
-                Ok(Look::Differs(leaving(format!("peer-remove of {name} from the meta group is pending"))))
+            LeaveAction::Begin => Ok(StepCheck::Drifted(leaving_fault("this node was asked to leave the forest"))),
+            LeaveAction::Evacuate => Ok(StepCheck::Drifted(leaving_fault("evacuating this node's streams to other nodes"))),
+            LeaveAction::RecordStopped => Ok(StepCheck::Drifted(leaving_fault("the engine of the leaving node has stopped"))),
+            LeaveAction::PeerRemove(name) => {
+                Ok(StepCheck::Drifted(leaving_fault(format!("peer-remove of {name} from the meta group is pending"))))
             }
-            Next::Bury(_) => {
-                Ok(Look::Differs(leaving(format!("replacing the registry entry of {node} with a tombstone"))))
+            LeaveAction::WriteTombstone(_) => {
+                Ok(StepCheck::Drifted(leaving_fault(format!("replacing the registry entry of {node} with a tombstone"))))
             }
-            Next::Clear(_) => Ok(Look::Differs(leaving(format!("{node} has left; its leave record has not been cleared yet")))),
+            LeaveAction::ClearLeave(_) => Ok(StepCheck::Drifted(leaving_fault(format!("{node} has left; its leave record has not been cleared yet")))),
         }
     }
 
-    async fn make_so(self, seen: Seen) -> Result<String, Fault> {
-        let (step, known) = (self.clone(), seen.clone());
-        let due = off_thread(move || Ok(step.due(&known))).await?;
-        let (next, intent, record) = match due {
-            Due::Nothing(why) => return Ok(why.to_owned()),
-            Due::SettleLater => return Ok("waiting for the engine to stop".to_owned()),
-            Due::Settle(intent) => return off_thread(move || self.settle(*intent)).await,
-            Due::Go(go) => (go.next, go.intent, go.record),
+    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
+        let (action, request, record) = match work {
+            PendingLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
+            PendingLeaveWork::FinishAfterEngineStops => return Ok("waiting for the engine to stop".to_owned()),
+            PendingLeaveWork::Finish(request) => return run_blocking(move || self.finish_leave(*request)).await,
+            PendingLeaveWork::FollowPlan(planned) => (planned.action, planned.request, planned.record),
         };
         let node = self.settings.node.clone();
-        match next {
-            Next::Nothing => Ok("nothing to do".to_owned()),
-            Next::Wait(wait) => Err(leaving(waits(&wait))),
-            Next::Refuse(refusal) => self.refuse(&seen, intent, &record, &refusal).await,
-            Next::Begin => {
-                self.change(&seen, move |secrets| secrets.begin_leaving(&node, Timestamp::now())).await?;
+        match action {
+            LeaveAction::Nothing => Ok("nothing to do".to_owned()),
+            LeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
+            LeaveAction::Refuse(refusal) => self.refuse(&observed, request, &record, &refusal).await,
+            LeaveAction::Begin => {
+                self.update_secrets(&observed, move |secrets| secrets.begin_leave(&node, Timestamp::now())).await?;
                 Ok("recorded that this node is leaving".to_owned())
             }
-            Next::Move => self.empty(&seen, intent, &record).await,
-            Next::NoteStopped => {
-                self.change(&seen, move |secrets| secrets.advance_leaving(&node, Stage::Stopped)).await?;
+            LeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
+            LeaveAction::RecordStopped => {
+                self.update_secrets(&observed, move |secrets| secrets.advance_leave(&node, LeaveStage::Stopped)).await?;
                 Ok("recorded that this node's engine has stopped".to_owned())
             }
-            Next::RemovePeer(name) => {
-                let SysAt { at, sys, .. } = SysAt::of(&self.settings, &seen)
+            LeaveAction::PeerRemove(name) => {
+                let SystemEndpoint { address, credentials, .. } = SystemEndpoint::select(&self.settings, &observed)
                     .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system account requests"))?;
-                let failed = |err: Unanswered| Fault::new(Reason::Leaving, err.to_string());
-                let api = self.link.lock().await.to(at, Some(&sys), ORDER).await.map_err(failed)?;
-                let leader = seen.view.group.as_ref().map_or("", |group| &group.leader);
-                self.remover.remove(&api, &name, leader, ORDER).await.map_err(failed)?;
+                let to_fault = |err: RequestError| Fault::new(Reason::Leaving, err.to_string());
+                let client = self.client.lock().await.get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+                let leader = observed.view.meta_group.as_ref().map_or("", |group| &group.leader);
+                self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
                 Ok(format!("peer-removed {name} from the meta group"))
             }
-            Next::Bury(gone) => {
-                let (forest, id) = (self.settings.forest.clone(), node_id(&gone)?);
-                let take_out =
-                    move |registry: &_| registry::take_out(registry, &forest, &id, Timestamp::now());
-                self.registrar.change(dir(&seen)?, take_out).await?;
-                Ok(format!("removed {gone} from the registry"))
+            LeaveAction::WriteTombstone(departed) => {
+                let (forest, id) = (self.settings.forest.clone(), parse_node_id(&departed)?);
+                let remove_entry =
+                    move |registry: &_| registry::remove_node(registry, &forest, &id, Timestamp::now());
+                self.registrar.apply_change(share_dir(&observed)?, remove_entry).await?;
+                Ok(format!("removed {departed} from the registry"))
             }
-            Next::Clear(gone) => {
-                let id = node_id(&gone)?;
-                self.change(&seen, move |secrets| secrets.left(&id, &node)).await?;
-                Ok(format!("{gone} has left the forest"))
+            LeaveAction::ClearLeave(departed) => {
+                let id = parse_node_id(&departed)?;
+                self.update_secrets(&observed, move |secrets| secrets.finish_leave(&id, &node)).await?;
+                Ok(format!("{departed} has left the forest"))
             }
         }
     }
 
-    async fn change(
+    async fn update_secrets(
         &self,
-        seen: &Seen,
-        change: impl Fn(&Secrets) -> Option<Secrets> + Send + 'static,
+        observed: &ObservedState,
+        change: impl Fn(&ClusterDocument) -> Option<ClusterDocument> + Send + 'static,
     ) -> Result<(), Fault> {
-        self.keeper.update(dir(seen)?, move |secrets| Ok(change(secrets))).await.map(drop)
+        self.secrets_store.update(share_dir(observed)?, move |secrets| Ok(change(secrets))).await.map(drop)
     }
 
     async fn refuse(
         &self,
-        seen: &Seen,
-        intent: Option<Intent>,
-        record: &Record,
-        refusal: &Refusal,
+        observed: &ObservedState,
+        request: Option<LeaveRequest>,
+        record: &ClusterRecord,
+        refusal: &LeaveRefusal,
     ) -> Result<String, Fault> {
-        let Some(mut intent) = intent else { return Ok("no leave was requested".to_owned()) };
-        let (reason, mut message) = refused(refusal, self.settings.node.as_str());
-        if *refusal == Refusal::LastNode {
-            intent.lost = Mover::names(&self.settings).await;
-            if !intent.lost.is_empty() {
-                message = format!("{message}, and these streams would be lost: {}", intent.lost.join(", "));
+        let Some(mut request) = request else { return Ok("no leave was requested".to_owned()) };
+        let (reason, mut message) = describe_refusal(refusal, self.settings.node.as_str());
+        if *refusal == LeaveRefusal::LastNode {
+            request.lost = Evacuator::stream_names(&self.settings).await;
+            if !request.lost.is_empty() {
+                message = format!("{message}, and these streams would be lost: {}", request.lost.join(", "));
             }
         }
-        (intent.state, intent.reason, intent.message) =
-            (State::Refused, Some(reason.code().to_owned()), message.clone());
+        (request.state, request.reason, request.message) =
+            (LeaveStatus::Refused, Some(reason.code().to_owned()), message.clone());
         if record.leaving.is_some() {
             let node = self.settings.node.clone();
-            self.change(seen, move |secrets| secrets.stay(&node)).await?;
+            self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
         }
-        let file = self.file.clone();
-        off_thread(move || file.write(&intent)).await?;
+        let file = self.request_file.clone();
+        run_blocking(move || file.write(&request)).await?;
         Ok(format!("refused to leave the forest: {message}"))
     }
 
     /// Evacuates this node. When that is done, it steps down as meta leader and records that its engine should stop.
-    async fn empty(&self, seen: &Seen, intent: Option<Intent>, record: &Record) -> Result<String, Fault> {
-        let mut intent = intent.unwrap_or_else(|| self.file.request(false));
-        let stay = staying(&seen.followed().names(), record);
-        let mut mover = self.mover.lock().await;
+    async fn evacuate(&self, observed: &ObservedState, request: Option<LeaveRequest>, record: &ClusterRecord) -> Result<String, Fault> {
+        let mut request = request.unwrap_or_else(|| self.request_file.new_request(false));
+        let remaining = remaining_nodes(&observed.peers().node_ids(), record);
+        let mut evacuator = self.evacuator.lock().await;
         let node = self.settings.node.clone();
-        match mover.run(&self.settings, seen, &self.file, &mut intent, &stay).await? {
-            Moved::Waits(why) => Ok(why),
-            Moved::Lost(lost) if !intent.force => {
+        match evacuator.run(&self.settings, observed, &self.request_file, &mut request, &remaining).await? {
+            EvacuationProgress::Pending(cause) => Ok(cause),
+            EvacuationProgress::Unmovable(lost) if !request.force => {
                 let list = lost
                     .iter()
-                    .map(|(stream, why)| format!("{stream} ({why})"))
+                    .map(|(stream, cause)| format!("{stream} ({cause})"))
                     .collect::<Vec<_>>()
                     .join(", ");
                 let message =
                     format!("these streams cannot be moved to a remaining node and would be lost: {list}");
-                self.change(seen, move |secrets| secrets.stay(&node)).await?;
-                (intent.state, intent.message) = (State::Refused, message.clone());
-                intent.reason = Some(Reason::LeaveStreams.code().to_owned());
-                intent.lost = lost.into_iter().map(|(stream, _)| stream).collect();
-                self.keep(intent).await?;
+                self.update_secrets(observed, move |secrets| secrets.cancel_leave(&node)).await?;
+                (request.state, request.message) = (LeaveStatus::Refused, message.clone());
+                request.reason = Some(Reason::LeaveStreams.code().to_owned());
+                request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
+                self.save_request(request).await?;
                 Ok(format!("refused to leave the forest: {message}"))
             }
-            Moved::Lost(lost) => {
-                intent.lost = lost.into_iter().map(|(stream, _)| stream).collect();
-                intent.emptied = true;
-                let message = format!("forced leave: these streams will be lost: {}", intent.lost.join(", "));
-                self.keep(intent).await?;
-                self.change(seen, move |secrets| secrets.advance_leaving(&node, Stage::Stopping)).await?;
+            EvacuationProgress::Unmovable(lost) => {
+                request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
+                request.evacuated = true;
+                let message = format!("forced leave: these streams will be lost: {}", request.lost.join(", "));
+                self.save_request(request).await?;
+                self.update_secrets(observed, move |secrets| secrets.advance_leave(&node, LeaveStage::Stopping)).await?;
                 Ok(message)
             }
-            Moved::All
-                if seen
+            EvacuationProgress::Complete
+                if observed
                     .view
-                    .group
+                    .meta_group
                     .as_ref()
                     .is_some_and(|group| group.leader == self.settings.node.as_str()) =>
             {
-                mover.step_down(&self.settings, seen).await?;
+                evacuator.step_down_if_meta_leader(&self.settings, observed).await?;
                 Ok("this node stepped down as meta leader".to_owned())
             }
-            Moved::All => {
-                intent.emptied = true;
-                self.keep(intent).await?;
-                self.change(seen, move |secrets| secrets.advance_leaving(&node, Stage::Stopping)).await?;
+            EvacuationProgress::Complete => {
+                request.evacuated = true;
+                self.save_request(request).await?;
+                self.update_secrets(observed, move |secrets| secrets.advance_leave(&node, LeaveStage::Stopping)).await?;
                 Ok("evacuation of this node is complete".to_owned())
             }
         }
     }
 
-    async fn keep(&self, intent: Intent) -> Result<(), Fault> {
-        let file = self.file.clone();
-        off_thread(move || file.write(&intent)).await
+    async fn save_request(&self, request: LeaveRequest) -> Result<(), Fault> {
+        let file = self.request_file.clone();
+        run_blocking(move || file.write(&request)).await
     }
 
     /// Finishes the leave and moves the store aside. A returning node needs an empty store, because the meta group no
     /// longer knows this one.
-    fn settle(&self, mut intent: Intent) -> Result<String, Fault> {
-        OwnStore::new(&self.settings).forget()?;
-        let aside = store::set_aside(&self.settings.engine.data_dir, "left")?;
-        MarkerFile::new(&self.settings).remove()?;
-        let place = aside.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
-        intent.state = State::Left;
-        intent.message = format!("{} has left forest {}{place}", self.settings.node, self.settings.forest);
-        self.file.write(&intent)?;
-        Ok(intent.message)
+    fn finish_leave(&self, mut request: LeaveRequest) -> Result<String, Fault> {
+        StoreIdentity::new(&self.settings).delete_record()?;
+        let moved_to = store::move_aside(&self.settings.engine.data_dir, "left")?;
+        JoinMarkerFile::new(&self.settings).remove()?;
+        let store_note = moved_to.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
+        request.state = LeaveStatus::Left;
+        request.message = format!("{} has left forest {}{store_note}", self.settings.node, self.settings.forest);
+        self.request_file.write(&request)?;
+        Ok(request.message)
     }
 }
 
 /// Turns a quorum refusal into a wait until it has lasted for the timeout. `quorum_short_since` tracks when it began. Pure.
-fn patiently(next: Next, too_few: &mut Option<Instant>, now: Instant) -> Next {
-    if !matches!(next, Next::Refuse(Refusal::Quorum { .. })) {
-        *too_few = None;
-        return next;
+fn defer_quorum_refusal(action: LeaveAction, quorum_short_since: &mut Option<Instant>, now: Instant) -> LeaveAction {
+    if !matches!(action, LeaveAction::Refuse(LeaveRefusal::NoQuorum { .. })) {
+        *quorum_short_since = None;
+        return action;
     }
-    let since = *too_few.get_or_insert(now);
-    if now.saturating_duration_since(since) < PATIENCE { Next::Wait(Wait::Votes) } else { next }
+    let since = *quorum_short_since.get_or_insert(now);
+    if now.saturating_duration_since(since) < QUORUM_WAIT_TIMEOUT { LeaveAction::Wait(LeaveWait::Quorum) } else { action }
 }
 
-fn dir(seen: &Seen) -> Result<&ShareDir, Fault> {
-    seen.dir.as_deref().ok_or_else(|| leaving("the share directory is no longer available"))
+fn share_dir(observed: &ObservedState) -> Result<&ShareDir, Fault> {
+    observed.share_dir.as_deref().ok_or_else(|| leaving_fault("the share directory is no longer available"))
 }
 
-fn node_id(text: &str) -> Result<NodeId, Fault> {
+fn parse_node_id(text: &str) -> Result<NodeId, Fault> {
     text.parse().map_err(|err| Fault::new(Reason::Leaving, format!("invalid node id {text}: {err}")))
 }
 
-fn leaving(message: impl Into<String>) -> Fault {
+fn leaving_fault(message: impl Into<String>) -> Fault {
     Fault::new(Reason::Leaving, message)
 }
 
-fn waits(wait: &Wait) -> String {
+fn describe_wait(wait: &LeaveWait) -> String {
     match wait {
-        Wait::Registry => "waiting to read the registry and the secrets before leaving".to_owned(),
-        Wait::Turn(node) => format!("waiting for {node} to finish joining or leaving"),
-        Wait::Votes => "waiting for the remaining servers to have a quorum".to_owned(),
-        Wait::Leader => "waiting for a meta leader".to_owned(),
-        Wait::Witness => "waiting for a remaining node to add a witness to the meta group".to_owned(),
-        Wait::OwnWitness(name) => format!("waiting for witness {name} to be removed from the meta group"),
-        Wait::Engine => "waiting for the engine to finish lame duck mode and stop".to_owned(),
-        Wait::Removal => {
+        LeaveWait::FreshRegistry => "waiting to read the registry and the secrets before leaving".to_owned(),
+        LeaveWait::OtherNode(node) => format!("waiting for {node} to finish joining or leaving"),
+        LeaveWait::Quorum => "waiting for the remaining servers to have a quorum".to_owned(),
+        LeaveWait::MetaLeader => "waiting for a meta leader".to_owned(),
+        LeaveWait::ReplacementWitness => "waiting for a remaining node to add a witness to the meta group".to_owned(),
+        LeaveWait::LocalWitnessRemoval(name) => format!("waiting for witness {name} to be removed from the meta group"),
+        LeaveWait::EngineStop => "waiting for the engine to finish lame duck mode and stop".to_owned(),
+        LeaveWait::PeerRemoval => {
             "waiting for a remaining node to remove this node from the meta group and the registry".to_owned()
         }
     }
 }
 
-fn refused(refusal: &Refusal, node: &str) -> (Reason, String) {
+fn describe_refusal(refusal: &LeaveRefusal, node: &str) -> (Reason, String) {
     match refusal {
-        Refusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
-        Refusal::Quorum { alive, of, away } => {
-            let away = if away.is_empty() { String::new() } else { format!("; unreachable: {}", away.join(", ")) };
+        LeaveRefusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
+        LeaveRefusal::NoQuorum { reachable, total: voters, unreachable } => {
+            let unreachable = if unreachable.is_empty() { String::new() } else { format!("; unreachable: {}", unreachable.join(", ")) };
             let message =
-                format!("without {node}, the meta group would lose its quorum: only {alive} of {of} voters \
-                     would be reachable{away}");
+                format!("without {node}, the meta group would lose its quorum: only {reachable} of {voters} voters \
+                     would be reachable{unreachable}");
             (Reason::LeaveQuorum, message)
         }
     }
 }
 
 impl Step for LeaveStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
-        if let Some(at) = SysAt::of(&self.settings, &seen) {
-            if let Ok(mut link) = self.link.try_lock() {
-                link.forget_others(&at.sys);
+        if let Some(endpoint) = SystemEndpoint::select(&self.settings, &observed) {
+            if let Ok(mut client) = self.client.try_lock() {
+                client.drop_if_credentials_differ(&endpoint.credentials);
             }
-            if let Ok(mut mover) = self.mover.try_lock() {
-                mover.forget_others(&at.sys);
+            if let Ok(mut evacuator) = self.evacuator.try_lock() {
+                evacuator.drop_if_credentials_differ(&endpoint.credentials);
             }
         }
-        off_thread(move || step.compare(&seen)).map(Looked::from).boxed()
+        run_blocking(move || step.compare(&observed)).map(CheckOutcome::from).boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().make_so(seen).boxed()
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
     }
 }

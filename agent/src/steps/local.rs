@@ -9,13 +9,13 @@ use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::disk::{can_make, off_thread};
-use crate::cluster::own_store::OwnStore;
-use crate::fault::{Fault, chain};
-use crate::files::{parent_dir, private_dir, put};
-use crate::node::Seen;
-use crate::settings::Settings;
-use crate::steps::{Look, Looked, Step};
+use super::disk::{ensure_dir_creatable, run_blocking};
+use crate::cluster::own_store::StoreIdentity;
+use crate::fault::{Fault, format_chain};
+use crate::files::{create_parent_dirs, create_private_dir, write_atomic};
+use crate::node::ObservedState;
+use crate::settings::AgentSettings;
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 /// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
 /// operators read it.
@@ -34,12 +34,12 @@ impl NodeInfoStep {
 
     /// Returns the text to write, with the parse error if the existing file is unusable. Returns `None` if the file is
     /// in sync.
-    fn due(&self) -> Result<Option<(String, Option<NodeInfoError>)>, Fault> {
-        let fresh = |why| Ok(Some((node_info::fresh(&self.forest, &self.node), why)));
+    fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoError>)>, Fault> {
+        let fresh = |parse_error| Ok(Some((node_info::render_new(&self.forest, &self.node), parse_error)));
         match std::fs::read(&self.path) {
-            Ok(found) => match node_info::updated(&String::from_utf8_lossy(&found), &self.forest, &self.node)
+            Ok(bytes) => match node_info::render_updated(&String::from_utf8_lossy(&bytes), &self.forest, &self.node)
             {
-                Ok(due) => Ok(due.map(|text| (text, None))),
+                Ok(updated) => Ok(updated.map(|text| (text, None))),
                 Err(err) => fresh(Some(err)),
             },
             Err(err) if err.kind() == io::ErrorKind::NotFound => fresh(None),
@@ -50,45 +50,45 @@ impl NodeInfoStep {
         }
     }
 
-    fn compare(&self) -> Result<Look, Fault> {
+    fn compare(&self) -> Result<StepCheck, Fault> {
         let path = self.path.display();
-        let message = match self.due()? {
-            None => return Ok(Look::Stands(path.to_string())),
+        let message = match self.pending_content()? {
+            None => return Ok(StepCheck::InSync(path.to_string())),
             Some((_, Some(err))) => format!("{path} is invalid and must be rewritten: {err}"),
             Some((_, None)) => format!("{path} is missing or does not identify this node as {}", self.node),
         };
-        Ok(Look::Differs(Fault::new(Reason::NodeInfoWrite, message)))
+        Ok(StepCheck::Drifted(Fault::new(Reason::NodeInfoWrite, message)))
     }
 
     fn write(&self) -> Result<String, Fault> {
-        let Some((text, unusable)) = self.due()? else {
+        let Some((text, parse_error)) = self.pending_content()? else {
             return Ok("nothing to do".to_owned());
         };
         let parent = self.path.parent().unwrap_or(Path::new("/"));
         std::fs::create_dir_all(parent).map_err(|err| {
             Fault::new(Reason::NodeInfoWrite, format!("failed to create {}: {err}", parent.display()))
         })?;
-        put(&self.path, text.as_bytes(), 0o644)
-            .map_err(|err| Fault::new(Reason::NodeInfoWrite, chain(&err)))?;
+        write_atomic(&self.path, text.as_bytes(), 0o644)
+            .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
         let path = self.path.display();
-        Ok(unusable.map_or_else(|| format!("wrote {path}"), |err| format!("rewrote {path} because it was invalid: {err}")))
+        Ok(parse_error.map_or_else(|| format!("wrote {path}"), |err| format!("rewrote {path} because it was invalid: {err}")))
     }
 }
 
 impl Step for NodeInfoStep {
-    fn look(&self, _seen: Seen) -> BoxFuture<'static, Looked> {
+    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
-        off_thread(move || step.compare()).map(Looked::from).boxed()
+        run_blocking(move || step.compare()).map(CheckOutcome::from).boxed()
     }
 
-    fn act(&self, _seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         let step = self.clone();
-        off_thread(move || step.write()).boxed()
+        run_blocking(move || step.write()).boxed()
     }
 
-    fn foresee(&self, _seen: Seen, due: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        let parent = self.path.parent().filter(|_| due).map(Path::to_owned);
-        off_thread(move || parent.map_or(Ok(()), |dir| can_make(&dir, Reason::NodeInfoWrite))).boxed()
+    fn preflight(&self, _observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
+        run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite))).boxed()
     }
 }
 
@@ -97,30 +97,30 @@ impl Step for NodeInfoStep {
 #[derive(Debug, Clone)]
 pub struct DataDirStep {
     path: PathBuf,
-    store: OwnStore,
+    store: StoreIdentity,
 }
 
 impl DataDirStep {
-    pub fn new(settings: &Settings) -> Self {
-        Self { path: settings.engine.data_dir.clone(), store: OwnStore::new(settings) }
+    pub fn new(settings: &AgentSettings) -> Self {
+        Self { path: settings.engine.data_dir.clone(), store: StoreIdentity::new(settings) }
     }
 
     /// Checks the directory and the store's identity. `is_engine_running` says whether the engine is running.
-    fn compare(&self, serves: bool) -> Result<Look, Fault> {
-        let there = self.compare_directory()?;
+    fn compare(&self, is_engine_running: bool) -> Result<StepCheck, Fault> {
+        let dir_check = self.compare_directory()?;
         // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
         // the store.
-        let marked = self.store.check()?;
-        Ok(match there {
-            Look::Stands(_) if serves && !marked => {
+        let has_marker = self.store.check()?;
+        Ok(match dir_check {
+            StepCheck::InSync(_) if is_engine_running && !has_marker => {
                 let message = format!("the store in {} has no identity marker yet", self.path.display());
-                Look::Differs(Fault::new(Reason::DataDir, message))
+                StepCheck::Drifted(Fault::new(Reason::DataDir, message))
             }
-            there => there,
+            dir_check => dir_check,
         })
     }
 
-    fn compare_directory(&self) -> Result<Look, Fault> {
+    fn compare_directory(&self) -> Result<StepCheck, Fault> {
         let path = self.path.display();
         match std::fs::metadata(&self.path) {
             Ok(meta) if !meta.is_dir() => Err(Fault::new(
@@ -128,16 +128,16 @@ impl DataDirStep {
                 format!("the JetStream data path {path} is not a directory"),
             )),
             Ok(_) => match rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK) {
-                Ok(()) => Ok(Look::Stands(path.to_string())),
+                Ok(()) => Ok(StepCheck::InSync(path.to_string())),
                 Err(err) => {
                     let fault = Fault::new(Reason::DataDir, format!("{path} is not writable: {err}"));
                     // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
-                    let closed = err == rustix::io::Errno::ROFS;
-                    Err(if closed { fault.advise("run `forest-agent install` again") } else { fault })
+                    let is_read_only = err == rustix::io::Errno::ROFS;
+                    Err(if is_read_only { fault.with_remedy("run `forest-agent install` again") } else { fault })
                 }
             },
             Err(err) if err.kind() == io::ErrorKind::NotFound => {
-                Ok(Look::Differs(Fault::new(Reason::DataDir, format!("{path} does not exist yet"))))
+                Ok(StepCheck::Drifted(Fault::new(Reason::DataDir, format!("{path} does not exist yet"))))
             }
             Err(err) => Err(Fault::new(Reason::DataDir, format!("failed to stat {path}: {err}"))),
         }
@@ -145,30 +145,30 @@ impl DataDirStep {
 }
 
 impl Step for DataDirStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
-        off_thread(move || step.compare(seen.engine.pid.is_some())).map(Looked::from).boxed()
+        run_blocking(move || step.compare(observed.engine.pid.is_some())).map(CheckOutcome::from).boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         let (path, store) = (self.path.clone(), self.store.clone());
-        let make = move || {
+        let create = move || {
             // The store may have changed since the check.
             store.check()?;
-            let made = parent_dir(&path).and_then(|()| private_dir(&path));
-            made.map_err(|err| Fault::new(Reason::DataDir, chain(&err)))?;
-            if seen.engine.pid.is_none() {
+            let result = create_parent_dirs(&path).and_then(|()| create_private_dir(&path));
+            result.map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
+            if observed.engine.pid.is_none() {
                 return Ok(format!("created {}", path.display()));
             }
-            store.runs()?;
+            store.restore_identity_files()?;
             Ok(format!("wrote the identity marker of the store in {}", path.display()))
         };
-        off_thread(make).boxed()
+        run_blocking(create).boxed()
     }
 
-    fn foresee(&self, _seen: Seen, due: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        let path = Some(self.path.clone()).filter(|_| due);
-        off_thread(move || path.map_or(Ok(()), |dir| can_make(&dir, Reason::DataDir))).boxed()
+    fn preflight(&self, _observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        let path = Some(self.path.clone()).filter(|_| is_drifted);
+        run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).boxed()
     }
 }
 
@@ -176,8 +176,8 @@ impl Step for DataDirStep {
 mod tests {
     use super::*;
 
-    async fn look(step: &impl Step) -> Result<Look, Fault> {
-        step.look(Seen::default()).await.result
+    async fn check_step(step: &impl Step) -> Result<StepCheck, Fault> {
+        step.check(ObservedState::default()).await.result
     }
 
     #[tokio::test]
@@ -185,16 +185,16 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("etc/node-info.json");
         let step = NodeInfoStep::new(path.clone(), "grove".parse().unwrap(), "grove-node-1".parse().unwrap());
-        assert!(matches!(look(&step).await, Ok(Look::Differs(_))));
-        step.act(Seen::default()).await.unwrap();
-        assert!(matches!(look(&step).await, Ok(Look::Stands(_))));
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::Drifted(_))));
+        step.apply(ObservedState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::InSync(_))));
         std::fs::write(&path, r#"{"node_id":"other","zone":"fsn1"}"#).unwrap();
-        step.act(Seen::default()).await.unwrap();
+        step.apply(ObservedState::default()).await.unwrap();
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.contains("\"zone\": \"fsn1\"") && text.contains("\"node_id\": \"grove-node-1\""));
         std::fs::write(&path, "[]").unwrap();
-        let said = step.act(Seen::default()).await.unwrap();
-        assert!(said.ends_with("because it was invalid: expected a JSON object, found a list"), "{said}");
+        let summary = step.apply(ObservedState::default()).await.unwrap();
+        assert!(summary.ends_with("because it was invalid: expected a JSON object, found a list"), "{summary}");
     }
 
     #[tokio::test]
@@ -206,13 +206,13 @@ mod tests {
             path.display(),
             dir.path().join("state").display()
         );
-        let step = DataDirStep::new(&Settings::parse(&text, Path::new("agent.yaml")).unwrap());
-        assert!(matches!(look(&step).await, Ok(Look::Differs(_))));
-        step.act(Seen::default()).await.unwrap();
-        assert!(matches!(look(&step).await, Ok(Look::Stands(_))));
+        let step = DataDirStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::Drifted(_))));
+        step.apply(ObservedState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::InSync(_))));
         std::fs::remove_dir(&path).unwrap();
         std::fs::write(&path, "").unwrap();
-        let fault = look(&step).await.unwrap_err();
+        let fault = check_step(&step).await.unwrap_err();
         assert_eq!(fault.reason, Reason::DataDir);
         assert!(fault.message.contains(&path.display().to_string()));
     }

@@ -1,4 +1,4 @@
-//! The reconcile steps of `run`, each with a check and an apply. [`all`] assembles them for the reconciler and for
+//! The reconcile steps of `run`, each with a check and an apply. [`for_daemon`] assembles them for the reconciler and for
 //! `check`.
 
 mod address;
@@ -24,124 +24,124 @@ use std::ffi::OsStr;
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::registry::Limits;
+use forest_core::registry::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
-use crate::engine::certificate::Certificates;
-use crate::engine::program::Versions;
-use crate::firewall::tools::System;
-use crate::node::Wants;
-use crate::settings::{EngineKind, Settings};
-use crate::share::lane::Lane;
+use crate::engine::certificate::CertificateManager;
+use crate::engine::program::VersionCache;
+use crate::firewall::tools::SystemFirewallTools;
+use crate::node::DesiredRunSender;
+use crate::settings::{EngineKind, AgentSettings};
+use crate::share::lane::IoWorker;
 
 pub use address::AddressStep;
 pub use binaries::BinariesStep;
-pub use disk::can_make;
+pub use disk::ensure_dir_creatable;
 pub use engine::EngineStep;
-pub use firewall::{FirewallStep, take_out as take_out_firewall};
-pub use front::FrontStep;
-pub use kept::Kept;
+pub use firewall::{FirewallStep, remove_rules as remove_firewall_rules};
+pub use front::IngressStep;
+pub use kept::RegistryCache;
 pub use leave::LeaveStep;
 pub use local::{DataDirStep, NodeInfoStep};
-pub use queue::path as queue_of;
-pub use registry::{Registrar, RegistryStep, read_fault};
-pub use secrets::{SecretsKeeper, SecretsStep, kept as kept_secrets};
-pub use server::ServerProgram;
-pub use share::DirStep;
-pub use step::{Look, Looked, Step, StepName, Verdict};
-pub use take_over::TakeOverStep;
+pub use queue::lock_path as queue_lock_path;
+pub use registry::{NodeRegistrar, RegistryStep, read_fault};
+pub use secrets::{SecretsStore, SecretsStep, read_cached_secrets as cached_secrets};
+pub use server::AuxiliaryServerBinary;
+pub use share::RegistryDirStep;
+pub use step::{StepCheck, CheckOutcome, Step, StepName, Decision};
+pub use take_over::StoreImportStep;
 pub use witness::WitnessStep;
 
 /// The steps in execution order.
-pub type Steps = Vec<(StepName, Arc<dyn Step>)>;
+pub type OrderedSteps = Vec<(StepName, Arc<dyn Step>)>;
 
 /// The dependencies of the steps, other than the settings.
-pub struct Means<'a> {
-    pub limits: Limits,
+pub struct StepDeps<'a> {
+    pub timeouts: RegistryTimeouts,
     /// The registry cache from previous agent runs.
-    pub kept: Kept,
+    pub registry_cache: RegistryCache,
     /// The `PATH` in which binaries are searched.
-    pub path: Option<&'a OsStr>,
-    pub versions: &'a Versions,
+    pub search_path: Option<&'a OsStr>,
+    pub versions: &'a VersionCache,
     /// Socket of the mount helper, if this process is not allowed to mount the share itself.
     pub share_socket: Option<&'a Path>,
 }
 
 /// Builds all steps for the daemon, in order, and also returns the I/O worker that updates the registry. The steps send
 /// the desired state of child processes to `supervisor_tx`.
-pub fn all(settings: &Arc<Settings>, means: Means<'_>, wants: &Wants) -> (Steps, Arc<Lane>) {
-    let address = AddressStep::new(settings, means.kept.registry().as_deref());
-    make(settings, means, wants, address, BinariesStep::new(settings))
+pub fn for_daemon(settings: &Arc<AgentSettings>, deps: StepDeps<'_>, supervisor_tx: &DesiredRunSender) -> (OrderedSteps, Arc<IoWorker>) {
+    let address = AddressStep::new(settings, deps.registry_cache.registry().as_deref());
+    build_steps(settings, deps, supervisor_tx, address, BinariesStep::new(settings))
 }
 
 /// Builds all steps for a command that checks only once. These steps do not wait, and assume that the share is mounted.
-pub fn to_look_at(settings: &Arc<Settings>, means: Means<'_>) -> Steps {
-    let address = AddressStep::seen_once(settings, means.kept.registry().as_deref());
-    let nobody = tokio::sync::mpsc::unbounded_channel().0;
-    make(settings, means, &nobody, address, BinariesStep::new(settings).once_mounted()).0
+pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: StepDeps<'_>) -> OrderedSteps {
+    let address = AddressStep::one_shot(settings, deps.registry_cache.registry().as_deref());
+    let closed_tx = tokio::sync::mpsc::unbounded_channel().0;
+    build_steps(settings, deps, &closed_tx, address, BinariesStep::new(settings).assume_share_mounted()).0
 }
 
-fn make(
-    settings: &Arc<Settings>,
-    means: Means<'_>,
-    wants: &Wants,
+fn build_steps(
+    settings: &Arc<AgentSettings>,
+    deps: StepDeps<'_>,
+    supervisor_tx: &DesiredRunSender,
     address: AddressStep,
     binaries: BinariesStep,
-) -> (Steps, Arc<Lane>) {
-    let Means { limits, kept, path, versions, share_socket } = means;
-    let lane = Arc::new(Lane::new("registry-read"));
-    let registrar = Registrar::new(Arc::clone(settings), limits, Arc::clone(&lane));
-    let keeper = SecretsKeeper::new(registrar.clone());
-    let certificates = Certificates::new(Arc::clone(settings));
-    let program = ServerProgram::new(settings, crate::cluster::witness::program(settings, path));
-    let server = match settings.engine.kind {
-        EngineKind::NatsServer => program.clone(),
+) -> (OrderedSteps, Arc<IoWorker>) {
+    let StepDeps { timeouts, registry_cache, search_path, versions, share_socket } = deps;
+    let read_worker = Arc::new(IoWorker::new("registry-read"));
+    let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts, Arc::clone(&read_worker));
+    let secrets_store = SecretsStore::new(registrar.clone());
+    let certificates = CertificateManager::new(Arc::clone(settings));
+    let auxiliary_binary = AuxiliaryServerBinary::new(settings, crate::cluster::witness::witness_binary(settings, search_path));
+    let engine_server_binary = match settings.engine.kind {
+        EngineKind::NatsServer => auxiliary_binary.clone(),
         EngineKind::Nimsforest => {
-            ServerProgram::new(settings, crate::cluster::witness::stand_in(settings, path))
+            AuxiliaryServerBinary::new(settings, crate::cluster::witness::standby_binary(settings, search_path))
         }
     };
-    let keepers = || (keeper.clone(), certificates.clone());
-    let witness = WitnessStep::new(Arc::clone(settings), program.clone(), keepers(), wants.clone(), versions);
-    let engine = EngineStep::new(Arc::clone(settings), server, keepers(), wants.clone(), versions);
-    let front = FrontStep::new(Arc::clone(settings), program, keepers(), wants.clone(), versions);
-    let leave = LeaveStep::new(Arc::clone(settings), registrar.clone(), keeper.clone());
-    let firewall = FirewallStep::new(Arc::clone(settings), Arc::new(System::new(path)));
+    let stores = || (secrets_store.clone(), certificates.clone());
+    let witness = WitnessStep::new(Arc::clone(settings), auxiliary_binary.clone(), stores(), supervisor_tx.clone(), versions);
+    let engine = EngineStep::new(Arc::clone(settings), engine_server_binary, stores(), supervisor_tx.clone(), versions);
+    let ingress = IngressStep::new(Arc::clone(settings), auxiliary_binary, stores(), supervisor_tx.clone(), versions);
+    let leave = LeaveStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone());
+    let firewall = FirewallStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
     let (forest, node) = (settings.forest.clone(), settings.node.clone());
-    let updates = Arc::clone(&registrar.updates);
-    let steps: Steps = vec![
+    let update_worker = Arc::clone(&registrar.update_worker);
+    let steps: OrderedSteps = vec![
         (StepName::Address, Arc::new(address)),
-        (StepName::Share, Arc::new(DirStep::new(settings, lane).asking(share_socket))),
+        (StepName::Share, Arc::new(RegistryDirStep::new(settings, read_worker).with_mount_helper(share_socket))),
         (StepName::NodeInfo, Arc::new(NodeInfoStep::new(settings.node_info.clone(), forest, node))),
         (StepName::DataDir, Arc::new(DataDirStep::new(settings))),
         (StepName::Binaries, Arc::new(binaries)),
-        (StepName::Secrets, Arc::new(SecretsStep::new(keeper))),
-        (StepName::Registry, Arc::new(RegistryStep::new(registrar, kept))),
+        (StepName::Secrets, Arc::new(SecretsStep::new(secrets_store))),
+        (StepName::Registry, Arc::new(RegistryStep::new(registrar, registry_cache))),
         (StepName::Firewall, Arc::new(firewall)),
         (StepName::Leave, Arc::new(leave)),
-        (StepName::TakeOver, Arc::new(TakeOverStep::new(settings))),
+        (StepName::StoreImport, Arc::new(StoreImportStep::new(settings))),
         (StepName::Witness, Arc::new(witness)),
         (StepName::Engine, Arc::new(engine)),
-        (StepName::Front, Arc::new(front)),
+        (StepName::Ingress, Arc::new(ingress)),
     ];
-    (steps, updates)
+    (steps, update_worker)
 }
 
 /// Returns a digest of the machine id and `state_dir` that distinguishes installations with the same node id.
 ///
 /// A rebuilt machine has a new machine id, and two agents on one machine have different state directories. Without a
 /// machine id, the digest also includes the installation id once the daemon has created it.
-pub fn instance(state_dir: &Path) -> String {
-    digest(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default(), state_dir)
+pub fn instance_digest(state_dir: &Path) -> String {
+    compute_instance_digest(&std::fs::read_to_string("/etc/machine-id").unwrap_or_default(), state_dir)
 }
 
-fn digest(machine: &str, state_dir: &Path) -> String {
+fn compute_instance_digest(machine: &str, state_dir: &Path) -> String {
     let machine = machine.trim();
     let mut digest = Sha256::new()
         .chain_update(machine)
         .chain_update([0])
         .chain_update(state_dir.as_os_str().as_encoded_bytes());
     if matches!(machine, "" | "uninitialized")
-        && let Ok(Some(id)) = crate::instance::of(state_dir, false)
+        && let Ok(Some(id)) = crate::instance::load_or_create(state_dir, false)
     {
         digest.update([0]);
         digest.update(id);
@@ -155,10 +155,10 @@ mod tests {
 
     #[test]
     fn an_instance_is_a_stable_digest_of_its_state_dir() {
-        let one = instance(Path::new("/var/lib/forest-agent"));
-        assert_eq!(one.len(), 16);
-        assert_eq!(one, instance(Path::new("/var/lib/forest-agent")));
-        assert_ne!(one, instance(Path::new("/var/lib/other")));
+        let first = instance_digest(Path::new("/var/lib/forest-agent"));
+        assert_eq!(first.len(), 16);
+        assert_eq!(first, instance_digest(Path::new("/var/lib/forest-agent")));
+        assert_ne!(first, instance_digest(Path::new("/var/lib/other")));
     }
 
     #[test]
@@ -166,9 +166,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
             let _ = std::fs::remove_file(dir.path().join("instance"));
-            let without = digest(machine, dir.path());
-            crate::instance::of(dir.path(), true).unwrap();
-            let with = digest(machine, dir.path());
+            let without = compute_instance_digest(machine, dir.path());
+            crate::instance::load_or_create(dir.path(), true).unwrap();
+            let with = compute_instance_digest(machine, dir.path());
             assert_eq!(with == without, machine.len() > 20, "{machine:?}");
         }
     }

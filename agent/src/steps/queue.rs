@@ -8,39 +8,39 @@ use std::path::{Path, PathBuf};
 use forest_core::program::Sha256;
 use rustix::fs::Access;
 
-use crate::settings::Settings;
+use crate::settings::AgentSettings;
 
 /// Directory for machine-wide locks.
-const LOCKS: &str = "/run/lock";
+const MACHINE_LOCK_DIR: &str = "/run/lock";
 
 /// Returns the lock's path, derived from the share's source and the registry's location on it. This never accesses the
 /// share, which may hang.
-pub fn path(settings: &Settings) -> PathBuf {
+pub fn lock_path(settings: &AgentSettings) -> PathBuf {
     let dir = settings.registry.parent().unwrap_or(Path::new(""));
     let identity = match &settings.share {
         Some(share) => {
-            let below = dir.strip_prefix(&share.mountpoint).unwrap_or(dir);
-            Path::new(&format!("//{}/{}", share.host, share.path)).join(below)
+            let relative = dir.strip_prefix(&share.mountpoint).unwrap_or(dir);
+            Path::new(&format!("//{}/{}", share.host, share.path)).join(relative)
         }
         None => std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()),
     };
-    let name = Sha256::of(identity.as_os_str().as_encoded_bytes()).prefix(8);
-    let dir = of_machine(Path::new(LOCKS)).unwrap_or_else(|| settings.runtime_dir.clone());
+    let name = Sha256::digest(identity.as_os_str().as_encoded_bytes()).hex_prefix(8);
+    let dir = machine_lock_dir(Path::new(MACHINE_LOCK_DIR)).unwrap_or_else(|| settings.runtime_dir.clone());
     dir.join(format!("registry-queue-{name}.lock"))
 }
 
 /// Returns the lock directory shared by this user's agents, if only this user can write to it or it can be created.
-fn of_machine(locks: &Path) -> Option<PathBuf> {
+fn machine_lock_dir(locks: &Path) -> Option<PathBuf> {
     use std::os::unix::fs::MetadataExt;
 
     let dir = locks.join("forest-agent");
-    let ours = match std::fs::symlink_metadata(&dir) {
-        Ok(found) => {
-            found.is_dir() && found.uid() == rustix::process::geteuid().as_raw() && found.mode() & 0o022 == 0
+    let is_usable = match std::fs::symlink_metadata(&dir) {
+        Ok(metadata) => {
+            metadata.is_dir() && metadata.uid() == rustix::process::geteuid().as_raw() && metadata.mode() & 0o022 == 0
         }
         Err(_) => rustix::fs::access(locks, Access::WRITE_OK | Access::EXEC_OK).is_ok(),
     };
-    ours.then_some(dir)
+    is_usable.then_some(dir)
 }
 
 #[cfg(test)]
@@ -53,31 +53,31 @@ mod tests {
     fn machine_lock_directory_is_used_only_if_no_other_user_can_write_to_it() {
         let locks = tempfile::tempdir().unwrap();
         let dir = locks.path().join("forest-agent");
-        assert_eq!(of_machine(locks.path()).as_ref(), Some(&dir));
+        assert_eq!(machine_lock_dir(locks.path()).as_ref(), Some(&dir));
         assert!(!dir.exists(), "computing the path must not create the directory");
-        assert_eq!(of_machine(&locks.path().join("nowhere")), None);
+        assert_eq!(machine_lock_dir(&locks.path().join("nowhere")), None);
 
         std::fs::create_dir(&dir).unwrap();
-        for (mode, ours) in [(0o700, true), (0o777, false)] {
+        for (mode, is_usable) in [(0o700, true), (0o777, false)] {
             std::fs::set_permissions(&dir, std::fs::Permissions::from_mode(mode)).unwrap();
-            assert_eq!(of_machine(locks.path()).is_some(), ours, "{mode:o}");
+            assert_eq!(machine_lock_dir(locks.path()).is_some(), is_usable, "{mode:o}");
         }
         std::fs::remove_dir(&dir).unwrap();
         symlink("/tmp", &dir).unwrap();
-        assert_eq!(of_machine(locks.path()), None);
+        assert_eq!(machine_lock_dir(locks.path()), None);
     }
 
     #[test]
     fn agents_on_the_same_share_use_the_same_lock() {
-        let of = |mountpoint: &str, source: &str| {
+        let lock_for = |mountpoint: &str, source: &str| {
             let text = format!(
                 "forest_id: grove\nnode_id: grove-node-1\nregistry: {mountpoint}/a/registry.json\n\
                  share: {{ source: {source}, mountpoint: {mountpoint}, username: u, password_file: /p }}\n\
                  engine: {{ kind: nats-server, binary: /b }}\n"
             );
-            path(&Settings::parse(&text, Path::new("agent.yaml")).unwrap())
+            lock_path(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap())
         };
-        assert_eq!(of("/mnt/a", "//h/s"), of("/mnt/b", "//h/s"));
-        assert_ne!(of("/mnt/a", "//h/s"), of("/mnt/a", "//h/t"));
+        assert_eq!(lock_for("/mnt/a", "//h/s"), lock_for("/mnt/b", "//h/s"));
+        assert_ne!(lock_for("/mnt/a", "//h/s"), lock_for("/mnt/a", "//h/t"));
     }
 }

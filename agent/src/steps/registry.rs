@@ -8,79 +8,79 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, Action, Change, Claim, ClaimError, Entry, Files, FsDoor, Limits, Outcome, Owner, Ports, Probes,
-    Queue, ReadError, Registry, Snapshot, SystemClock, UpdateError, UpdateOptions, claim,
+    self, RegistrationAction, RegistrationChange, Registration, RegistrationError, NodeEntry, DocumentPaths, FsBackend, RegistryTimeouts, UpdateOutcome, ProcessIdentity, NodePorts, ProbeResults,
+    UpdateQueue, DocumentReadError, Registry, DocumentSnapshot, SystemClock, UpdateError, UpdateOptions, claim,
 };
-use forest_core::secrets::{self, Secrets};
+use forest_core::secrets::{self, ClusterDocument};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::kept::Kept;
-use super::secrets::kept as kept_secrets;
-use super::share::hung;
+use super::kept::RegistryCache;
+use super::secrets::read_cached_secrets as cached_secrets;
+use super::share::hung_fault;
 use crate::engine::{certificate, writer};
-use crate::fault::{Fault, SUDO, chain};
-use crate::node::{Fact, LastRead, Place, Seen};
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::node::{StateUpdate, RegistrySnapshot, NodeAddresses, ObservedState};
 use crate::removal;
-use crate::settings::Settings;
+use crate::settings::AgentSettings;
 use crate::share::ShareDir;
-use crate::share::lane::Lane;
-use crate::steps::{Look, Looked, Step};
-use overruled::Overruled;
+use crate::share::lane::IoWorker;
+use crate::steps::{StepCheck, CheckOutcome, Step};
+use overruled::DuplicateIdDetector;
 
 mod others;
 mod overruled;
 
 /// Timeout for a read. It includes two seconds of retries after a torn read.
-pub(super) const READ: Duration = Duration::from_secs(5);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum rounds of probing conflicting entries for liveness. New conflicts may appear between rounds.
-const PROBE_ROUNDS: usize = 4;
+const MAX_PROBE_ROUNDS: usize = 4;
 
 /// One node's client for reading the registry and registering in it. Used by both the daemon and `forest-agent
 /// register`.
 #[derive(Debug, Clone)]
-pub struct Registrar {
-    pub(super) settings: Arc<Settings>,
+pub struct NodeRegistrar {
+    pub(super) settings: Arc<AgentSettings>,
     instance: Arc<str>,
-    pub(super) limits: Limits,
-    queue: Arc<Queue>,
-    pub(super) reads: Arc<Lane>,
-    pub(super) updates: Arc<Lane>,
-    overruled: Arc<Mutex<Overruled>>,
+    pub(super) timeouts: RegistryTimeouts,
+    queue: Arc<UpdateQueue>,
+    pub(super) read_worker: Arc<IoWorker>,
+    pub(super) update_worker: Arc<IoWorker>,
+    duplicate_detector: Arc<Mutex<DuplicateIdDetector>>,
     /// Whether the entry has been in sync at any time since this process started.
-    stood: Arc<AtomicBool>,
+    was_in_sync: Arc<AtomicBool>,
 }
 
 /// The result of a registration.
 #[derive(Debug, Clone)]
-pub struct Claimed {
-    pub action: Action,
+pub struct RegistrationResult {
+    pub action: RegistrationAction,
     pub entry: Value,
     /// Description of any repair that was made to the registry.
-    pub restored: Option<String>,
+    pub repair: Option<String>,
 }
 
-impl Registrar {
+impl NodeRegistrar {
     /// Creates the client. `read_worker` is the I/O worker shared by all checks, so a hung share blocks only one thread.
-    pub fn new(settings: Arc<Settings>, limits: Limits, reads: Arc<Lane>) -> Self {
-        let queue = Arc::new(Queue::new(super::queue::path(&settings)));
-        let instance = super::instance(&settings.state_dir).into();
-        let updates = Arc::new(Lane::new("registry-update"));
-        let (overruled, stood) = (Arc::default(), Arc::default());
-        Self { settings, instance, limits, queue, reads, updates, overruled, stood }
+    pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts, read_worker: Arc<IoWorker>) -> Self {
+        let queue = Arc::new(UpdateQueue::new(super::queue::lock_path(&settings)));
+        let instance = super::instance_digest(&settings.state_dir).into();
+        let update_worker = Arc::new(IoWorker::new("registry-update"));
+        let (duplicate_detector, was_in_sync) = (Arc::default(), Arc::default());
+        Self { settings, instance, timeouts, queue, read_worker, update_worker, duplicate_detector, was_in_sync }
     }
 
-    pub(super) fn files(&self) -> Files {
-        Files::of(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
+    pub(super) fn files(&self) -> DocumentPaths {
+        DocumentPaths::new(&self.settings.registry.file_name().unwrap_or_default().to_string_lossy())
     }
 
-    pub(super) fn door(&self, dir: &ShareDir) -> Result<FsDoor, Fault> {
+    pub(super) fn backend(&self, dir: &ShareDir) -> Result<FsBackend, Fault> {
         let fd = dir.as_fd().try_clone_to_owned().map_err(|err| {
             Fault::new(Reason::RegistryUnreadable, format!("failed to open {}: {err}", dir.path().display()))
         })?;
-        Ok(FsDoor::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
+        Ok(FsBackend::new(fd, dir.path(), Some(Arc::clone(&self.queue))))
     }
 
     /// Reads the registry and lists the quarantined corrupt copies next to it.
@@ -91,30 +91,30 @@ impl Registrar {
     pub async fn read(
         &self,
         dir: &ShareDir,
-    ) -> Result<(Result<Snapshot<Registry>, ReadError>, Vec<String>), Fault> {
-        let (door, files, limits) = (self.door(dir)?, self.files(), self.limits.clone());
-        let what = format!("reading {}", self.settings.registry.display());
+    ) -> Result<(Result<DocumentSnapshot<Registry>, DocumentReadError>, Vec<String>), Fault> {
+        let (backend, files, timeouts) = (self.backend(dir)?, self.files(), self.timeouts.clone());
+        let operation = format!("reading {}", self.settings.registry.display());
         let read = move || {
-            let snapshot = registry::read::<Registry>(&door, &SystemClock, &limits, &files);
-            let copies = registry::corrupt_copies(&door, &files).unwrap_or_default();
-            (snapshot, copies)
+            let snapshot = registry::read::<Registry>(&backend, &SystemClock, &timeouts, &files);
+            let corrupt_copies = registry::list_quarantined(&backend, &files).unwrap_or_default();
+            (snapshot, corrupt_copies)
         };
-        self.reads.run(&what, READ, read).await.map_err(|err| hung(&err))
+        self.read_worker.run(&operation, READ_TIMEOUT, read).await.map_err(|err| hung_fault(&err))
     }
 
     /// Returns the change that registering would make to `registry`, after probing any conflicting entries.
     ///
     /// # Errors
     /// Fails with `removed`, `id_conflict` or `address_conflict` if the node cannot register.
-    pub async fn plan(&self, registry: &Registry, place: &Place) -> Result<(Change, Probes), Fault> {
-        let mut probes = Probes::default();
-        for _ in 0..PROBE_ROUNDS {
-            match claim(registry, &self.claim(place, probes.clone())) {
-                Err(ClaimError::NeedsProbe(entries)) => self.ask(entries, &mut probes).await,
-                result => return Ok((result.map_err(|err| claim_fault(&err))?, probes)),
+    pub async fn plan(&self, registry: &Registry, addresses: &NodeAddresses) -> Result<(RegistrationChange, ProbeResults), Fault> {
+        let mut probes = ProbeResults::default();
+        for _ in 0..MAX_PROBE_ROUNDS {
+            match register(registry, &self.registration(addresses, probes.clone())) {
+                Err(RegistrationError::NeedsProbe(entries)) => self.probe_entries(entries, &mut probes).await,
+                result => return Ok((result.map_err(|err| registration_fault(&err))?, probes)),
             }
         }
-        Err(restless())
+        Err(probe_limit_fault())
     }
 
     /// Writes this node's entry with the full update algorithm, and restores anything from `cached` that the registry
@@ -125,116 +125,116 @@ impl Registrar {
     pub async fn register(
         &self,
         dir: &ShareDir,
-        place: &Place,
-        known: Option<Arc<Registry>>,
-    ) -> Result<Claimed, Fault> {
-        let (mut probes, mut silent) = (Probes::default(), Vec::new());
-        for _ in 0..PROBE_ROUNDS {
-            match self.update(dir, self.claim(place, probes.clone()), known.clone()).await? {
-                Ok(claimed) => {
-                    self.overruled().note(silent, &place.address.to_string(), Instant::now());
-                    return Ok(claimed);
+        addresses: &NodeAddresses,
+        cached: Option<Arc<Registry>>,
+    ) -> Result<RegistrationResult, Fault> {
+        let (mut probes, mut unresponsive) = (ProbeResults::default(), Vec::new());
+        for _ in 0..MAX_PROBE_ROUNDS {
+            match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await? {
+                Ok(registered) => {
+                    self.duplicate_detector().record_overwritten(unresponsive, &addresses.address.to_string(), Instant::now());
+                    return Ok(registered);
                 }
                 Err(entries) => {
-                    let same = entries.iter().filter(|entry| entry.id == self.settings.node.as_str());
-                    silent.extend(same.map(|entry| entry.ip.clone()));
-                    self.ask(entries, &mut probes).await;
+                    let same_id = entries.iter().filter(|entry| entry.id == self.settings.node.as_str());
+                    unresponsive.extend(same_id.map(|entry| entry.ip.clone()));
+                    self.probe_entries(entries, &mut probes).await;
                 }
             }
         }
-        Err(restless())
+        Err(probe_limit_fault())
     }
 
     /// Repairs a corrupt registry without registering. Used before the forest's secrets are known.
-    async fn settle(&self, dir: &ShareDir) -> Result<String, Fault> {
-        let outcome = self.change(dir, |_| None).await?;
-        Ok(restored(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
+    async fn repair(&self, dir: &ShareDir) -> Result<String, Fault> {
+        let outcome = self.apply_change(dir, |_| None).await?;
+        Ok(repair_summary(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
     }
 
     /// Applies `change` with the full update algorithm. A missing registry is not created.
     ///
     /// # Errors
     /// Fails if the update fails or times out. No data is lost in that case.
-    pub async fn change(
+    pub async fn apply_change(
         &self,
         dir: &ShareDir,
         change: impl Fn(&Registry) -> Option<Registry> + Send + 'static,
-    ) -> Result<Outcome, Fault> {
-        let (door, limits) = (self.door(dir)?, self.limits.clone());
+    ) -> Result<UpdateOutcome, Fault> {
+        let (backend, timeouts) = (self.backend(dir)?, self.timeouts.clone());
         let options = UpdateOptions { files: self.files(), ..UpdateOptions::default() };
-        let owner = Owner::current(&format!("forest-agent {}", self.settings.node));
-        let what = format!("updating {}", self.settings.registry.display());
-        let deadline = limits.give_up + limits.give_up / 2;
+        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
+        let operation = format!("updating {}", self.settings.registry.display());
+        let deadline = timeouts.overall + timeouts.overall / 2;
         let job = move || {
-            registry::update(&door, &SystemClock, &owner, &limits, &options, |registry: &Registry| {
+            registry::update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {
                 Ok::<_, Infallible>(change(registry))
             })
         };
-        let settled = self.updates.run(&what, deadline, job).await.map_err(|err| hung(&err))?;
-        settled.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), chain(&err)))
+        let result = self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))?;
+        result.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)))
     }
 
     /// Makes one update attempt. The inner `Err` lists conflicting entries that must be probed first.
-    async fn update(
+    async fn try_register(
         &self,
         dir: &ShareDir,
-        claim: Claim,
-        known: Option<Arc<Registry>>,
-    ) -> Result<Result<Claimed, Vec<Entry>>, Fault> {
-        let door = self.door(dir)?;
-        let (limits, files, settings) = (self.limits.clone(), self.files(), Arc::clone(&self.settings));
-        let owner = Owner::current(&format!("forest-agent {}", self.settings.node));
-        let what = format!("updating {}", self.settings.registry.display());
+        registration: Registration,
+        cached: Option<Arc<Registry>>,
+    ) -> Result<Result<RegistrationResult, Vec<NodeEntry>>, Fault> {
+        let backend = self.backend(dir)?;
+        let (timeouts, files, settings) = (self.timeouts.clone(), self.files(), Arc::clone(&self.settings));
+        let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
+        let operation = format!("updating {}", self.settings.registry.display());
         // The update has its own timeout, and handling corrupt content takes additional time.
-        let deadline = 2 * limits.give_up + 4 * limits.stale;
+        let deadline = 2 * timeouts.overall + 4 * timeouts.stale_after;
         let job = move || {
-            let (mut action, mut entry) = (Action::None, Value::Null);
+            let (mut action, mut entry) = (RegistrationAction::None, Value::Null);
             let create_missing =
-                settings.share.is_none() || (known.is_some() && is_home(&door, &settings, &limits));
-            let options = UpdateOptions { create_missing, files, intent: Some(claim.intent()) };
+                settings.share.is_none() || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
+            let options = UpdateOptions { create_missing, files, intent: Some(registration.to_intent()) };
             let change = |registry: &Registry| {
-                let change = registry::claim(registry, &claim)?;
+                let change = registry::register(registry, &registration)?;
                 // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
                 // this update.
-                if change.action != Action::None || action == Action::None {
+                if change.action != RegistrationAction::None || action == RegistrationAction::None {
                     action = change.action;
                 }
                 entry = change.entry;
                 Ok(change.registry)
             };
-            let known = known.as_deref();
+            let cached = cached.as_deref();
             let outcome =
-                registry::update_knowing(&door, &SystemClock, &owner, &limits, &options, known, change)?;
-            let lost = action == Action::None && outcome != Outcome::Unchanged;
-            let restored =
-                restored(&outcome).or_else(|| lost.then(|| "restored lost registry data from this node's cache".to_owned()));
-            Ok(Claimed { action, entry, restored })
+                registry::update_with_cache(&backend, &SystemClock, &owner, &timeouts, &options, cached, change)?;
+            let was_repaired = action == RegistrationAction::None && outcome != UpdateOutcome::Unchanged;
+            let repair =
+                repair_summary(&outcome).or_else(|| was_repaired.then(|| "restored lost registry data from this node's cache".to_owned()));
+            Ok(RegistrationResult { action, entry, repair })
         };
-        match self.updates.run(&what, deadline, job).await.map_err(|err| hung(&err))? {
-            Ok(claimed) => Ok(Ok(claimed)),
-            Err(UpdateError::Change(ClaimError::NeedsProbe(entries))) => Ok(Err(entries)),
-            Err(UpdateError::Change(err)) => Err(claim_fault(&err)),
-            Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), chain(&err))),
+        match self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))? {
+            Ok(registered) => Ok(Ok(registered)),
+            Err(UpdateError::Change(RegistrationError::NeedsProbe(entries))) => Ok(Err(entries)),
+            Err(UpdateError::Change(err)) => Err(registration_fault(&err)),
+            Err(err) => Err(Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err))),
         }
     }
 
-    fn claim(&self, place: &Place, probes: Probes) -> Claim {
-        let (listen, written) = (self.settings.listen, writer::noted(&self.settings));
-        Claim {
+    fn registration(&self, addresses: &NodeAddresses, probes: ProbeResults) -> Registration {
+        let (listen, version_record) = (self.settings.listen, writer::read_version_record(&self.settings));
+        Registration {
             forest: self.settings.forest.clone(),
             node: self.settings.node.clone(),
-            address: place.address,
-            sends_from: place.sends_from.to_vec(),
+            address: addresses.address,
+            source_addresses: addresses.source_addresses.to_vec(),
             instance: self.instance.to_string(),
-            ports: Ports {
+            ports: NodePorts {
                 cluster: listen.cluster.port(),
                 monitor: listen.monitor.port(),
                 health: listen.health.port(),
                 // Report this together with the version, so that a new node's entry is updated once instead of twice.
-                https: written.map(|_| certificate::file(&self.settings).exists()).filter(|there| *there),
+                https: version_record.map(|_| certificate::cert_path(&self.settings).exists()).filter(|exists| *exists),
             },
-            engine_version: written.map(|writer| writer.newest),
-            engine_accepted: written.and_then(|writer| writer.accepted),
+            engine_version: version_record.map(|record| record.newest),
+            accepted_downgrade: version_record.and_then(|record| record.accepted),
             now: Timestamp::now(),
             probes,
         }
@@ -243,16 +243,16 @@ impl Registrar {
 
 /// Returns whether the directory has the same bootstrap id as this node's cached secrets, which proves that it is the
 /// forest's.
-fn is_home(door: &FsDoor, settings: &Settings, limits: &Limits) -> bool {
-    let files = secrets::files(&settings.forest);
-    let founding = |secrets: &Secrets| secrets.record().map(|record| record.founding.clone());
-    let shared = registry::read::<Secrets>(door, &SystemClock, limits, &files);
-    let shared = shared.ok().and_then(|snapshot| founding(&snapshot.doc));
-    shared.is_some() && shared == kept_secrets(&settings.state_dir).as_ref().and_then(founding)
+fn is_forest_directory(backend: &FsBackend, settings: &AgentSettings, timeouts: &RegistryTimeouts) -> bool {
+    let files = secrets::document_paths(&settings.forest);
+    let bootstrap_id = |secrets: &ClusterDocument| secrets.record().map(|record| record.bootstrap_id.clone());
+    let shared = registry::read::<ClusterDocument>(backend, &SystemClock, timeouts, &files);
+    let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
+    shared.is_some() && shared == cached_secrets(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }
 
-fn restored(outcome: &Outcome) -> Option<String> {
-    let Outcome::Committed { restored: Some(restored) } = outcome else {
+fn repair_summary(outcome: &UpdateOutcome) -> Option<String> {
+    let UpdateOutcome::Committed { restored: Some(restored) } = outcome else {
         return None;
     };
     Some(match &restored.quarantined {
@@ -264,161 +264,161 @@ fn restored(outcome: &Outcome) -> Option<String> {
 }
 
 /// Remedy that gives a cloned machine its own identity.
-const OF_ITS_OWN: &str = "shut down one of the two machines, or give the clone its own identity: on the clone, stop \
+const CLONED_MACHINE_REMEDY: &str = "shut down one of the two machines, or give the clone its own identity: on the clone, stop \
      forest-agent, run `rm /etc/machine-id && systemd-machine-id-setup`, empty state_dir and \
      engine.data_dir, and set a different node_id in agent.yaml";
 
-fn claim_fault(err: &ClaimError) -> Fault {
+fn registration_fault(err: &RegistrationError) -> Fault {
     // Hide the message from untrusted callers, because it contains other nodes' ids and addresses.
-    let fault = Fault::new(err.reason(), err.to_string()).withhold(err.reason().meaning().trim());
+    let fault = Fault::new(err.reason(), err.to_string()).with_public_message(err.reason().meaning().trim());
     match err {
-        ClaimError::Copy(_) => fault.advise(OF_ITS_OWN),
+        RegistrationError::CloneRunning(_) => fault.with_remedy(CLONED_MACHINE_REMEDY),
         _ => fault,
     }
 }
 
-fn restless() -> Fault {
+fn probe_limit_fault() -> Fault {
     let message =
         "failed to register: the registry entries with this node's id or address are too many to probe, \
          or keep changing";
-    Fault::new(Reason::EntryDiffers, message)
+    Fault::new(Reason::EntryDrifted, message)
 }
 
 pub struct RegistryStep {
-    registrar: Registrar,
-    kept: Kept,
+    registrar: NodeRegistrar,
+    cache: RegistryCache,
 }
 
 impl RegistryStep {
     /// Creates the step. The last good registry is cached in `cache`.
-    pub fn new(registrar: Registrar, kept: Kept) -> Self {
-        Self { registrar, kept }
+    pub fn new(registrar: NodeRegistrar, cache: RegistryCache) -> Self {
+        Self { registrar, cache }
     }
 }
 
 impl Step for RegistryStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
-        look(self.registrar.clone(), self.kept.clone(), seen).boxed()
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        check_registry(self.registrar.clone(), self.cache.clone(), observed).boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
-        let (registrar, known) = (self.registrar.clone(), self.kept.known());
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        let (registrar, cached) = (self.registrar.clone(), self.cache.registry_with_own_entry());
         async move {
-            let (Some(dir), Some(place)) = (&seen.dir, seen.place()) else {
+            let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
                 return Err(Fault::new(
                     Reason::EntryMissing,
                     "the share directory or the node's address is no longer available",
                 ));
             };
-            if seen.secrets.is_none() {
-                return registrar.settle(dir).await;
+            if observed.secrets.is_none() {
+                return registrar.repair(dir).await;
             }
-            let claimed = match registrar.register(dir, &place, known).await {
+            let registered = match registrar.register(dir, &addresses, cached).await {
                 Err(fault) if fault.reason == Reason::IdConflict => {
-                    registrar.tell_of_copy(dir, &place).await?;
+                    registrar.report_clone(dir, &addresses).await?;
                     return Err(fault);
                 }
-                claimed => claimed?,
+                registered => registered?,
             };
-            let restored = claimed.restored.map(|what| format!("; {what}")).unwrap_or_default();
+            let repair_note = registered.repair.map(|operation| format!("; {operation}")).unwrap_or_default();
             Ok(format!(
-                "updated this node's entry in {} (action: {}){restored}",
+                "updated this node's entry in {} (action: {}){repair_note}",
                 registrar.settings.registry.display(),
-                claimed.action.as_str()
+                registered.action.as_str()
             ))
         }
         .boxed()
     }
 }
 
-async fn look(registrar: Registrar, kept: Kept, seen: Seen) -> Looked {
-    let (Some(dir), Some(place)) = (&seen.dir, seen.place()) else {
+async fn check_registry(registrar: NodeRegistrar, cache: RegistryCache, observed: ObservedState) -> CheckOutcome {
+    let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
         return Err(Fault::new(
             Reason::EntryMissing,
             "the share directory or the node's address is not available yet",
         ))
         .into();
     };
-    let (snapshot, copies) = match registrar.read(dir).await {
-        Ok(read) => read,
+    let (snapshot, corrupt_copies) = match registrar.read(dir).await {
+        Ok(last_read) => last_read,
         Err(fault) => return Err(fault).into(),
     };
-    let mut facts = vec![Fact::CorruptCopies(copies)];
+    let mut facts = vec![StateUpdate::QuarantinedFiles(corrupt_copies)];
     let snapshot = match snapshot {
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
-        Err(ReadError::Missing(_)) if seen.secrets.is_none() && registrar.settings.share.is_none() => {
+        Err(DocumentReadError::Missing(_)) if observed.secrets.is_none() && registrar.settings.share.is_none() => {
             let message = "waiting for the forest's secrets before creating the registry";
-            return Looked::with(Err(Fault::new(Reason::SecretsMissing, message)), facts);
+            return CheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), facts);
         }
         Err(err) => {
-            let result = match unread(&registrar, &err) {
+            let result = match check_from_read_error(&registrar, &err) {
                 // The secrets come first, and an apply would only report that they are missing.
-                Ok(Look::Differs(fault)) if seen.secrets.is_none() => Err(fault),
+                Ok(StepCheck::Drifted(fault)) if observed.secrets.is_none() => Err(fault),
                 result => result,
             };
-            return Looked::with(result, facts);
+            return CheckOutcome::new(result, facts);
         }
     };
-    let Snapshot { doc, bytes, .. } = snapshot;
+    let DocumentSnapshot { doc, bytes, .. } = snapshot;
     // A registry that has lost data is neither acted on as it is nor cached.
-    let whole = kept.known().and_then(|known| doc.recalled(&known));
-    let has_lost = whole.is_some();
-    let registry = whole.unwrap_or_else(|| {
-        kept.saw(doc.clone());
+    let repaired = cache.registry_with_own_entry().and_then(|cached| doc.repaired_from(&cached));
+    let has_lost_data = repaired.is_some();
+    let registry = repaired.unwrap_or_else(|| {
+        cache.update(doc.clone());
         doc
     });
     let tombstone = registry.tombstone(&registrar.settings.forest, &registrar.settings.node);
-    let removed = kept.removed(tombstone.clone()).await;
-    let read = LastRead::new(&registrar.settings, registry.clone(), Some(Instant::now()));
-    facts.push(Fact::Registry(Arc::new(read)));
-    facts.push(Fact::Removed(removed.clone()));
-    let result = match removed {
-        Some(since) => Err(removal::fault(&registrar.settings, &since)),
-        None if has_lost && seen.secrets.is_some() => {
+    let removed_at = cache.removal_time(tombstone.clone()).await;
+    let last_read = RegistrySnapshot::new(&registrar.settings, registry.clone(), Some(Instant::now()));
+    facts.push(StateUpdate::Registry(Arc::new(last_read)));
+    facts.push(StateUpdate::Removed(removed_at.clone()));
+    let result = match removed_at {
+        Some(since) => Err(removal::removed_fault(&registrar.settings, &since)),
+        None if has_lost_data && observed.secrets.is_some() => {
             let path = registrar.settings.registry.display();
             let message = format!(
                 "{path} has lost data: another program dropped keys it does not know, or an old copy was \
                  restored"
             );
-            Ok(Look::Differs(Fault::new(Reason::RegistryBehind, message)))
+            Ok(StepCheck::Drifted(Fault::new(Reason::RegistryRolledBack, message)))
         }
-        None => compare(&registrar, &registry, &place, seen.secrets.is_some()).await,
+        None => check_entry(&registrar, &registry, &addresses, observed.secrets.is_some()).await,
     };
-    Looked::with(result, facts).noting(move || {
-        kept.keep((!has_lost).then_some(&bytes), tombstone.as_deref());
+    CheckOutcome::new(result, facts).with_persist(move || {
+        cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());
         Ok(Vec::new())
     })
 }
 
 /// Checks this node's entry in `registry`. `is_bootstrapped` says whether the forest's secrets exist.
-async fn compare(
-    registrar: &Registrar,
+async fn check_entry(
+    registrar: &NodeRegistrar,
     registry: &Registry,
-    place: &Place,
-    founded: bool,
-) -> Result<Look, Fault> {
+    addresses: &NodeAddresses,
+    is_bootstrapped: bool,
+) -> Result<StepCheck, Fault> {
     let settings = &registrar.settings;
-    let look = match registrar.plan(registry, place).await {
+    let step_check = match registrar.plan(registry, addresses).await {
         // Bootstrap first, because other nodes that see an entry assume that the forest's secrets exist.
-        Ok((change, _)) if change.action == Action::Add && !founded => {
+        Ok((change, _)) if change.action == RegistrationAction::Add && !is_bootstrapped => {
             let message = "waiting for the forest's secrets before registering this node";
             return Err(Fault::new(Reason::SecretsMissing, message));
         }
         Ok((change, _)) => {
-            registrar.stood.fetch_or(change.action == Action::None, Ordering::Relaxed);
-            stands_or_differs(settings, registry, &change)
+            registrar.was_in_sync.fetch_or(change.action == RegistrationAction::None, Ordering::Relaxed);
+            check_from_change(settings, registry, &change)
         }
         // Report drift so that the apply notifies the other machine of the conflict too.
         Err(fault)
             if fault.reason == Reason::IdConflict
-                && registry::tell_of_copy(registry, &registrar.claim(place, Probes::default())).is_some() =>
+                && registry::record_clone_address(registry, &registrar.registration(addresses, ProbeResults::default())).is_some() =>
         {
-            Look::Differs(fault)
+            StepCheck::Drifted(fault)
         }
         Err(fault) => return Err(fault),
     };
-    if matches!(look, Look::Stands(_))
+    if matches!(step_check, StepCheck::InSync(_))
         && settings.share.is_some()
         && registry.forest(&settings.forest).is_none()
     {
@@ -427,50 +427,50 @@ async fn compare(
             format!("{path} has an entry for this node but no record of forest {}", settings.forest);
         return Err(Fault::new(Reason::ForestUnknown, message));
     }
-    Ok(look)
+    Ok(step_check)
 }
 
 /// Maps a read error to a check result. A missing or corrupt registry counts as drift, because the update algorithm
 /// knows when to create a new one and when to restore the last good copy.
-fn unread(registrar: &Registrar, err: &ReadError) -> Result<Look, Fault> {
+fn check_from_read_error(registrar: &NodeRegistrar, err: &DocumentReadError) -> Result<StepCheck, Fault> {
     let fault = read_fault(&registrar.settings, err);
     match err {
-        ReadError::Unreadable(_) => Err(fault),
-        ReadError::Missing(_) if registrar.settings.share.is_none() => {
-            Ok(Look::Differs(fault.advise("wait for the agent to create the registry or restore its last good copy")))
+        DocumentReadError::Unreadable(_) => Err(fault),
+        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => {
+            Ok(StepCheck::Drifted(fault.with_remedy("wait for the agent to create the registry or restore its last good copy")))
         }
-        ReadError::Missing(_) | ReadError::Corrupt { .. } => Ok(Look::Differs(fault)),
+        DocumentReadError::Missing(_) | DocumentReadError::Corrupt { .. } => Ok(StepCheck::Drifted(fault)),
     }
 }
 
 /// Converts a read error to a fault that includes the registry's path, with a remedy if permission was denied.
-pub fn read_fault(settings: &Settings, err: &ReadError) -> Fault {
-    let mut message = chain(err);
+pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
+    let mut message = format_chain(err);
     let path = settings.registry.display().to_string();
     if !message.contains(&path) {
         message = format!("{path}: {message}");
     }
     let fault = Fault::new(err.reason(), message);
-    let denied = matches!(err, ReadError::Unreadable(err) if err.kind == registry::Kind::Denied);
-    if denied { fault.advise(SUDO) } else { fault }
+    let denied = matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::BackendErrorKind::Denied);
+    if denied { fault.with_remedy(SUDO_REMEDY) } else { fault }
 }
 
-fn stands_or_differs(settings: &Settings, registry: &Registry, change: &Change) -> Look {
+fn check_from_change(settings: &AgentSettings, registry: &Registry, change: &RegistrationChange) -> StepCheck {
     let path = settings.registry.display();
     let others = registry.entries(&settings.forest).len().saturating_sub(1);
     match &change.action {
-        Action::None => Look::Stands(match others {
+        RegistrationAction::None => StepCheck::InSync(match others {
             0 => format!("registered in {path} as the forest's only node"),
             1 => format!("registered in {path} with 1 other node"),
             others => format!("registered in {path} with {others} other nodes"),
         }),
-        Action::Add => Look::Differs(Fault::new(
+        RegistrationAction::Add => StepCheck::Drifted(Fault::new(
             Reason::EntryMissing,
             format!("{path} has no entry for {}", settings.node),
         )),
-        Action::Update | Action::Replace(_) => {
+        RegistrationAction::Update | RegistrationAction::Replace(_) => {
             let message = format!("the entry for {} in {path} is out of date", settings.node);
-            Look::Differs(Fault::new(Reason::EntryDiffers, message))
+            StepCheck::Drifted(Fault::new(Reason::EntryDrifted, message))
         }
     }
 }

@@ -5,50 +5,50 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use forest_core::authority::Authority;
+use forest_core::authority::CertificateAuthority;
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, Document, Door, FsDoor, Kind, Outcome, Owner, ReadError, Registry, SystemClock, UpdateError,
+    self, SharedDocument, Backend, FsBackend, BackendErrorKind, UpdateOutcome, ProcessIdentity, DocumentReadError, Registry, SystemClock, UpdateError,
     UpdateOptions,
 };
 use forest_core::secret::Secret;
-use forest_core::secrets::{self, Secrets};
+use forest_core::secrets::{self, ClusterDocument};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 
-use super::disk::off_thread;
-use super::registry::{READ, Registrar};
-use super::share::hung;
-use crate::cluster::machine::{ENOUGH, SecretsDue, secrets_due};
-use crate::cluster::marker::{MarkerFile, Phase};
-use crate::fault::{Fault, chain};
-use crate::files::put;
-use crate::node::{Fact, SecretsRead, Seen};
+use super::disk::run_blocking;
+use super::registry::{READ_TIMEOUT, NodeRegistrar};
+use super::share::hung_fault;
+use crate::cluster::machine::{MIN_NODES_WITHOUT_WITNESS, ClusterRecordAction, plan_cluster_record};
+use crate::cluster::marker::{JoinMarkerFile, JoinPhase};
+use crate::fault::{Fault, format_chain};
+use crate::files::write_atomic;
+use crate::node::{StateUpdate, SecretsSnapshot, ObservedState};
 use crate::settings::EngineKind;
 use crate::share::ShareDir;
-use crate::steps::{Look, Looked, Step};
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 /// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
-pub struct SecretsKeeper {
-    registrar: Registrar,
-    kept: PathBuf,
+pub struct SecretsStore {
+    registrar: NodeRegistrar,
+    cache_path: PathBuf,
 }
 
-impl SecretsKeeper {
-    pub fn new(registrar: Registrar) -> Self {
-        let kept = registrar.settings.state_dir.join("secrets.json");
-        Self { registrar, kept }
+impl SecretsStore {
+    pub fn new(registrar: NodeRegistrar) -> Self {
+        let cache_path = registrar.settings.state_dir.join("secrets.json");
+        Self { registrar, cache_path }
     }
 
-    /// Returns a fault if another live machine holds this node's entry. See [`Registrar::displaced`].
-    pub async fn displaced(&self, seen: &Seen) -> Option<Fault> {
-        self.registrar.displaced(seen).await
+    /// Returns a fault if another live machine holds this node's entry. See [`Registrar::id_conflict`].
+    pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
+        self.registrar.id_conflict(observed).await
     }
 
     /// Returns whether the share currently has a cluster record.
-    pub async fn is_founded(&self, dir: &ShareDir) -> bool {
+    pub async fn is_bootstrapped(&self, dir: &ShareDir) -> bool {
         self.read(dir).await.is_ok_and(|secrets| secrets.record().is_some())
     }
 
@@ -57,18 +57,18 @@ impl SecretsKeeper {
     /// # Errors
     /// Fails with `secrets_lost` if they are gone while other nodes use them, with `removed` if this node was removed,
     /// or if they cannot be written.
-    pub async fn ensure(&self, dir: &ShareDir) -> Result<bool, Fault> {
+    pub async fn ensure_bootstrapped(&self, dir: &ShareDir) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
-        let (kept, marker) = (kept(&settings.state_dir), MarkerFile::new(&settings));
-        let known = kept.clone();
-        let door = self.registrar.door(dir)?;
-        let (limits, files) = (self.registrar.limits.clone(), self.registrar.files());
-        let change = move |shared: &Secrets| {
-            let registry = match registry::read::<Registry>(&door, &SystemClock, &limits, &files) {
+        let (cached, marker) = (read_cached_secrets(&settings.state_dir), JoinMarkerFile::new(&settings));
+        let repair_source = cached.clone();
+        let backend = self.registrar.backend(dir)?;
+        let (timeouts, files) = (self.registrar.timeouts.clone(), self.registrar.files());
+        let change = move |shared: &ClusterDocument| {
+            let registry = match registry::read::<Registry>(&backend, &SystemClock, &timeouts, &files) {
                 Ok(snapshot) => snapshot.doc,
                 // On a share the CLI creates the registry, so a missing one there means that the directory is wrong.
-                Err(ReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
-                Err(err) => return Err(Fault::new(err.reason(), chain(&err))),
+                Err(DocumentReadError::Missing(_)) if settings.share.is_none() => Registry::empty(),
+                Err(err) => return Err(Fault::new(err.reason(), format_chain(&err))),
             };
             if let Some(since) = registry.tombstone(&settings.forest, &settings.node) {
                 let message = format!("{} was removed from the forest at {since}", settings.node);
@@ -76,38 +76,38 @@ impl SecretsKeeper {
             }
             let entries = registry.entries(&settings.forest);
             // Ignore entries written by legacy tools, because those nodes have no agent and use no secrets.
-            let others =
+            let has_other_agents =
                 entries.iter().any(|entry| entry.id != settings.node.as_str() && entry.instance().is_some());
-            match secrets_due(shared.record().is_some(), kept.is_some(), others) {
-                SecretsDue::Nothing => Ok(None),
-                SecretsDue::PutBack => Ok(kept.clone()),
-                SecretsDue::Refuse => {
+            match plan_cluster_record(shared.record().is_some(), cached.is_some(), has_other_agents) {
+                ClusterRecordAction::Nothing => Ok(None),
+                ClusterRecordAction::RestoreFromCache => Ok(cached.clone()),
+                ClusterRecordAction::Refuse => {
                     let message = format!(
                         "{} is missing and this node has no cached copy; it cannot be regenerated because \
                          other nodes use its credentials",
-                        secrets::files(&settings.forest).file
+                        secrets::document_paths(&settings.forest).file
                     );
                     Err(Fault::new(Reason::SecretsLost, message))
                 }
-                SecretsDue::Found => {
-                    let founding = Secret::generate().expose().to_owned();
+                ClusterRecordAction::Bootstrap => {
+                    let bootstrap_id = Secret::generate().expose().to_owned();
                     // Write the marker first, because without it no node would be allowed to start the first server.
-                    marker.note(&founding, Phase::Founding)?;
+                    marker.write_phase(&bootstrap_id, JoinPhase::Bootstrapping)?;
                     let (node, now) = (&settings.node, Timestamp::now());
-                    let founded = shared.found(node, &founding, now);
+                    let bootstrapped = shared.bootstrap(node, &bootstrap_id, now);
                     if settings.engine.kind == EngineKind::Nimsforest {
-                        return Ok(founded);
+                        return Ok(bootstrapped);
                     }
-                    let is_pairing = registry.founders(&settings.forest).len() >= ENOUGH;
-                    let founded =
-                        if is_pairing { founded.and_then(|it| it.seeking_partner()) } else { founded };
-                    let authority = Authority::generate(&settings.forest, now)
+                    let needs_bootstrap_peer = registry.founders(&settings.forest).len() >= MIN_NODES_WITHOUT_WITNESS;
+                    let bootstrapped =
+                        if needs_bootstrap_peer { bootstrapped.and_then(|document| document.with_pair_bootstrap()) } else { bootstrapped };
+                    let ca = CertificateAuthority::generate(&settings.forest, now)
                         .map_err(|err| Fault::new(Reason::SecretsMissing, err.to_string()))?;
-                    Ok(founded.and_then(|founded| founded.certified_by(&authority)))
+                    Ok(bootstrapped.and_then(|bootstrapped| bootstrapped.with_ca(&ca)))
                 }
             }
         };
-        self.update_knowing(dir, known, change).await
+        self.update_with_cached(dir, repair_source, change).await
     }
 
     /// Applies `change` to the secrets under the lease. Returns whether they were written.
@@ -117,106 +117,106 @@ impl SecretsKeeper {
     pub async fn update(
         &self,
         dir: &ShareDir,
-        change: impl FnMut(&Secrets) -> Result<Option<Secrets>, Fault> + Send + 'static,
+        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, Fault> + Send + 'static,
     ) -> Result<bool, Fault> {
-        self.update_knowing(dir, None, change).await
+        self.update_with_cached(dir, None, change).await
     }
 
-    async fn update_knowing(
+    async fn update_with_cached(
         &self,
         dir: &ShareDir,
-        known: Option<Secrets>,
-        change: impl FnMut(&Secrets) -> Result<Option<Secrets>, Fault> + Send + 'static,
+        cached: Option<ClusterDocument>,
+        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, Fault> + Send + 'static,
     ) -> Result<bool, Fault> {
         let registrar = &self.registrar;
-        let (door, limits) = (registrar.door(dir)?, registrar.limits.clone());
-        let files = secrets::files(&registrar.settings.forest);
-        let owner = Owner::current(&format!("forest-agent {}", registrar.settings.node));
-        let what = format!("updating {}", dir.path().join(&files.file).display());
-        let deadline = limits.give_up + limits.give_up / 2;
+        let (backend, timeouts) = (registrar.backend(dir)?, registrar.timeouts.clone());
+        let files = secrets::document_paths(&registrar.settings.forest);
+        let owner = ProcessIdentity::current(&format!("forest-agent {}", registrar.settings.node));
+        let operation = format!("updating {}", dir.path().join(&files.file).display());
+        let deadline = timeouts.overall + timeouts.overall / 2;
         let options = UpdateOptions { files, create_missing: true, intent: None };
         let job = move || {
-            make_dir(&door)?;
-            let known = known.as_ref();
-            registry::update_knowing(&door, &SystemClock, &owner, &limits, &options, known, change).map_err(
+            create_secrets_dir(&backend)?;
+            let cached = cached.as_ref();
+            registry::update_with_cache(&backend, &SystemClock, &owner, &timeouts, &options, cached, change).map_err(
                 |err| match err {
                     UpdateError::Change(fault) => fault,
-                    err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), chain(&err)),
+                    err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
                 },
             )
         };
-        let outcome = registrar.updates.run(&what, deadline, job).await.map_err(|err| hung(&err))??;
-        Ok(matches!(outcome, Outcome::Committed { .. }))
+        let outcome = registrar.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))??;
+        Ok(matches!(outcome, UpdateOutcome::Committed { .. }))
     }
 
     /// Reads the secrets from the share.
-    pub async fn current(&self, dir: &ShareDir) -> Result<Secrets, Fault> {
+    pub async fn read_current(&self, dir: &ShareDir) -> Result<ClusterDocument, Fault> {
         self.read(dir).await.map_err(|result| match result {
-            Ok(Look::Differs(fault)) | Err(fault) => fault,
-            Ok(Look::Stands(detail)) => Fault::new(Reason::SecretsMissing, detail),
+            Ok(StepCheck::Drifted(fault)) | Err(fault) => fault,
+            Ok(StepCheck::InSync(detail)) => Fault::new(Reason::SecretsMissing, detail),
         })
     }
 
-    async fn look(self, seen: Seen) -> Looked {
+    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
         let settings = &self.registrar.settings;
-        if let Some(since) = &seen.removed {
+        if let Some(since) = &observed.removed_at {
             let message = format!("{} was removed from the forest at {since}", settings.node);
             return Err(Fault::new(Reason::Removed, message)).into();
         }
-        let Some(dir) = &seen.dir else {
+        let Some(dir) = &observed.share_dir else {
             return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet")).into();
         };
         match self.read(dir).await {
-            Ok(secrets) if secrets.record().is_some() => self.stands(secrets).await,
-            Ok(_) => self.missing().into(),
+            Ok(secrets) if secrets.record().is_some() => self.check_against_cache(secrets).await,
+            Ok(_) => self.missing_check().into(),
             Err(result) => result.into(),
         }
     }
 
     /// Reads the secrets from the share. `Err` holds the check result to report if that fails.
-    async fn read(&self, dir: &ShareDir) -> Result<Secrets, Result<Look, Fault>> {
+    async fn read(&self, dir: &ShareDir) -> Result<ClusterDocument, Result<StepCheck, Fault>> {
         let registrar = &self.registrar;
-        let (door, limits) = (registrar.door(dir).map_err(Err)?, registrar.limits.clone());
-        let files = secrets::files(&registrar.settings.forest);
+        let (backend, timeouts) = (registrar.backend(dir).map_err(Err)?, registrar.timeouts.clone());
+        let files = secrets::document_paths(&registrar.settings.forest);
         let path = dir.path().join(&files.file).display().to_string();
-        let read = move || registry::read::<Secrets>(&door, &SystemClock, &limits, &files);
-        let read = registrar.reads.run(&format!("reading {path}"), READ, read).await;
-        match read.map_err(|err| Err(hung(&err)))? {
+        let read = move || registry::read::<ClusterDocument>(&backend, &SystemClock, &timeouts, &files);
+        let read = registrar.read_worker.run(&format!("reading {path}"), READ_TIMEOUT, read).await;
+        match read.map_err(|err| Err(hung_fault(&err)))? {
             Ok(snapshot) => Ok(snapshot.doc),
-            Err(ReadError::Missing(_)) => Err(self.missing()),
-            Err(err @ ReadError::Corrupt { .. }) => {
-                Err(Ok(Look::Differs(Fault::new(err.reason(), format!("{path}: {}", chain(&err))))))
+            Err(DocumentReadError::Missing(_)) => Err(self.missing_check()),
+            Err(err @ DocumentReadError::Corrupt { .. }) => {
+                Err(Ok(StepCheck::Drifted(Fault::new(err.reason(), format!("{path}: {}", format_chain(&err))))))
             }
-            Err(err) => Err(Err(Fault::new(err.reason(), chain(&err)))),
+            Err(err) => Err(Err(Fault::new(err.reason(), format_chain(&err)))),
         }
     }
 
-    fn missing(&self) -> Result<Look, Fault> {
-        let file = secrets::files(&self.registrar.settings.forest).file;
-        Ok(Look::Differs(Fault::new(Reason::SecretsMissing, format!("{file} does not exist yet"))))
+    fn missing_check(&self) -> Result<StepCheck, Fault> {
+        let file = secrets::document_paths(&self.registrar.settings.forest).file;
+        Ok(StepCheck::Drifted(Fault::new(Reason::SecretsMissing, format!("{file} does not exist yet"))))
     }
 
-    async fn stands(&self, secrets: Secrets) -> Looked {
-        let path = self.kept.clone();
-        let found = off_thread(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
-        let (kept, text) = (self.kept.clone(), secrets.render());
-        let is_kept = found == text.as_bytes();
-        if !is_kept && Secrets::parse(&found).is_ok_and(|kept| secrets.recalled(&kept).is_some()) {
-            let file = secrets::files(&self.registrar.settings.forest).file;
+    async fn check_against_cache(&self, secrets: ClusterDocument) -> CheckOutcome {
+        let path = self.cache_path.clone();
+        let cached_bytes = run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
+        let (cache, text) = (self.cache_path.clone(), secrets.render());
+        let is_cached = cached_bytes == text.as_bytes();
+        if !is_cached && ClusterDocument::parse(&cached_bytes).is_ok_and(|cache| secrets.repaired_from(&cache).is_some()) {
+            let file = secrets::document_paths(&self.registrar.settings.forest).file;
             let message = format!("{file} is older than this node's cached copy: an old version was restored on the share");
-            return Ok(Look::Differs(Fault::new(Reason::RegistryBehind, message))).into();
+            return Ok(StepCheck::Drifted(Fault::new(Reason::RegistryRolledBack, message))).into();
         }
         let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
-        let read = SecretsRead { secrets, at: Some(Instant::now()), kept: is_kept };
-        let stands = Look::Stands(format!("the forest was bootstrapped by {founder}"));
-        let looked = Looked::with(Ok(stands), vec![Fact::Secrets(Arc::new(read.clone()))]);
-        if is_kept {
-            return looked;
+        let read = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached: is_cached };
+        let in_sync = StepCheck::InSync(format!("the forest was bootstrapped by {founder}"));
+        let outcome = CheckOutcome::new(Ok(in_sync), vec![StateUpdate::Secrets(Arc::new(read.clone()))]);
+        if is_cached {
+            return outcome;
         }
-        looked.noting(move || match put(&kept, text.as_bytes(), 0o600) {
-            Ok(()) => Ok(vec![Fact::Secrets(Arc::new(SecretsRead { kept: true, ..read }))]),
+        outcome.with_persist(move || match write_atomic(&cache, text.as_bytes(), 0o600) {
+            Ok(()) => Ok(vec![StateUpdate::Secrets(Arc::new(SecretsSnapshot { is_cached: true, ..read }))]),
             Err(err) => {
-                tracing::warn!("failed to cache the secrets, so a boot without the share would have no credentials: {}", chain(&err));
+                tracing::warn!("failed to cache the secrets, so a boot without the share would have no credentials: {}", format_chain(&err));
                 Ok(Vec::new())
             }
         })
@@ -224,38 +224,38 @@ impl SecretsKeeper {
 }
 
 /// Returns the locally cached secrets, if they contain a cluster record.
-pub fn kept(state_dir: &Path) -> Option<Secrets> {
-    let secrets = Secrets::parse(&std::fs::read(state_dir.join("secrets.json")).ok()?).ok()?;
+pub fn read_cached_secrets(state_dir: &Path) -> Option<ClusterDocument> {
+    let secrets = ClusterDocument::parse(&std::fs::read(state_dir.join("secrets.json")).ok()?).ok()?;
     secrets.record().is_some().then_some(secrets)
 }
 
-fn make_dir(door: &FsDoor) -> Result<(), Fault> {
-    match door.mkdir(secrets::DIR) {
-        Err(err) if err.kind != Kind::Exists => Err(Fault::new(err.reason(), chain(&err))),
+fn create_secrets_dir(backend: &FsBackend) -> Result<(), Fault> {
+    match backend.mkdir(secrets::RECORD_DIR) {
+        Err(err) if err.kind != BackendErrorKind::Exists => Err(Fault::new(err.reason(), format_chain(&err))),
         _ => Ok(()),
     }
 }
 
-pub struct SecretsStep(SecretsKeeper);
+pub struct SecretsStep(SecretsStore);
 
 impl SecretsStep {
-    pub fn new(keeper: SecretsKeeper) -> Self {
-        Self(keeper)
+    pub fn new(store: SecretsStore) -> Self {
+        Self(store)
     }
 }
 
 impl Step for SecretsStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
-        self.0.clone().look(seen).boxed()
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        self.0.clone().run_check(observed).boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
-        let keeper = self.0.clone();
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        let store = self.0.clone();
         async move {
-            let Some(dir) = &seen.dir else {
+            let Some(dir) = &observed.share_dir else {
                 return Err(Fault::new(Reason::SecretsMissing, "the share directory is no longer available"));
             };
-            Ok(match keeper.ensure(dir).await? {
+            Ok(match store.ensure_bootstrapped(dir).await? {
                 true => "wrote the forest's secrets".to_owned(),
                 false => "the forest's secrets already exist".to_owned(),
             })

@@ -6,27 +6,27 @@ use std::path::PathBuf;
 use forest_core::reason::Reason;
 
 use super::binaries::BinariesStep;
-use super::disk::off_thread;
+use super::disk::run_blocking;
 use crate::fault::Fault;
-use crate::node::Seen;
-use crate::settings::{Program, Settings};
-use crate::steps::{Look, Step};
+use crate::node::ObservedState;
+use crate::settings::{BinarySettings, AgentSettings};
+use crate::steps::{StepCheck, Step};
 
 #[derive(Clone)]
-pub struct ServerProgram {
+pub struct AuxiliaryServerBinary {
     /// The binary's path, or the fault if none was found.
     pub(super) path: Result<PathBuf, Fault>,
     /// The step that downloads the binary, if a download is configured.
-    fetches: Option<BinariesStep>,
+    downloader: Option<BinariesStep>,
 }
 
-impl ServerProgram {
-    pub fn new(settings: &Settings, found: Result<Program, Fault>) -> Self {
-        let fetches = found.as_ref().ok().filter(|program| program.download.is_some());
+impl AuxiliaryServerBinary {
+    pub fn new(settings: &AgentSettings, resolved: Result<BinarySettings, Fault>) -> Self {
+        let downloader = resolved.as_ref().ok().filter(|binary| binary.download.is_some());
         Self {
-            fetches: fetches
-                .map(|program| BinariesStep::of(settings, program.path.clone(), program.download.clone())),
-            path: found.map(|program| program.path),
+            downloader: downloader
+                .map(|binary| BinariesStep::for_binary(settings, binary.path.clone(), binary.download.clone())),
+            path: resolved.map(|binary| binary.path),
         }
     }
 
@@ -34,39 +34,39 @@ impl ServerProgram {
     ///
     /// # Errors
     /// Fails if there is a problem that a download cannot fix now.
-    pub(super) fn due(&self, seen: &Seen) -> Result<Option<Fault>, Fault> {
-        let Some(fetches) = &self.fetches else {
+    pub(super) fn pending_download(&self, observed: &ObservedState) -> Result<Option<Fault>, Fault> {
+        let Some(downloader) = &self.downloader else {
             return Ok(None);
         };
-        match fetches.compare(seen).0 {
-            Ok(Look::Stands(_)) => Ok(None),
-            Ok(Look::Differs(fault)) => Ok(Some(of_server(fault))),
-            Err(fault) => Err(of_server(fault)),
+        match downloader.compare(observed).0 {
+            Ok(StepCheck::InSync(_)) => Ok(None),
+            Ok(StepCheck::Drifted(fault)) => Ok(Some(adapt_fault(fault))),
+            Err(fault) => Err(adapt_fault(fault)),
         }
     }
 
     /// Downloads the binary if necessary.
-    pub(super) async fn fetch(&self, seen: &Seen) -> Result<(), Fault> {
-        let (own, known) = (self.clone(), seen.clone());
-        let due = off_thread(move || own.due(&known)).await?;
-        let (Some(_), Some(fetches)) = (due, &self.fetches) else {
+    pub(super) async fn download_if_needed(&self, observed: &ObservedState) -> Result<(), Fault> {
+        let (this, snapshot) = (self.clone(), observed.clone());
+        let pending = run_blocking(move || this.pending_download(&snapshot)).await?;
+        let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
             return Ok(());
         };
-        let fetched = fetches.act(seen.clone()).await.map_err(of_server)?;
-        tracing::info!("{fetched} (nats-server binary for the witness, ingress or standby server)");
+        let summary = downloader.apply(observed.clone()).await.map_err(adapt_fault)?;
+        tracing::info!("{summary} (nats-server binary for the witness, ingress or standby server)");
         Ok(())
     }
 }
 
 /// Adapts the reason and remedy of a fault about the engine binary to this binary.
-fn of_server(fault: Fault) -> Fault {
+fn adapt_fault(fault: Fault) -> Fault {
     match fault.reason {
         Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },
-        Reason::DownloadFailed => fault.advise(
+        Reason::DownloadFailed => fault.with_remedy(
             "check witness.download.url or engine.server.download.url, and that it is reachable from this \
              machine",
         ),
-        Reason::DownloadSha256 => fault.advise(
+        Reason::DownloadSha256 => fault.with_remedy(
             "correct the url or sha256 in witness.download or engine.server.download so that they match",
         ),
         _ => fault,

@@ -10,103 +10,103 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
 
-use super::disk::{can_make, off_thread};
-use crate::fault::{Fault, SUDO, chain};
-use crate::node::{Fact, Seen};
-use crate::settings::Settings;
+use super::disk::{ensure_dir_creatable, run_blocking};
+use crate::fault::{Fault, SUDO_REMEDY, format_chain};
+use crate::node::{StateUpdate, ObservedState};
+use crate::settings::AgentSettings;
 use crate::share::dir::DirError;
-use crate::share::lane::{Lane, LaneError};
+use crate::share::lane::{IoWorker, IoWorkerError};
 use crate::share::{ShareDir, ShareStep, request};
-use crate::steps::{Look, Looked, Step};
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 /// Timeout for opening or creating a local directory.
-const DEADLINE: Duration = Duration::from_secs(3);
+const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The `share` step, for either kind of directory.
-pub enum DirStep {
+pub enum RegistryDirStep {
     /// A directory on a share that the agent mounts.
     Mounted {
         share: Arc<ShareStep>,
         /// The registry's directory, relative to the mount point.
-        below: PathBuf,
+        relative_dir: PathBuf,
         /// Socket of the mount helper, or `None` if this process mounts the share itself.
-        asked: Option<PathBuf>,
+        helper_socket: Option<PathBuf>,
     },
     /// A local directory.
-    Plain {
+    Local {
         path: PathBuf,
         /// The I/O worker that accesses the directory, because a local path can hang too.
-        lane: Arc<Lane>,
+        io_worker: Arc<IoWorker>,
     },
 }
 
-impl DirStep {
+impl RegistryDirStep {
     /// Creates the step for `settings`. A local directory is accessed through the I/O worker `io_worker`.
-    pub fn new(settings: &Settings, lane: Arc<Lane>) -> Self {
+    pub fn new(settings: &AgentSettings, io_worker: Arc<IoWorker>) -> Self {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         match &settings.share {
             Some(share) => {
-                let below = dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned();
-                Self::Mounted { share: Arc::new(ShareStep::new(share.clone())), below, asked: None }
+                let relative_dir = dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned();
+                Self::Mounted { share: Arc::new(ShareStep::new(share.clone())), relative_dir, helper_socket: None }
             }
-            None => Self::Plain { path: dir.to_owned(), lane },
+            None => Self::Local { path: dir.to_owned(), io_worker },
         }
     }
 }
 
-impl DirStep {
+impl RegistryDirStep {
     /// Makes the step request mounts from the mount helper at `socket`.
-    pub fn asking(self, socket: Option<&Path>) -> Self {
+    pub fn with_mount_helper(self, socket: Option<&Path>) -> Self {
         match self {
-            Self::Mounted { share, below, .. } => {
-                Self::Mounted { share, below, asked: socket.map(Path::to_owned) }
+            Self::Mounted { share, relative_dir, .. } => {
+                Self::Mounted { share, relative_dir, helper_socket: socket.map(Path::to_owned) }
             }
-            plain @ Self::Plain { .. } => plain,
+            local @ Self::Local { .. } => local,
         }
     }
 }
 
-impl Step for DirStep {
-    fn foresee(&self, seen: Seen, due: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        match (self, due, seen.dir) {
+impl Step for RegistryDirStep {
+    fn preflight(&self, observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        match (self, is_drifted, observed.share_dir) {
             (Self::Mounted { share, .. }, true, _) => {
                 let share = Arc::clone(share);
                 async move { share.preflight().await }.boxed()
             }
             (_, false, Some(dir)) => {
-                off_thread(move || can_make(dir.path(), Reason::RegistryReadOnly)).boxed()
+                run_blocking(move || ensure_dir_creatable(dir.path(), Reason::RegistryReadOnly)).boxed()
             }
             _ => std::future::ready(Ok(())).boxed(),
         }
     }
 
-    fn look(&self, _seen: Seen) -> BoxFuture<'static, Looked> {
+    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         match self {
-            Self::Mounted { share, below, .. } => look_mounted(Arc::clone(share), below.clone()).boxed(),
-            Self::Plain { path, lane } => look_plain(path.clone(), Arc::clone(lane)).boxed(),
+            Self::Mounted { share, relative_dir, .. } => check_mounted(Arc::clone(share), relative_dir.clone()).boxed(),
+            Self::Local { path, io_worker } => check_local(path.clone(), Arc::clone(io_worker)).boxed(),
         }
     }
 
-    fn act(&self, _seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         match self {
-            Self::Mounted { share, asked, .. } => {
-                let (share, asked) = (Arc::clone(share), asked.clone());
+            Self::Mounted { share, helper_socket, .. } => {
+                let (share, asked) = (Arc::clone(share), helper_socket.clone());
                 async move {
                     match asked {
-                        Some(socket) => request::ask(&socket).await,
-                        None => share.act().await.map(|look| look.in_words()),
+                        Some(socket) => request::request_mount(&socket).await,
+                        None => share.apply().await.map(|status| status.describe()),
                     }
                 }
                 .boxed()
             }
-            Self::Plain { path, lane } => {
-                let (path, lane) = (path.clone(), Arc::clone(lane));
+            Self::Local { path, io_worker } => {
+                let (path, io_worker) = (path.clone(), Arc::clone(io_worker));
                 async move {
-                    let what = format!("creating {}", path.display());
-                    let shown = path.display().to_string();
-                    let made = lane.run(&what, DEADLINE, move || ShareDir::plain(&path).map(drop)).await;
-                    made.map_err(|err| hung(&err))?.map_err(|err| unreadable(&err))?;
-                    Ok(format!("created directory {shown}"))
+                    let operation = format!("creating {}", path.display());
+                    let display_path = path.display().to_string();
+                    let result = io_worker.run(&operation, LOCAL_DIR_TIMEOUT, move || ShareDir::open_local(&path).map(drop)).await;
+                    result.map_err(|err| hung_fault(&err))?.map_err(|err| unreadable_fault(&err))?;
+                    Ok(format!("created directory {display_path}"))
                 }
                 .boxed()
             }
@@ -114,55 +114,55 @@ impl Step for DirStep {
     }
 }
 
-async fn look_mounted(share: Arc<ShareStep>, below: PathBuf) -> Looked {
-    let look = match share.look().await {
-        Ok(look) => look,
+async fn check_mounted(share: Arc<ShareStep>, relative_dir: PathBuf) -> CheckOutcome {
+    let status = match share.check().await {
+        Ok(status) => status,
         Err(fault) => {
             // Report drift only if mounting can fix it. Mounting does not help a share that hangs or denies access.
-            let mounts = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
-            let result = if mounts { Ok(Look::Differs(fault)) } else { Err(fault) };
-            return Looked::with(result, vec![Fact::NoDir]);
+            let can_remount = matches!(fault.reason, Reason::ShareNotMounted | Reason::ShareDead);
+            let result = if can_remount { Ok(StepCheck::Drifted(fault)) } else { Err(fault) };
+            return CheckOutcome::new(result, vec![StateUpdate::ShareDirUnavailable]);
         }
     };
-    match share.open(&below).await {
+    match share.open(&relative_dir).await {
         Ok(dir) => {
-            let detail = format!("{} is mounted at {} and responding", look.mount.source, look.mount.mountpoint.display());
-            Looked::with(Ok(Look::Stands(detail)), vec![Fact::Dir(Arc::new(dir), Some(look.latency))])
+            let detail = format!("{} is mounted at {} and responding", status.mount.source, status.mount.mountpoint.display());
+            CheckOutcome::new(Ok(StepCheck::InSync(detail)), vec![StateUpdate::ShareDir(Arc::new(dir), Some(status.latency))])
         }
-        Err(fault) => Looked::with(Err(fault), vec![Fact::NoDir]),
+        Err(fault) => CheckOutcome::new(Err(fault), vec![StateUpdate::ShareDirUnavailable]),
     }
 }
 
-async fn look_plain(path: PathBuf, lane: Arc<Lane>) -> Looked {
-    let what = format!("opening {}", path.display());
-    let shown = path.display().to_string();
+async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> CheckOutcome {
+    let operation = format!("opening {}", path.display());
+    let display_path = path.display().to_string();
     let open = move || match std::fs::metadata(&path) {
         // `ShareDir::plain` would create the directory, and a check must not write.
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
-        _ => ShareDir::plain(&path).map(Some),
+        _ => ShareDir::open_local(&path).map(Some),
     };
-    match lane.run(&what, DEADLINE, open).await {
-        Ok(Ok(Some(dir))) => Looked::with(Ok(Look::Stands(shown)), vec![Fact::Dir(Arc::new(dir), None)]),
+    match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
+        Ok(Ok(Some(dir))) => CheckOutcome::new(Ok(StepCheck::InSync(display_path)), vec![StateUpdate::ShareDir(Arc::new(dir), None)]),
         Ok(Ok(None)) => {
             let fault =
-                Fault::new(Reason::RegistryMissing, format!("directory {shown} does not exist yet"));
-            let fault = fault.advise("wait for the agent to create the directory");
-            Looked::with(Ok(Look::Differs(fault)), vec![Fact::NoDir])
+                Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
+            let fault = fault.with_remedy("wait for the agent to create the directory");
+            CheckOutcome::new(Ok(StepCheck::Drifted(fault)), vec![StateUpdate::ShareDirUnavailable])
         }
-        Ok(Err(err)) => Looked::with(Err(unreadable(&err)), vec![Fact::NoDir]),
-        Err(err) => Looked::with(Err(hung(&err)), vec![Fact::NoDir]),
+        Ok(Err(err)) => CheckOutcome::new(Err(unreadable_fault(&err)), vec![StateUpdate::ShareDirUnavailable]),
+        Err(err) => CheckOutcome::new(Err(hung_fault(&err)), vec![StateUpdate::ShareDirUnavailable]),
     }
 }
 
-fn unreadable(err: &DirError) -> Fault {
-    let fault = Fault::new(Reason::RegistryUnreadable, chain(err));
+fn unreadable_fault(err: &DirError) -> Fault {
+    let fault = Fault::new(Reason::RegistryUnreadable, format_chain(err));
     match err {
-        DirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.advise(SUDO),
+        DirError::Io { source: Errno::ACCESS | Errno::PERM, .. } => fault.with_remedy(SUDO_REMEDY),
         _ => fault,
     }
 }
 
 /// Converts an I/O worker error to a `registry_hung` fault.
-pub(super) fn hung(err: &LaneError) -> Fault {
-    Fault::new(Reason::RegistryHung, chain(err))
+pub(super) fn hung_fault(err: &IoWorkerError) -> Fault {
+    Fault::new(Reason::RegistryHung, format_chain(err))
 }

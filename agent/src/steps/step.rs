@@ -2,9 +2,9 @@
 
 use futures::future::{BoxFuture, FutureExt};
 
-use super::disk::off_thread;
+use super::disk::run_blocking;
 use crate::fault::Fault;
-use crate::node::{Fact, Seen};
+use crate::node::{StateUpdate, ObservedState};
 
 /// The steps of `run`, in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -28,13 +28,13 @@ pub enum StepName {
     /// No node is leaving, or the leave is making progress.
     Leave,
     /// No store import is in progress.
-    TakeOver,
+    StoreImport,
     /// The witness runs on this node exactly when it is needed here.
     Witness,
     /// The engine's supervisor has the desired command and configuration.
     Engine,
     /// The ingress server runs if any external client has a key.
-    Front,
+    Ingress,
 }
 
 impl StepName {
@@ -48,10 +48,10 @@ impl StepName {
         Self::Registry,
         Self::Firewall,
         Self::Leave,
-        Self::TakeOver,
+        Self::StoreImport,
         Self::Witness,
         Self::Engine,
-        Self::Front,
+        Self::Ingress,
     ];
 
     /// Returns the name used in `/health`, `/events` and `check`.
@@ -66,10 +66,10 @@ impl StepName {
             Self::Registry => "registry",
             Self::Firewall => "firewall",
             Self::Leave => "leave",
-            Self::TakeOver => "store_import",
+            Self::StoreImport => "store_import",
             Self::Witness => "witness",
             Self::Engine => "engine",
-            Self::Front => "ingress",
+            Self::Ingress => "ingress",
         }
     }
 
@@ -78,7 +78,7 @@ impl StepName {
     /// The engine needs neither the share nor the registry entry, because it can start from the cached registry and
     /// reports it if there is none. It does not wait for the firewall either: if rules cannot be written, it is better
     /// to serve clients and report the problem.
-    pub fn needs(self) -> &'static [Self] {
+    pub fn dependencies(self) -> &'static [Self] {
         match self {
             Self::Address
             | Self::Share
@@ -87,10 +87,10 @@ impl StepName {
             | Self::Binaries
             | Self::Firewall
             | Self::Leave
-            | Self::TakeOver => &[],
+            | Self::StoreImport => &[],
             Self::Secrets => &[Self::Share],
             Self::Registry => &[Self::Address, Self::Share],
-            Self::Witness | Self::Front => &[Self::Address],
+            Self::Witness | Self::Ingress => &[Self::Address],
             Self::Engine => &[Self::Address, Self::NodeInfo, Self::DataDir, Self::Binaries],
         }
     }
@@ -98,72 +98,72 @@ impl StepName {
 
 /// The result of checking a step.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Look {
+pub enum StepCheck {
     /// The step is in sync. The text is a short human-readable status.
-    Stands(String),
+    InSync(String),
     /// The step has drifted and needs an apply. The fault describes the drift, and is reported if the apply cannot fix
     /// it.
-    Differs(Fault),
+    Drifted(Fault),
 }
 
 /// A step's decision: its state and, if it has drifted, the action `A` to apply.
 #[derive(Debug)]
-pub enum Verdict<A> {
+pub enum Decision<A> {
     /// The step is in sync. The text is a short human-readable status.
-    Stands(String),
+    InSync(String),
     /// The step is not in sync, but nothing can be done yet.
-    Waits(Fault),
+    Waiting(Fault),
     /// The step is not in sync, and this action should be applied.
-    Due(Fault, A),
+    Pending(Fault, A),
 }
 
-impl<A> From<Verdict<A>> for Result<Look, Fault> {
-    fn from(verdict: Verdict<A>) -> Self {
-        match verdict {
-            Verdict::Stands(detail) => Ok(Look::Stands(detail)),
-            Verdict::Waits(fault) => Err(fault),
-            Verdict::Due(fault, _) => Ok(Look::Differs(fault)),
+impl<A> From<Decision<A>> for Result<StepCheck, Fault> {
+    fn from(decision: Decision<A>) -> Self {
+        match decision {
+            Decision::InSync(detail) => Ok(StepCheck::InSync(detail)),
+            Decision::Waiting(fault) => Err(fault),
+            Decision::Pending(fault, _) => Ok(StepCheck::Drifted(fault)),
         }
     }
 }
 
 /// A blocking function that persists state for later agent runs and returns the resulting facts.
-type Note = Box<dyn FnOnce() -> Result<Vec<Fact>, Fault> + Send>;
+type PersistFn = Box<dyn FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send>;
 
 /// The result of a check, with the facts that it observed for later steps and for `/health`.
-pub struct Looked {
+pub struct CheckOutcome {
     /// The check result. `Err` means that the state is unknown or that an apply would not help.
-    pub result: Result<Look, Fault>,
+    pub result: Result<StepCheck, Fault>,
     /// The facts observed during the check.
-    pub facts: Vec<Fact>,
-    note: Option<Note>,
+    pub facts: Vec<StateUpdate>,
+    persist_fn: Option<PersistFn>,
 }
 
-impl From<Result<Look, Fault>> for Looked {
-    fn from(result: Result<Look, Fault>) -> Self {
-        Self::with(result, Vec::new())
+impl From<Result<StepCheck, Fault>> for CheckOutcome {
+    fn from(result: Result<StepCheck, Fault>) -> Self {
+        Self::new(result, Vec::new())
     }
 }
 
-impl Looked {
-    pub fn with(result: Result<Look, Fault>, facts: Vec<Fact>) -> Self {
-        Self { result, facts, note: None }
+impl CheckOutcome {
+    pub fn new(result: Result<StepCheck, Fault>, facts: Vec<StateUpdate>) -> Self {
+        Self { result, facts, persist_fn: None }
     }
 
     /// Attaches a function that persists state after the check.
-    pub fn noting(self, note: impl FnOnce() -> Result<Vec<Fact>, Fault> + Send + 'static) -> Self {
-        Self { note: Some(Box::new(note)), ..self }
+    pub fn with_persist(self, persist_fn: impl FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send + 'static) -> Self {
+        Self { persist_fn: Some(Box::new(persist_fn)), ..self }
     }
 
     /// Runs the attached function that persists state. The daemon calls this, and read-only commands do not.
     ///
     /// A failure is reported only if the step is otherwise in sync, so that a full disk does not block work that needs
     /// no space.
-    pub async fn noted(mut self) -> Self {
-        if let Some(note) = self.note.take() {
-            match off_thread(note).await {
+    pub async fn persist(mut self) -> Self {
+        if let Some(persist_fn) = self.persist_fn.take() {
+            match run_blocking(persist_fn).await {
                 Ok(facts) => self.facts.extend(facts),
-                Err(fault) if matches!(self.result, Ok(Look::Stands(_))) => self.result = Err(fault),
+                Err(fault) if matches!(self.result, Ok(StepCheck::InSync(_))) => self.result = Err(fault),
                 Err(_) => {}
             }
         }
@@ -175,15 +175,15 @@ impl Looked {
 /// their order and their dependencies.
 pub trait Step: Send + Sync {
     /// Compares the actual state with the desired state.
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked>;
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome>;
 
     /// Moves the actual state towards the desired state, and returns a description of what was done.
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>>;
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>>;
 
     /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether the
     /// step has drifted.
-    fn foresee(&self, seen: Seen, due: bool) -> BoxFuture<'static, Result<(), Fault>> {
-        drop((seen, due));
+    fn preflight(&self, observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        drop((observed, is_drifted));
         std::future::ready(Ok(())).boxed()
     }
 }

@@ -5,35 +5,35 @@ use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::disk::off_thread;
-use crate::cluster::take_over::journal::JournalFile;
+use super::disk::run_blocking;
+use crate::cluster::take_over::journal::ImportJournalFile;
 use crate::fault::Fault;
-use crate::node::Seen;
-use crate::settings::Settings;
-use crate::steps::{Look, Looked, Step};
+use crate::node::ObservedState;
+use crate::settings::AgentSettings;
+use crate::steps::{StepCheck, CheckOutcome, Step};
 
 #[derive(Debug, Clone)]
-pub struct TakeOverStep {
-    file: JournalFile,
+pub struct StoreImportStep {
+    journal_file: ImportJournalFile,
 }
 
-impl TakeOverStep {
-    pub fn new(settings: &Settings) -> Self {
-        Self { file: JournalFile::new(settings) }
+impl StoreImportStep {
+    pub fn new(settings: &AgentSettings) -> Self {
+        Self { journal_file: ImportJournalFile::new(settings) }
     }
 }
 
-impl Step for TakeOverStep {
-    fn look(&self, _seen: Seen) -> BoxFuture<'static, Looked> {
-        let file = self.file.clone();
-        let look = off_thread(move || match file.read()?.and_then(|journal| journal.unfinished()) {
-            Some(message) => Err(Fault::new(Reason::TakingOver, message)),
-            None => Ok(Look::Stands("no store import is in progress".to_owned())),
+impl Step for StoreImportStep {
+    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        let file = self.journal_file.clone();
+        let step_check = run_blocking(move || match file.read()?.and_then(|journal| journal.describe_progress()) {
+            Some(message) => Err(Fault::new(Reason::StoreImporting, message)),
+            None => Ok(StepCheck::InSync("no store import is in progress".to_owned())),
         });
-        look.map(Looked::from).boxed()
+        step_check.map(CheckOutcome::from).boxed()
     }
 
-    fn act(&self, _seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
+    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         std::future::ready(Ok("nothing to do".to_owned())).boxed()
     }
 }

@@ -6,38 +6,38 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use forest_core::reason::Reason;
-use forest_core::secrets::{Duty, Secrets};
+use forest_core::secrets::{WitnessAssignment, ClusterDocument};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::disk::off_thread;
-use super::secrets::SecretsKeeper;
-use super::server::ServerProgram;
-use crate::child::Want;
-use crate::cluster::companion::Companion;
-use crate::cluster::first_vote::until_listens;
-use crate::cluster::machine::{WitnessPlan, kept_duty};
-use crate::cluster::reload::reload;
-use crate::cluster::situation::Situation;
+use super::disk::run_blocking;
+use super::secrets::SecretsStore;
+use super::server::AuxiliaryServerBinary;
+use crate::child::DesiredRun;
+use crate::cluster::companion::AdminServer;
+use crate::cluster::first_vote::wait_for_route_port;
+use crate::cluster::machine::{WitnessPlan, witness_assignment_for};
+use crate::cluster::reload::reload_server;
+use crate::cluster::situation::MembershipInputs;
 use crate::cluster::witness;
-use crate::cluster::witness::note::{NoteFile, sha256_of};
-use crate::engine::certificate::Certificates;
-use crate::engine::plain::Inside;
-use crate::engine::planned::Planned;
-use crate::engine::program::Versions;
-use crate::engine::restart::RestartFile;
+use crate::cluster::witness::note::{LoadedWitnessConfigFile, sha256_of};
+use crate::engine::certificate::CertificateManager;
+use crate::engine::plain::EmbeddedVersion;
+use crate::engine::planned::LaunchSpec;
+use crate::engine::program::VersionCache;
+use crate::engine::restart::RestartRequestFile;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
-use crate::jetstream::client::{Api, Link};
-use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::removal::Remover;
-use crate::jetstream::strays::{self, Stray};
-use crate::nimsforest::streams::KEPT;
-use crate::node::{ChildName, Fact, Ruling, Seen, SysAt, Wants};
-use crate::settings::{EngineKind, Settings};
-use crate::steps::{Look, Looked, Step, Verdict};
-use decide::{Deed, Found, Run, absent, decide};
+use crate::jetstream::client::{NatsClient, CachedClient};
+use crate::jetstream::monitor::RequestError;
+use crate::jetstream::removal::PeerRemover;
+use crate::jetstream::strays::{self, WitnessReplica};
+use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
+use crate::node::{ChildName, StateUpdate, DesiredRole, ObservedState, SystemEndpoint, DesiredRunSender};
+use crate::settings::{EngineKind, AgentSettings};
+use crate::steps::{StepCheck, CheckOutcome, Step, Decision};
+use decide::{WitnessAction, ActualWitness, WitnessRunState, decide_absent, decide};
 
 mod decide;
 mod order;
@@ -45,129 +45,129 @@ mod order;
 /// The `witness` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct WitnessStep {
-    settings: Arc<Settings>,
-    program: ServerProgram,
-    keeper: SecretsKeeper,
-    certificates: Certificates,
-    wants: Wants,
-    companion: Companion,
-    versions: Versions,
+    settings: Arc<AgentSettings>,
+    binary: AuxiliaryServerBinary,
+    secrets_store: SecretsStore,
+    certificates: CertificateManager,
+    supervisor_tx: DesiredRunSender,
+    admin_server: AdminServer,
+    versions: VersionCache,
     /// The last request sent to the supervisor.
-    asked: Arc<Mutex<Option<Want>>>,
-    link: Arc<AsyncMutex<Link>>,
-    remover: Remover,
+    last_request: Arc<Mutex<Option<DesiredRun>>>,
+    client: Arc<AsyncMutex<CachedClient>>,
+    remover: PeerRemover,
 }
 
 /// The result of comparing the witness's actual and desired state.
-struct Compared {
-    situation: Option<Situation>,
-    verdict: Verdict<Deed>,
+struct WitnessComparison {
+    membership: Option<MembershipInputs>,
+    decision: Decision<WitnessAction>,
     /// Whether the local witness has loaded its credentials, or there is definitely no local witness.
-    has_read: bool,
+    has_loaded_credentials: bool,
 }
 
 impl WitnessStep {
     /// Creates the step. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
-        settings: Arc<Settings>,
-        program: ServerProgram,
-        (keeper, certificates): (SecretsKeeper, Certificates),
-        wants: Wants,
-        versions: &Versions,
+        settings: Arc<AgentSettings>,
+        binary: AuxiliaryServerBinary,
+        (secrets_store, certificates): (SecretsStore, CertificateManager),
+        supervisor_tx: DesiredRunSender,
+        versions: &VersionCache,
     ) -> Self {
-        let (asked, link, remover) = (Arc::default(), Arc::default(), Remover::default());
-        let companion = Companion::new(Arc::clone(&settings), program.path.clone(), wants.clone());
+        let (last_request, client, remover) = (Arc::default(), Arc::default(), PeerRemover::default());
+        let admin_server = AdminServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
         let versions = versions.clone();
-        Self { settings, program, keeper, certificates, wants, companion, versions, asked, link, remover }
+        Self { settings, binary, secrets_store, certificates, supervisor_tx, admin_server, versions, last_request, client, remover }
     }
 
-    fn asked(&self) -> Option<Want> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn last_request(&self) -> Option<DesiredRun> {
+        self.last_request.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn want(&self, want: Want) {
-        *self.asked.lock().unwrap_or_else(PoisonError::into_inner) = Some(want.clone());
+    fn request_run(&self, request: DesiredRun) {
+        *self.last_request.lock().unwrap_or_else(PoisonError::into_inner) = Some(request.clone());
         // Sending fails only while the agent is shutting down.
-        let _ = self.wants.send((ChildName::Witness, want));
+        let _ = self.supervisor_tx.send((ChildName::Witness, request));
     }
 
     /// Compares the actual state with the desired state. Blocks, but writes nothing.
-    fn compare(&self, seen: &Seen) -> Result<Compared, Fault> {
-        let mut found = Found {
-            child: seen.witness,
-            is_unwanted: matches!(self.asked(), Some(Want::Stop { .. })),
-            is_stored: seen.removed.is_none() && witness::is_stored(&self.settings),
-            strays: strays_of(seen).into_iter().map(|stray| stray.stream.clone()).collect(),
-            run: Run::default(),
+    fn compare(&self, observed: &ObservedState) -> Result<WitnessComparison, Fault> {
+        let mut actual = ActualWitness {
+            child: observed.witness,
+            is_stop_requested: matches!(self.last_request(), Some(DesiredRun::Stop { .. })),
+            has_store: observed.removed_at.is_none() && witness::has_local_files(&self.settings),
+            streams_on_witness: replicas_to_move(observed).into_iter().map(|replica| replica.stream.clone()).collect(),
+            run_state: WitnessRunState::default(),
         };
-        if seen.removed.is_some() {
-            let verdict = absent(&found, "the node was removed from the forest");
-            return Ok(Compared { situation: None, verdict, has_read: false });
+        if observed.removed_at.is_some() {
+            let decision = decide_absent(&actual, "the node was removed from the forest");
+            return Ok(WitnessComparison { membership: None, decision, has_loaded_credentials: false });
         }
-        let situation = Situation::of(&self.settings, seen)?;
-        let plan = &situation.plan.witness;
-        let has_read = match plan {
-            WitnessPlan::Run(_) => seen.witness.pid.is_some(),
+        let membership = MembershipInputs::collect(&self.settings, observed)?;
+        let plan = &membership.plan.witness;
+        let has_loaded_credentials = match plan {
+            WitnessPlan::Run(_) => observed.witness.pid.is_some(),
             plan => *plan == WitnessPlan::Absent,
         };
-        let verdict = if situation.is_alone_for_good(&self.settings) {
-            absent(&found, "a standalone server needs no witness")
+        let decision = if membership.is_permanently_standalone(&self.settings) {
+            decide_absent(&actual, "a standalone server needs no witness")
         } else {
-            if let WitnessPlan::Run(duty) = plan {
-                found.run = self.found(&situation, seen, duty)?;
+            if let WitnessPlan::Run(assignment) = plan {
+                actual.run_state = self.actual_run_state(&membership, observed, assignment)?;
             }
-            decide(plan, &found)
+            decide(plan, &actual)
         };
-        Ok(Compared { situation: Some(situation), verdict, has_read })
+        Ok(WitnessComparison { membership: Some(membership), decision, has_loaded_credentials })
     }
 
     /// Collects the actual state that matters for running the witness `assignment`.
-    fn found(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<Run, Fault> {
-        if let Some(fault) = self.program.due(seen)? {
-            return Ok(Run { program: Some(fault), ..Run::default() });
+    fn actual_run_state(&self, membership: &MembershipInputs, observed: &ObservedState, assignment: &WitnessAssignment) -> Result<WitnessRunState, Fault> {
+        if let Some(fault) = self.binary.pending_download(observed)? {
+            return Ok(WitnessRunState { binary_problem: Some(fault), ..WitnessRunState::default() });
         }
         // Check compatibility before the first start, because a running witness would keep running next to an
         // incompatible engine.
-        if situation.founds() && seen.engine.pid.is_none() && !seen.witness.active {
-            self.fits()?;
+        if membership.will_bootstrap() && observed.engine.pid.is_none() && !observed.witness.active {
+            self.check_version_compatible()?;
         }
-        let (planned, digest) = self.planned(situation, seen, duty)?;
-        let is_noted = NoteFile::new(&self.settings).is_of(&digest);
-        let is_asked = self.asked() == Some(Want::Run(planned.command.clone()));
-        Ok(Run {
-            program: None,
+        let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
+        let is_recorded = LoadedWitnessConfigFile::new(&self.settings).has_digest(&digest);
+        let is_requested = self.last_request() == Some(DesiredRun::Run(spec.command.clone()));
+        Ok(WitnessRunState {
+            binary_problem: None,
             // A witness's store is created before its first start, so a running witness without this store is a
             // different one.
-            is_anothers: seen.witness.active && !witness::store_dir(&self.settings, &duty.name).exists(),
-            is_prepared: planned.is_written() && is_asked && is_noted,
-            outdated: self.outdated(seen),
+            is_other_witness: observed.witness.active && !witness::store_dir(&self.settings, &assignment.name).exists(),
+            is_prepared: spec.is_written() && is_requested && is_recorded,
+            restart_pid: self.pid_needing_restart(observed),
         })
     }
 
     /// Returns the witness's launch spec and a digest of its credentials and certificate.
-    fn planned(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<(Planned, String), Fault> {
-        let (Some(record), Some(address)) = (&situation.record, seen.address) else {
+    fn launch_spec(&self, membership: &MembershipInputs, observed: &ObservedState, assignment: &WitnessAssignment) -> Result<(LaunchSpec, String), Fault> {
+        let (Some(record), Some(address)) = (&membership.record, observed.address) else {
             return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets or the node's address are no longer available"));
         };
-        let binary = self.program.path.clone()?;
+        let binary = self.binary.path.clone()?;
         let (settings, tls) = (&*self.settings, self.certificates.current(record, address)?);
-        let (name, force, tls) = (&duty.name, record.in_force(), tls.as_ref());
-        let plan = witness::Plan { settings, binary: &binary, name, record, address, tls };
-        let planned = match self.settings.engine.kind {
-            EngineKind::NatsServer => plan.beside_nats_server(&situation.routes),
-            EngineKind::Nimsforest => plan.beside_nimsforest(&situation.routes),
+        let (name, credentials, tls) = (&assignment.name, record.active_credentials(), tls.as_ref());
+        let plan = witness::WitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
+        let spec = match self.settings.engine.kind {
+            EngineKind::NatsServer => plan.launch_spec_for_nats_server(&membership.routes),
+            EngineKind::Nimsforest => plan.launch_spec_for_nimsforest(&membership.routes),
         };
         let certificate = tls.map(|tls| tls.digest.as_str()).unwrap_or_default();
-        Ok((planned, routes::digest(force.accept, force.sys) + certificate))
+        Ok((spec, routes::credentials_digest(credentials.accept, credentials.sys) + certificate))
     }
 
     /// Checks that the witness's version can form a meta group with the engine.
-    fn fits(&self) -> Result<(), Fault> {
-        let program = self.program.path.as_deref().ok();
-        match (self.settings.engine.kind, program) {
-            (EngineKind::Nimsforest, Some(program)) => {
-                Inside::new(&self.settings, &self.versions).admits(program)
+    fn check_version_compatible(&self) -> Result<(), Fault> {
+        let binary = self.binary.path.as_deref().ok();
+        match (self.settings.engine.kind, binary) {
+            (EngineKind::Nimsforest, Some(binary)) => {
+                EmbeddedVersion::new(&self.settings, &self.versions).check_standby(binary)
             }
             _ => Ok(()),
         }
@@ -179,80 +179,80 @@ impl WitnessStep {
     /// - it is hung, so that stopping it cannot affect the quorum, or
     /// - the operator requested a restart and the new engine is healthy. Until then the witness is needed for the
     ///   quorum.
-    fn outdated(&self, seen: &Seen) -> Option<u32> {
-        let stale = NoteFile::new(&self.settings).stale();
-        if stale.is_some() && stale == seen.witness.pid {
-            return stale;
+    fn pid_needing_restart(&self, observed: &ObservedState) -> Option<u32> {
+        let stale_pid = LoadedWitnessConfigFile::new(&self.settings).stale_pid();
+        if stale_pid.is_some() && stale_pid == observed.witness.pid {
+            return stale_pid;
         }
-        if let Some(ailing) = seen.witness_ailing.filter(|ailing| seen.witness.pid == Some(ailing.pid)) {
-            return Some(ailing.pid);
+        if let Some(hang) = observed.witness_hang.filter(|hang| observed.witness.pid == Some(hang.pid)) {
+            return Some(hang.pid);
         }
-        let restart = RestartFile::new(&self.settings).read()?;
-        let leads = seen.view.own_leader.is_some() && seen.view.answers == seen.engine.pid;
+        let restart = RestartRequestFile::new(&self.settings).read()?;
+        let is_engine_ready = observed.view.reported_leader.is_some() && observed.view.responding_pid == observed.engine.pid;
         // The witness is still needed while the standby server runs, because NimsForest is about to replace that
         // server.
-        let lives = &seen.lives;
-        let works = lives.pid().is_some() && lives.lacks(Instant::now()).is_none();
-        let leads = leads && (works || !seen.is_active(&self.settings));
-        let engine_is_new = seen.engine.pid.is_some_and(|pid| pid != restart.engine) && leads;
-        seen.witness.pid.filter(|pid| engine_is_new && restart.witness == Some(*pid))
+        let runs = &observed.nimsforest_runs;
+        let is_nimsforest_healthy = runs.pid().is_some() && runs.not_ready_fault(Instant::now()).is_none();
+        let is_engine_ready = is_engine_ready && (is_nimsforest_healthy || !observed.is_active_node(&self.settings));
+        let is_engine_replaced = observed.engine.pid.is_some_and(|pid| pid != restart.engine) && is_engine_ready;
+        observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
     }
 
-    async fn make_so(self, seen: Seen) -> Result<String, Fault> {
-        if seen.removed.is_none()
-            && let Some(fault) = self.keeper.displaced(&seen).await
+    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+        if observed.removed_at.is_none()
+            && let Some(fault) = self.secrets_store.id_conflict(&observed).await
         {
-            self.stop(&fault.message);
+            self.request_stop(&fault.message);
             return Err(fault);
         }
-        let (step, known) = (self.clone(), seen.clone());
-        let compared = off_thread(move || step.compare(&known)).await?;
-        let deed = match compared.verdict {
-            Verdict::Due(_, deed) => deed,
-            Verdict::Stands(detail) => return Ok(detail),
-            Verdict::Waits(fault) => return Err(fault),
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let comparison = run_blocking(move || step.compare(&snapshot)).await?;
+        let action = match comparison.decision {
+            Decision::Pending(_, action) => action,
+            Decision::InSync(detail) => return Ok(detail),
+            Decision::Waiting(fault) => return Err(fault),
         };
         let node = self.settings.node.clone();
-        match (deed, compared.situation) {
-            (Deed::Stop(why), _) => Ok(self.stop(&why)),
-            (Deed::DeleteStores, _) => {
+        match (action, comparison.membership) {
+            (WitnessAction::Stop(cause), _) => Ok(self.request_stop(&cause)),
+            (WitnessAction::DeleteStores, _) => {
                 let settings = Arc::clone(&self.settings);
-                off_thread(move || witness::delete_stores(&settings)).await?;
+                run_blocking(move || witness::delete_stores(&settings)).await?;
                 Ok("deleted the stores of this node's previous witnesses".to_owned())
             }
-            (Deed::Replace(pid), _) if self.has_read(&seen, pid).await => {
+            (WitnessAction::Restart(pid), _) if self.try_reload_certificate(&observed, pid).await => {
                 Ok(format!("the witness (pid {pid}) reloaded its certificate"))
             }
-            (Deed::Replace(pid), _) => {
+            (WitnessAction::Restart(pid), _) => {
                 // This is a one-off request, so it is not remembered as the desired state.
-                let _ = self.wants.send((ChildName::Witness, Want::Replace { pid }));
+                let _ = self.supervisor_tx.send((ChildName::Witness, DesiredRun::Replace { pid }));
                 Ok(format!("restarting the witness (pid {pid})"))
             }
-            (Deed::ClearStrays(name), _) => self.clear_strays(&seen, &name).await,
-            (Deed::Take, _) => {
-                self.record(&seen, move |secrets| secrets.take_witness(&node)).await?;
+            (WitnessAction::MoveReplicas(name), _) => self.move_replicas_off_witness(&observed, &name).await,
+            (WitnessAction::AssignToSelf, _) => {
+                self.update_secrets(&observed, move |secrets| secrets.assign_witness(&node)).await?;
                 Ok("assigned the witness to this node".to_owned())
             }
-            (Deed::FallBack(partner), _) => {
-                self.record(&seen, move |secrets| secrets.fall_back(&node, partner.as_deref())).await?;
+            (WitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
+                self.update_secrets(&observed, move |secrets| secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())).await?;
                 Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
             }
-            (Deed::Retire(name), _) => {
-                let done = format!("marked witness {name} as retiring");
-                self.record(&seen, move |secrets| secrets.retire_witness(&name)).await?;
-                Ok(done)
+            (WitnessAction::Retire(name), _) => {
+                let summary = format!("marked witness {name} as retiring");
+                self.update_secrets(&observed, move |secrets| secrets.retire_witness(&name)).await?;
+                Ok(summary)
             }
-            (Deed::Discharge(name), _) => {
-                let done = format!("removed the assignment of witness {name}");
-                self.record(&seen, move |secrets| {
-                    secrets.discharge_witness(&name).or_else(|| secrets.discharge_left_witness(&name))
+            (WitnessAction::Unassign(name), _) => {
+                let summary = format!("removed the assignment of witness {name}");
+                self.update_secrets(&observed, move |secrets| {
+                    secrets.unassign_witness(&name).or_else(|| secrets.clear_leaving_witness(&name))
                 })
                 .await?;
-                Ok(done)
+                Ok(summary)
             }
-            (Deed::Run(duty), Some(situation)) => self.run(&situation, &seen, &duty).await,
-            (Deed::Order(order, name), Some(situation)) => self.order(&situation, &seen, order, &name).await,
-            (Deed::Run(_) | Deed::Order(..), None) => Ok("nothing to do".to_owned()),
+            (WitnessAction::Run(assignment), Some(membership)) => self.configure_and_run(&membership, &observed, &assignment).await,
+            (WitnessAction::SendMetaRequest(request, name), Some(membership)) => self.send_meta_request(&membership, &observed, request, &name).await,
+            (WitnessAction::Run(_) | WitnessAction::SendMetaRequest(..), None) => Ok("nothing to do".to_owned()),
         }
     }
 
@@ -260,17 +260,17 @@ impl WitnessStep {
     /// the witness must be restarted instead, as for a new password.
     ///
     /// The witness must be current in the meta group, because the signal kills a server that is still starting.
-    async fn has_read(&self, seen: &Seen, pid: u32) -> bool {
-        let note = NoteFile::new(&self.settings);
-        let record = seen.record();
-        let duty = record.and_then(|record| kept_duty(record, self.settings.node.as_str()));
-        let counts =
-            |duty: &Duty| seen.view.group.as_ref().is_some_and(|group| group.has_current(&duty.name));
-        if note.reads_anew() != Some(pid) || !duty.is_some_and(counts) {
+    async fn try_reload_certificate(&self, observed: &ObservedState, pid: u32) -> bool {
+        let loaded_config = LoadedWitnessConfigFile::new(&self.settings);
+        let record = observed.cluster_record();
+        let assignment = record.and_then(|record| witness_assignment_for(record, self.settings.node.as_str()));
+        let is_current_member =
+            |assignment: &WitnessAssignment| observed.view.meta_group.as_ref().is_some_and(|group| group.has_current_member(&assignment.name));
+        if loaded_config.pid_needing_reload() != Some(pid) || !assignment.is_some_and(is_current_member) {
             return false;
         }
         let log = self.settings.state_dir.join("log/witness.log");
-        match reload(pid, &log).await.and_then(|()| note.has_read(&witness::file(&self.settings))) {
+        match reload_server(pid, &log).await.and_then(|()| loaded_config.record_reload(&witness::config_path(&self.settings))) {
             Ok(()) => true,
             Err(fault) => {
                 tracing::info!(%fault, "failed to reload the witness's certificate; restarting the witness");
@@ -279,103 +279,103 @@ impl WitnessStep {
         }
     }
 
-    fn stop(&self, reason: &str) -> String {
-        self.want(Want::Stop { reason: reason.to_owned() });
+    fn request_stop(&self, reason: &str) -> String {
+        self.request_run(DesiredRun::Stop { reason: reason.to_owned() });
         format!("stopping the witness: {reason}")
     }
 
-    async fn run(&self, situation: &Situation, seen: &Seen, duty: &Duty) -> Result<String, Fault> {
-        self.program.fetch(seen).await?;
-        let (planned, digest) = self.planned(situation, seen, duty)?;
-        let (settings, name, written) = (Arc::clone(&self.settings), duty.name.clone(), planned.clone());
-        let running = seen.witness;
-        off_thread(move || {
-            let note = NoteFile::new(&settings);
-            if running.active && running.pid.is_none() && note.is_of_others(&digest) {
+    async fn configure_and_run(&self, membership: &MembershipInputs, observed: &ObservedState, assignment: &WitnessAssignment) -> Result<String, Fault> {
+        self.binary.download_if_needed(observed).await?;
+        let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
+        let (settings, name, spec_to_write) = (Arc::clone(&self.settings), assignment.name.clone(), spec.clone());
+        let running = observed.witness;
+        run_blocking(move || {
+            let loaded_config = LoadedWitnessConfigFile::new(&settings);
+            if running.active && running.pid.is_none() && loaded_config.has_different_digest(&digest) {
                 // Wait for the pid, because it would be unclear which credentials a starting process has loaded.
                 return Err(Fault::new(
                     Reason::WitnessDown,
                     "waiting for the witness to start before updating its credentials",
                 ));
             }
-            witness::make_store(&settings, &name)?;
-            let before = sha256_of(&written.file);
-            written.write()?;
-            note.note(&digest, running.pid)?;
-            note.starts_by(if running.active { before } else { sha256_of(&written.file) }, running.active)
+            witness::create_store(&settings, &name)?;
+            let previous_digest = sha256_of(&spec_to_write.config_path);
+            spec_to_write.write()?;
+            loaded_config.record_digest(&digest, running.pid)?;
+            loaded_config.record_start_config(if running.active { previous_digest } else { sha256_of(&spec_to_write.config_path) }, running.active)
         })
         .await?;
-        nats_server::check_config(&planned.command, &planned.file).await?;
-        if !seen.witness.active {
-            until_listens(self.settings.listen.cluster).await;
+        nats_server::check_config(&spec.command, &spec.config_path).await?;
+        if !observed.witness.active {
+            wait_for_route_port(self.settings.listen.cluster).await;
         }
         // A running witness is not reloaded. It discovers peers through the local engine and reads this file at its
         // next start.
-        self.want(Want::Run(planned.command));
-        Ok(format!("running witness {}", duty.name))
+        self.request_run(DesiredRun::Run(spec.command));
+        Ok(format!("running witness {}", assignment.name))
     }
 
     /// Moves stream replicas off the witness `name`.
-    async fn clear_strays(&self, seen: &Seen, name: &str) -> Result<String, Fault> {
-        let members = seen.view.group.iter().flat_map(|group| &group.members);
+    async fn move_replicas_off_witness(&self, observed: &ObservedState, name: &str) -> Result<String, Fault> {
+        let members = observed.view.meta_group.iter().flat_map(|group| &group.members);
         let nodes = members.filter(|member| member.current && member.name != name);
         let nodes: Vec<_> = nodes.map(|member| member.name.clone()).collect();
-        let stays = |err: Unanswered| Fault::new(Reason::StreamOnWitness, err.to_string());
-        let api = Api::connect(self.settings.listen.client, order::ORDER).await.map_err(stays)?;
-        let mut done = Vec::new();
-        for stray in strays_of(seen) {
-            done.push(strays::clear(&api, stray, name, &nodes).await?);
+        let to_fault = |err: RequestError| Fault::new(Reason::StreamOnWitness, err.to_string());
+        let client = NatsClient::connect(self.settings.listen.client, order::META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let mut summary = Vec::new();
+        for replica in replicas_to_move(observed) {
+            summary.push(strays::move_off_witness(&client, replica, name, &nodes).await?);
         }
-        Ok(done.join("; "))
+        Ok(summary.join("; "))
     }
 
-    async fn record(
+    async fn update_secrets(
         &self,
-        seen: &Seen,
-        change: impl Fn(&Secrets) -> Option<Secrets> + Send + 'static,
+        observed: &ObservedState,
+        change: impl Fn(&ClusterDocument) -> Option<ClusterDocument> + Send + 'static,
     ) -> Result<(), Fault> {
-        let Some(dir) = &seen.dir else {
+        let Some(dir) = &observed.share_dir else {
             return Err(Fault::new(Reason::WitnessDown, "the share directory is no longer available"));
         };
-        self.keeper.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
+        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await.map(drop)
     }
 }
 
 /// Returns the streams to move off the local witness. NimsForest's streams are excluded while a node is leaving,
 /// because the node that runs NimsForest moves them, possibly through the witness.
-fn strays_of(seen: &Seen) -> Vec<&Stray> {
-    let record = seen.record();
-    let is_claimed = !matches!(seen.rulings.latest(), Ruling::Unknown | Ruling::Founder);
-    let moved = is_claimed && record.is_some_and(|record| record.leaving.is_some());
-    let strays = seen.view.strays.iter();
-    strays.filter(|stray| !moved || !KEPT.contains(&stray.stream.as_str())).collect()
+fn replicas_to_move(observed: &ObservedState) -> Vec<&WitnessReplica> {
+    let record = observed.cluster_record();
+    let uses_leader_lease = !matches!(observed.failover_status.desired_role(), DesiredRole::Unknown | DesiredRole::Founder);
+    let moved_by_nimsforest_node = uses_leader_lease && record.is_some_and(|record| record.leaving.is_some());
+    let replicas = observed.view.witness_replicas.iter();
+    replicas.filter(|replica| !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.stream.as_str())).collect()
 }
 
 impl Step for WitnessStep {
-    fn look(&self, seen: Seen) -> BoxFuture<'static, Looked> {
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
-        if let (Some(at), Ok(mut link)) = (SysAt::of(&self.settings, &seen), self.link.try_lock()) {
-            link.forget_others(&at.sys);
+        if let (Some(endpoint), Ok(mut client)) = (SystemEndpoint::select(&self.settings, &observed), self.client.try_lock()) {
+            client.drop_if_credentials_differ(&endpoint.credentials);
         }
         async move {
-            if let Some(fault) = step.keeper.displaced(&seen).await {
+            if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
                 // A cloned machine must not run the witness either.
-                let held = !seen.witness.active || matches!(step.asked(), Some(Want::Stop { .. }));
-                return if held { Err(fault) } else { Ok(Look::Differs(fault)) }.into();
+                let is_stopped = !observed.witness.active || matches!(step.last_request(), Some(DesiredRun::Stop { .. }));
+                return if is_stopped { Err(fault) } else { Ok(StepCheck::Drifted(fault)) }.into();
             }
-            let progress = seen.progress();
-            let compared = off_thread(move || step.compare(&seen)).await;
-            let (result, has_read) = compared.map_or_else(
+            let progress = observed.rotation_progress();
+            let comparison = run_blocking(move || step.compare(&observed)).await;
+            let (result, has_read) = comparison.map_or_else(
                 |fault| (Err(fault), false),
-                |Compared { verdict, has_read, .. }| (verdict.into(), has_read),
+                |WitnessComparison { decision, has_loaded_credentials, .. }| (decision.into(), has_loaded_credentials),
             );
-            let carried = progress.filter(|_| has_read && matches!(result, Ok(Look::Stands(_))));
-            Looked::with(result, vec![Fact::Carried(ChildName::Witness, carried)])
+            let rotation_progress = progress.filter(|_| has_read && matches!(result, Ok(StepCheck::InSync(_))));
+            CheckOutcome::new(result, vec![StateUpdate::RotationApplied(ChildName::Witness, rotation_progress)])
         }
         .boxed()
     }
 
-    fn act(&self, seen: Seen) -> BoxFuture<'static, Result<String, Fault>> {
-        self.clone().make_so(seen).boxed()
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
     }
 }

@@ -7,22 +7,22 @@ use clap::Args;
 
 use crate::environment::Environment;
 use crate::provider;
-use crate::provider::checks::Part;
-use crate::ui::Done;
+use crate::provider::checks::CheckArea;
+use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus check`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus check
   morpheus check storage --fix")]
-pub struct Check {
+pub struct CheckArgs {
     /// Check only this part of the setup
-    pub part: Option<Part>,
+    pub part: Option<CheckArea>,
     /// Enable the Storage Box settings that forests require
     #[arg(long)]
     pub fix: bool,
 }
 
-pub(super) async fn run(&Check { part, fix }: &Check, named: Option<&Path>, env: &Environment) -> Done {
-    provider::check(part, fix, named, env).await
+pub(super) async fn run(&CheckArgs { part, fix }: &CheckArgs, config_path: Option<&Path>, env: &Environment) -> CommandOutput {
+    provider::check_setup(part, fix, config_path, env).await
 }

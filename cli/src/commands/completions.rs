@@ -16,45 +16,45 @@ use clap_complete::{CompleteEnv, Shell};
 use forest_core::registry::Registry;
 
 use super::Cli;
-use crate::config::{find, registry};
+use crate::config::{locate_config, registry};
 use crate::environment::Environment;
 use crate::forest::keyring::Keyring;
-use crate::provider::local::{layout, store};
-use crate::provider::members;
-use crate::store::Store;
+use crate::provider::local::{layout, open_registry};
+use crate::provider::forest_members;
+use crate::store::RegistryClient;
 
 /// Arguments of `morpheus completions`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus completions bash >> ~/.bashrc
   morpheus completions fish > ~/.config/fish/completions/morpheus.fish")]
-pub struct Completions {
+pub struct CompletionsArgs {
     /// Shell to generate the script for
     pub shell: Shell,
 }
 
 /// The environment variable with which the script requests completions.
-const ASKS: &str = "COMPLETE";
+const COMPLETION_VARIABLE: &str = "COMPLETE";
 /// Maximum wait for a remote registry while completing a command line.
-const PATIENCE: Duration = Duration::from_secs(1);
+const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the script that registers morpheus as its own completer in `shell`.
-pub fn script(shell: Shell) -> String {
+pub fn registration_script(shell: Shell) -> String {
     let (mut script, name) = (Vec::new(), "morpheus");
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
         // Writing to a vector cannot fail.
-        let _ = shell.write_registration(ASKS, name, name, name, &mut script);
+        let _ = shell.write_registration(COMPLETION_VARIABLE, name, name, name, &mut script);
     }
     String::from_utf8_lossy(&script).trim().to_owned()
 }
 
 /// Handles a completion request and returns the exit code. Returns `None` if this run is not a completion request.
-pub fn answer(env: &Environment, words: &[OsString]) -> Option<ExitCode> {
-    env.get(ASKS)?;
-    let here = std::env::current_dir().ok();
-    let asked = CompleteEnv::with_factory(|| with_completers(Cli::command(), env, words)).var(ASKS);
-    match asked.try_complete(words.iter().cloned(), here.as_deref()) {
-        Ok(answered) => answered.then_some(ExitCode::SUCCESS),
+pub fn handle_request(env: &Environment, args: &[OsString]) -> Option<ExitCode> {
+    env.get(COMPLETION_VARIABLE)?;
+    let working_dir = std::env::current_dir().ok();
+    let completion = CompleteEnv::with_factory(|| with_completers(Cli::command(), env, args)).var(COMPLETION_VARIABLE);
+    match completion.try_complete(args.iter().cloned(), working_dir.as_deref()) {
+        Ok(completed) => completed.then_some(ExitCode::SUCCESS),
         Err(err) => {
             // There is nowhere to report a failure to print during completion.
             let _ = err.print();
@@ -64,71 +64,71 @@ pub fn answer(env: &Environment, words: &[OsString]) -> Option<ExitCode> {
 }
 
 /// Adds completers for forest, node and user names to `command` and all its subcommands.
-fn with_completers(mut command: clap::Command, env: &Environment, words: &[OsString]) -> clap::Command {
+fn with_completers(mut command: clap::Command, env: &Environment, args: &[OsString]) -> clap::Command {
     let positionals: Vec<String> = command.get_positionals().map(|arg| arg.get_id().to_string()).collect();
     for id in positionals {
         // `mut_arg` moves an argument to the end, so every positional goes through it to preserve their order.
-        command = command.mut_arg(&id, |arg| match completer(&id, env.clone(), words.to_vec()) {
+        command = command.mut_arg(&id, |arg| match completer(&id, env.clone(), args.to_vec()) {
             Some(completer) => arg.add(completer),
             None => arg,
         });
     }
-    command.mut_subcommands(|subcommand| with_completers(subcommand, env, words))
+    command.mut_subcommands(|subcommand| with_completers(subcommand, env, args))
 }
 
 /// Returns the completer for the positional argument `id`, if it has one.
-fn completer(id: &str, env: Environment, words: Vec<OsString>) -> Option<ArgValueCompleter> {
+fn completer(id: &str, env: Environment, args: Vec<OsString>) -> Option<ArgValueCompleter> {
     match id {
-        "forest" => Some(ArgValueCompleter::new(move |begun: &OsStr| {
-            fitting(begun, &words, known(&env).into_iter().map(|(forest, _)| forest))
+        "forest" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
+            matching_candidates(prefix, &args, known_forests(&env).into_iter().map(|(forest, _)| forest))
         })),
-        "node" | "nodes" => Some(ArgValueCompleter::new(move |begun: &OsStr| {
-            let known = known(&env).into_iter();
-            let named = known.filter(|(forest, _)| words.iter().any(|word| word == forest.as_str()));
-            fitting(begun, &words, named.flat_map(|(_, nodes)| nodes))
+        "node" | "nodes" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
+            let forests = known_forests(&env).into_iter();
+            let selected = forests.filter(|(forest, _)| args.iter().any(|typed| typed == forest.as_str()));
+            matching_candidates(prefix, &args, selected.flat_map(|(_, nodes)| nodes))
         })),
         // Offers the users whose keys are on this machine, so that completion never reads the forest's secrets.
-        "user" => Some(ArgValueCompleter::new(move |begun: &OsStr| {
+        "user" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
             let keyrings =
-                words.iter().filter_map(|word| Keyring::of(&word.to_str()?.parse().ok()?, &env).ok());
-            fitting(begun, &words, keyrings.flat_map(|keyring| keyring.users()).map(|user| user.to_string()))
+                args.iter().filter_map(|typed| Keyring::for_forest(&typed.to_str()?.parse().ok()?, &env).ok());
+            matching_candidates(prefix, &args, keyrings.flat_map(|keyring| keyring.users()).map(|user| user.to_string()))
         })),
         _ => None,
     }
 }
 
 /// Returns the names that start with the typed prefix and are not already on the command line.
-fn fitting(
-    begun: &OsStr,
-    words: &[OsString],
+fn matching_candidates(
+    prefix: &OsStr,
+    args: &[OsString],
     names: impl Iterator<Item = String>,
 ) -> Vec<CompletionCandidate> {
-    let begun = begun.to_string_lossy();
-    let is_new = |name: &String| *name == begun || !words.iter().any(|word| word == name.as_str());
-    names.filter(|name| name.starts_with(&*begun) && is_new(name)).map(CompletionCandidate::new).collect()
+    let prefix = prefix.to_string_lossy();
+    let is_new = |name: &String| *name == prefix || !args.iter().any(|typed| typed == name.as_str());
+    names.filter(|name| name.starts_with(&*prefix) && is_new(name)).map(CompletionCandidate::new).collect()
 }
 
 /// Returns all forests with their nodes, from the local registry and from the configured one if it responds in time.
-fn known(env: &Environment) -> Vec<(String, Vec<String>)> {
-    let here = layout(env).ok().filter(|layout| layout.registry().exists());
-    let here = here.and_then(|layout| store(&layout).ok()?.read().ok());
-    let (tell, told) = mpsc::channel();
+fn known_forests(env: &Environment) -> Vec<(String, Vec<String>)> {
+    let local = layout(env).ok().filter(|layout| layout.registry().exists());
+    let local = local.and_then(|layout| open_registry(&layout).ok()?.read().ok());
+    let (sender, receiver) = mpsc::channel();
     let env = env.clone();
     // After a timeout the thread is abandoned, and it stops when the process exits.
-    thread::spawn(move || tell.send(configured(&env)));
-    let there = told.recv_timeout(PATIENCE).ok().flatten();
-    here.iter().chain(&there).flat_map(forests).collect()
+    thread::spawn(move || sender.send(read_configured_registry(&env)));
+    let remote = receiver.recv_timeout(REGISTRY_READ_TIMEOUT).ok().flatten();
+    local.iter().chain(&remote).flat_map(forests_with_nodes).collect()
 }
 
-fn configured(env: &Environment) -> Option<Registry> {
-    let path = find(None, env).path?;
-    Store::configured(registry::load(&path, env).ok()??).ok()?.read().ok()
+fn read_configured_registry(env: &Environment) -> Option<Registry> {
+    let path = locate_config(None, env).path?;
+    RegistryClient::open_configured(registry::load(&path, env).ok()??).ok()?.read().ok()
 }
 
-fn forests(registry: &Registry) -> Vec<(String, Vec<String>)> {
+fn forests_with_nodes(registry: &Registry) -> Vec<(String, Vec<String>)> {
     let names = registry.forest_names().into_iter().filter_map(|name| name.parse().ok());
     let with_nodes = names.map(|forest| {
-        let members = members(registry, &forest).into_iter().flatten();
+        let members = forest_members(registry, &forest).into_iter().flatten();
         let mut nodes: Vec<String> = members.map(|node| node.to_string()).collect();
         nodes.extend(registry.entries(&forest).into_iter().map(|entry| entry.id));
         nodes.sort();

@@ -6,25 +6,25 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_core::suggest::nearest;
+use forest_core::suggest::closest_match;
 use forest_core::yaml::ConfigError;
-use forest_core::yaml::raw::Node;
+use forest_core::yaml::raw::YamlNode;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 
-use crate::config::{self, Config, VOCABULARY, earlier, edit, find, is_secret};
+use crate::config::{self, CliConfig, CONFIG_KEYS, earlier, edit, locate_config, is_secret};
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::files;
-use crate::ui::table::table;
-use crate::ui::{Done, note};
+use crate::ui::table::render_table;
+use crate::ui::{CommandOutput, print_stderr};
 
 /// Arguments of `morpheus config`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
   morpheus config list
   morpheus config set machine.provider hetzner")]
-pub enum Action {
+pub enum ConfigCommand {
     /// Print the path of the configuration file in use
     #[command(after_help = "Examples:\n  morpheus config path")]
     Path,
@@ -49,111 +49,111 @@ pub enum Action {
     List,
 }
 
-pub(super) fn run(args: &Action, named: Option<&Path>, env: &Environment) -> Result<Done, Failure> {
-    let path = in_use(named, env)?;
+pub(super) fn run(args: &ConfigCommand, config_path: Option<&Path>, env: &Environment) -> Result<CommandOutput, CliError> {
+    let path = active_config_path(config_path, env)?;
     match args {
-        Action::Path => Ok(Done::new(json!({"path": path}), path.display().to_string())),
-        Action::Get { key } => get(&path, key),
-        Action::Set { key, value } => set(&path, key, value.as_deref(), env),
-        Action::List => list(&path, env),
+        ConfigCommand::Path => Ok(CommandOutput::new(json!({"path": path}), path.display().to_string())),
+        ConfigCommand::Get { key } => get(&path, key),
+        ConfigCommand::Set { key, value } => set(&path, key, value.as_deref(), env),
+        ConfigCommand::List => list(&path, env),
     }
 }
 
-fn in_use(named: Option<&Path>, env: &Environment) -> Result<PathBuf, Failure> {
-    find(named, env).file()
+fn active_config_path(config_path: Option<&Path>, env: &Environment) -> Result<PathBuf, CliError> {
+    locate_config(config_path, env).require_path()
 }
 
-fn get(path: &Path, key: &str) -> Result<Done, Failure> {
-    known(key)?;
-    let Some(shown) = config::value(&tree(path, &config::load(path)?)?, key) else {
+fn get(path: &Path, key: &str) -> Result<CommandOutput, CliError> {
+    require_known_key(key)?;
+    let Some(entry) = config::display_value(&parse_yaml(path, &config::read_config_file(path)?)?, key) else {
         let message = format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
-        return Err(Failure::new(Reason::ConfigInvalid, message));
+        return Err(CliError::new(Reason::ConfigInvalid, message));
     };
-    Ok(Done::new(json!({"key": key, "value": shown.text, "secret": is_secret(key)}), shown.text))
+    Ok(CommandOutput::new(json!({"key": key, "value": entry.text, "secret": is_secret(key)}), entry.text))
 }
 
-fn list(path: &Path, env: &Environment) -> Result<Done, Failure> {
-    let text = config::load(path)?;
-    Config::parse(&text, path, env)?;
-    let values = config::values(&tree(path, &text)?);
+fn list(path: &Path, env: &Environment) -> Result<CommandOutput, CliError> {
+    let text = config::read_config_file(path)?;
+    CliConfig::parse(&text, path, env)?;
+    let values = config::display_values(&parse_yaml(path, &text)?);
     let json: Vec<_> = values
         .iter()
-        .map(|shown| json!({"key": shown.name, "value": shown.text, "secret": is_secret(&shown.name)}))
+        .map(|entry| json!({"key": entry.name, "value": entry.text, "secret": is_secret(&entry.name)}))
         .collect();
-    let rows = values.into_iter().map(|shown| vec![shown.name, shown.text]);
-    Ok(Done::new(json!({"path": path, "values": json}), table(&["key", "value"], rows)))
+    let rows = values.into_iter().map(|entry| vec![entry.name, entry.text]);
+    Ok(CommandOutput::new(json!({"path": path, "values": json}), render_table(&["key", "value"], rows)))
 }
 
-fn set(path: &Path, key: &str, value: Option<&str>, env: &Environment) -> Result<Done, Failure> {
-    known(key)?;
-    let given = match value {
+fn set(path: &Path, key: &str, value: Option<&str>, env: &Environment) -> Result<CommandOutput, CliError> {
+    require_known_key(key)?;
+    let input = match value {
         Some(value) if is_secret(key) && !value.starts_with("${") => {
             let message = format!(
                 "other users can read a secret on the command line; omit the value to be prompted for it, \
                  or refer to an environment variable: morpheus config set {key} '${{MORPHEUS_SECRET}}'"
             );
-            return Err(Failure::new(Reason::Usage, message));
+            return Err(CliError::new(Reason::Usage, message));
         }
         Some(value) => value.into(),
-        None => ask(key, key)?,
+        None => prompt_for_value(key, key)?,
     };
-    if let Some((what, remedy)) = config::stranger(given.expose()) {
-        return Err(Failure::new(Reason::Usage, format!("{key}: {what}; {remedy}")));
+    if let Some((problem, remedy)) = config::find_disallowed_variable(input.expose()) {
+        return Err(CliError::new(Reason::Usage, format!("{key}: {problem}; {remedy}")));
     }
-    let old = config::load(path)?;
-    Config::parse(&old, path, env)?;
-    let Some(new) = edit::set(&old, key, given.expose()) else {
+    let old_text = config::read_config_file(path)?;
+    CliConfig::parse(&old_text, path, env)?;
+    let Some(new_text) = edit::set(&old_text, key, input.expose()) else {
         let message =
             format!("failed to set {key} in {}: the file's YAML layout cannot be edited automatically; edit it \
                  by hand", path.display());
-        return Err(Failure::new(Reason::ConfigInvalid, message));
+        return Err(CliError::new(Reason::ConfigInvalid, message));
     };
-    Config::parse(&new, path, env)?;
-    files::replace(&absolute(path)?, &new)?;
-    Ok(Done::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
+    CliConfig::parse(&new_text, path, env)?;
+    files::replace(&absolute_path(path)?, &new_text)?;
+    Ok(CommandOutput::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
 }
 
-fn known(key: &str) -> Result<(), Failure> {
-    let names: Vec<String> = VOCABULARY.names().collect();
+fn require_known_key(key: &str) -> Result<(), CliError> {
+    let names: Vec<String> = CONFIG_KEYS.names().collect();
     if names.iter().any(|name| name == key) {
         return Ok(());
     }
-    let near = nearest(key, names.iter().map(String::as_str)).map(|near| format!(" (did you mean `{near}`?)"));
+    let suggestion = closest_match(key, names.iter().map(String::as_str)).map(|suggestion| format!(" (did you mean `{suggestion}`?)"));
     let message =
-        format!("unknown configuration key `{}`{}; known keys: {}", key.escape_default(), near.unwrap_or_default(), names.join(", "));
-    Err(Failure::new(Reason::Usage, message))
+        format!("unknown configuration key `{}`{}; known keys: {}", key.escape_default(), suggestion.unwrap_or_default(), names.join(", "));
+    Err(CliError::new(Reason::Usage, message))
 }
 
-fn tree(path: &Path, text: &str) -> Result<Node, Failure> {
-    earlier::read(text).map_err(|problem| ConfigError::invalid(path, problem).into())
+fn parse_yaml(path: &Path, text: &str) -> Result<YamlNode, CliError> {
+    earlier::parse_config(text).map_err(|problem| ConfigError::invalid(path, problem).into())
 }
 
-pub(super) fn absolute(path: &Path) -> Result<PathBuf, Failure> {
-    std::path::absolute(path).map_err(|err| Failure::state("resolve", path, &err))
+pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, CliError> {
+    std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))
 }
 
 /// Reads the value of `key` as one line from standard input. On a terminal it shows a prompt, and hides the input of a
 /// secret.
-pub(super) fn ask(key: &str, asked: &str) -> Result<Secret, Failure> {
-    let hidden = (is_secret(key) && stdin().is_terminal()).then(|| tcgetattr(stdin()).ok()).flatten();
+pub(super) fn prompt_for_value(key: &str, prompt: &str) -> Result<Secret, CliError> {
+    let saved_termios = (is_secret(key) && stdin().is_terminal()).then(|| tcgetattr(stdin()).ok()).flatten();
     if stdin().is_terminal() {
-        note(&format!("{asked}: "), "");
+        print_stderr(&format!("{prompt}: "), "");
     }
-    if let Some(shown) = &hidden {
-        let mut silent = shown.clone();
-        silent.local_modes -= LocalModes::ECHO;
-        tcsetattr(stdin(), OptionalActions::Flush, &silent).map_err(|err| unread(key, &err.into()))?;
+    if let Some(original) = &saved_termios {
+        let mut without_echo = original.clone();
+        without_echo.local_modes -= LocalModes::ECHO;
+        tcsetattr(stdin(), OptionalActions::Flush, &without_echo).map_err(|err| stdin_error(key, &err.into()))?;
     }
     let mut line = String::new();
-    let read = stdin().lock().read_line(&mut line);
-    if let Some(shown) = &hidden {
+    let result = stdin().lock().read_line(&mut line);
+    if let Some(original) = &saved_termios {
         // The input has been read, so a failure to restore the terminal is left to the shell.
-        let _ = tcsetattr(stdin(), OptionalActions::Flush, shown);
-        note("", "\n");
+        let _ = tcsetattr(stdin(), OptionalActions::Flush, original);
+        print_stderr("", "\n");
     }
-    read.map_err(|err| unread(key, &err))?;
+    result.map_err(|err| stdin_error(key, &err))?;
     match Secret::from(line).expose().trim_end_matches(['\r', '\n']) {
-        "" => Err(Failure::new(
+        "" => Err(CliError::new(
             Reason::Usage,
             format!("no value for {key}; pass it as an argument or on standard input"),
         )),
@@ -161,6 +161,6 @@ pub(super) fn ask(key: &str, asked: &str) -> Result<Secret, Failure> {
     }
 }
 
-fn unread(key: &str, err: &std::io::Error) -> Failure {
-    Failure::new(Reason::Usage, format!("failed to read the value of {key} from standard input: {err}"))
+fn stdin_error(key: &str, err: &std::io::Error) -> CliError {
+    CliError::new(Reason::Usage, format!("failed to read the value of {key} from standard input: {err}"))
 }

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forest_core::id::ForestId;
-use forest_core::masks::Masks;
+use forest_core::masks::Redactor;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use forest_core::time::rfc3339;
@@ -15,22 +15,22 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
-use super::status::strangers;
-use crate::failure::Failure;
-use crate::forest::examination::{Finding, Seen};
-use crate::forest::logs::Line;
-use crate::forest::probe::{Http, Look, Target};
-use crate::forest::provider::{Forest, Provider, Span};
-use crate::forest::record::{self, Plan};
-use crate::provider::{Context, OnForest};
-use crate::ui::{Done, counted};
+use super::status::targets_from_entries;
+use crate::failure::CliError;
+use crate::forest::examination::{DoctorFinding, ForestSnapshot};
+use crate::forest::logs::LogLine;
+use crate::forest::probe::{ProbeClient, NodeProbe, ProbeTarget};
+use crate::forest::provider::{LocatedForest, Provider, LogQuery};
+use crate::forest::record::{self, ForestRecord};
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::{CommandOutput, pluralize};
 
 /// Arguments of `morpheus doctor`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus doctor grove
   morpheus doctor grove --bundle grove-support.json")]
-pub struct Doctor {
+pub struct DoctorArgs {
     /// Name of the forest
     pub forest: String,
     /// Write a support bundle with the nodes' state and recent logs to a new file; passwords, keys and
@@ -40,99 +40,99 @@ pub struct Doctor {
 }
 
 /// Maximum age of the log lines in a support bundle.
-const LOGS: SignedDuration = SignedDuration::from_mins(15);
+const MAX_BUNDLE_LOG_AGE: SignedDuration = SignedDuration::from_mins(15);
 /// Maximum number of log lines in a support bundle. The newest are kept.
-const MOST: usize = 20_000;
+const MAX_BUNDLE_LOG_LINES: usize = 20_000;
 
-impl OnForest for Doctor {
+impl ForestCommand for DoctorArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        _: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let forest = Forest::locate(provider, &registry, plan).await;
-        if forest.plan.status == record::Status::Removing {
-            let name = &forest.plan.id;
+        record: ForestRecord<P::Binaries>,
+        _: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let forest = LocatedForest::locate(provider, &registry, record).await;
+        if forest.record.status == record::ForestStatus::Removing {
+            let name = &forest.record.id;
             let message = format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
-            return Err(Failure::new(Reason::NotHealthy, message));
+            return Err(CliError::new(Reason::NotHealthy, message));
         }
-        let looks = provider.http().look(&forest.nodes.targets).await;
-        let found = Seen {
-            forest: forest.plan.id.as_str(),
-            looks: &looks,
+        let probes = provider.http().probe_all(&forest.nodes.targets).await;
+        let findings = ForestSnapshot {
+            forest: forest.record.id.as_str(),
+            probes: &probes,
             absent: &forest.nodes.absent,
             orphans: &forest.nodes.orphans,
-            unlocated: forest.nodes.hosts.as_ref().err(),
+            provider_error: forest.nodes.hosts.as_ref().err(),
             now: Timestamp::now(),
         }
         .findings();
-        let Some(path) = &self.bundle else { return Ok(self.told(&found, looks.len())) };
-        let masks = Masks::default();
-        match provider.store().secrets(&forest.plan.id) {
-            Ok(secrets) => masks.hide(&secrets.values()),
+        let Some(path) = &self.bundle else { return Ok(self.build_output(&findings, probes.len())) };
+        let redactor = Redactor::default();
+        match provider.registry_client().read_secrets(&forest.record.id) {
+            Ok(secrets) => redactor.add_secrets(&secrets.secret_values()),
             // The forest was never bootstrapped, so there are no secrets to redact.
             Err(err) if err.reason == Reason::SecretsMissing => {}
             Err(err) => {
                 let message =
                     format!("cannot write a support bundle, because the secrets to redact could not be read: {}", err.message);
-                return Err(Failure::new(err.reason, message));
+                return Err(CliError::new(err.reason, message));
             }
         }
-        let logs = logs(provider, &forest).await;
-        self.write(path, &found, &looks, provider.http(), logs, &masks).await?;
-        Ok(self.told(&found, looks.len()))
+        let logs = collect_logs(provider, &forest).await;
+        self.write_bundle(path, &findings, &probes, provider.http(), logs, &redactor).await?;
+        Ok(self.build_output(&findings, probes.len()))
     }
 
-    async fn run_on_strangers(
+    async fn run_on_unmanaged(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let (targets, orphans) = strangers(registry, forest);
-        let http = Http::new()?;
-        let looks = http.look(&targets).await;
+        _: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let (targets, orphans) = targets_from_entries(registry, forest);
+        let http = ProbeClient::new()?;
+        let probes = http.probe_all(&targets).await;
         let (forest, now) = (forest.as_str(), Timestamp::now());
-        let seen = Seen { forest, looks: &looks, absent: &[], orphans: &orphans, unlocated: None, now };
-        let found = seen.findings();
+        let snapshot = ForestSnapshot { forest, probes: &probes, absent: &[], orphans: &orphans, provider_error: None, now };
+        let findings = snapshot.findings();
         if let Some(path) = &self.bundle {
-            self.write(path, &found, &looks, &http, Vec::new(), &Masks::default()).await?;
+            self.write_bundle(path, &findings, &probes, &http, Vec::new(), &Redactor::default()).await?;
         }
-        Ok(self.told(&found, looks.len()))
+        Ok(self.build_output(&findings, probes.len()))
     }
 }
 
 /// Collects the recent log lines of all nodes. A failure is appended as an `error` entry.
-async fn logs<P: Provider>(provider: &P, forest: &Forest<'_, P>) -> Vec<Value> {
+async fn collect_logs<P: Provider>(provider: &P, forest: &LocatedForest<'_, P>) -> Vec<Value> {
     let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
-    let from = Timestamp::now().checked_sub(LOGS).ok();
+    let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();
     let mut lines = Vec::new();
-    let mut tell = |line: Line| {
-        lines.push(line.json());
+    let mut on_line = |line: LogLine| {
+        lines.push(line.to_json());
         Ok(true)
     };
-    if let Err(err) = provider.logs(forest, nodes, Span { from, follow: false, tail: None }, &mut tell).await
+    if let Err(err) = provider.stream_logs(forest, nodes, LogQuery { from, follow: false, tail: None }, &mut on_line).await
     {
         lines.push(json!({"error": err.message}));
     }
-    lines.split_off(lines.len().saturating_sub(MOST))
+    lines.split_off(lines.len().saturating_sub(MAX_BUNDLE_LOG_LINES))
 }
 
-impl Doctor {
-    fn told(&self, found: &[Finding], nodes: usize) -> Done {
+impl DoctorArgs {
+    fn build_output(&self, findings: &[DoctorFinding], nodes: usize) -> CommandOutput {
         let forest = &self.forest;
-        let mut text = match found.len() {
+        let mut text = match findings.len() {
             0 => {
-                format!("{forest}: no problems found on {}", counted(nodes, "node"))
+                format!("{forest}: no problems found on {}", pluralize(nodes, "node"))
             }
             1 => format!("{forest}: 1 problem"),
             count => format!("{forest}: {count} problems, the most urgent first"),
         };
-        for (n, Finding { nodes, message, next, .. }) in found.iter().enumerate() {
-            let whom = if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) };
-            text.push_str(&format!("\n\n{}. {whom}{message}\n   next: {next}", n + 1));
+        for (index, DoctorFinding { nodes, message, next, .. }) in findings.iter().enumerate() {
+            let prefix = if nodes.is_empty() { String::new() } else { format!("{}: ", nodes.join(", ")) };
+            text.push_str(&format!("\n\n{}. {prefix}{message}\n   next: {next}", index + 1));
         }
         if let Some(path) = &self.bundle {
             let path = path.display();
@@ -141,66 +141,66 @@ impl Doctor {
                  names, so review it before sharing"
             ));
         }
-        let problem = found.first().map(|first| {
-            Failure::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
+        let problem = findings.first().map(|first| {
+            CliError::new(Reason::NotHealthy, format!("forest {forest} has problems; next: {}", first.next))
         });
-        Done::new(json!({"forest_id": forest, "findings": found}), text).with_problem(problem)
+        CommandOutput::new(json!({"forest_id": forest, "findings": findings}), text).with_error(problem)
     }
 
     /// Writes the support bundle to a new file with mode 0600. Fails if the file exists.
-    async fn write(
+    async fn write_bundle(
         &self,
         path: &Path,
-        found: &[Finding],
-        looks: &[Look],
-        http: &Http,
+        findings: &[DoctorFinding],
+        probes: &[NodeProbe],
+        http: &ProbeClient,
         logs: Vec<Value>,
-        masks: &Masks,
-    ) -> Result<(), Failure> {
-        let nodes = join_all(looks.iter().map(|look| node(http, look))).await;
+        redactor: &Redactor,
+    ) -> Result<(), CliError> {
+        let nodes = join_all(probes.iter().map(|probe| collect_node_state(http, probe))).await;
         let bundle = json!({
             "created_at": rfc3339(Timestamp::now()),
             "morpheus": env!("CARGO_PKG_VERSION"),
             "forest_id": self.forest,
-            "findings": found,
+            "findings": findings,
             "nodes": nodes,
             "logs": logs,
         });
-        let text = format!("{:#}\n", masked(bundle, masks));
+        let text = format!("{:#}\n", redact_json(bundle, redactor));
         let file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-        let written = file.and_then(|mut file| file.write_all(text.as_bytes()));
-        written.map_err(|err| Failure::state("write", path, &err))
+        let result = file.and_then(|mut file| file.write_all(text.as_bytes()));
+        result.map_err(|err| CliError::local_io("write", path, &err))
     }
 }
 
 /// Collects the raw health and monitoring responses of a node. A failed request is stored as its error message.
-async fn node(http: &Http, look: &Look) -> Value {
-    let Target { node, ip, health_port, monitor_port, .. } = &look.target;
-    let questions = [
+async fn collect_node_state(http: &ProbeClient, probe: &NodeProbe) -> Value {
+    let ProbeTarget { node, ip, health_port, monitor_port, .. } = &probe.target;
+    let endpoints = [
         (health_port, "health"),
         (health_port, "events"),
         (monitor_port, "varz"),
         (monitor_port, "routez"),
         (monitor_port, "jsz?accounts=true&streams=true&consumers=true&config=true"),
     ];
-    let answers = join_all(questions.map(async |(port, path)| {
-        let told = http.raw(&look.target, *port, path).await;
-        (path.split('?').next().unwrap_or(path).to_owned(), told.unwrap_or_else(Value::String))
+    let responses = join_all(endpoints.map(async |(port, path)| {
+        let response = http.get_json(&probe.target, *port, path).await;
+        (path.split('?').next().unwrap_or(path).to_owned(), response.unwrap_or_else(Value::String))
     }));
-    let mut all: serde_json::Map<_, _> = answers.await.into_iter().collect();
-    all.insert("node_id".to_owned(), json!(node));
-    all.insert("ip".to_owned(), json!(ip));
-    all.into()
+    let mut state: serde_json::Map<_, _> = responses.await.into_iter().collect();
+    state.insert("node_id".to_owned(), json!(node));
+    state.insert("ip".to_owned(), json!(ip));
+    state.into()
 }
 
 /// Redacts secrets from every string value in the JSON.
-fn masked(value: Value, masks: &Masks) -> Value {
+fn redact_json(value: Value, redactor: &Redactor) -> Value {
     match value {
-        Value::String(text) => masks.over(text.as_bytes()).unwrap_or(text).into(),
-        Value::Array(items) => items.into_iter().map(|item| masked(item, masks)).collect(),
+        Value::String(text) => redactor.redact(text.as_bytes()).unwrap_or(text).into(),
+        Value::Array(items) => items.into_iter().map(|item| redact_json(item, redactor)).collect(),
         Value::Object(keys) => keys
             .into_iter()
-            .map(|(key, value)| (key, masked(value, masks)))
+            .map(|(key, value)| (key, redact_json(value, redactor)))
             .collect::<serde_json::Map<_, _>>()
             .into(),
         other => other,

@@ -6,19 +6,19 @@ use clap::Args;
 use forest_core::registry::Registry;
 use serde_json::json;
 
-use crate::failure::Failure;
-use crate::forest::gifts::variables;
+use crate::failure::CliError;
+use crate::forest::gifts::read_variables;
 use crate::forest::provider::Provider;
-use crate::forest::record::Plan;
-use crate::provider::{Context, OnForest};
-use crate::ui::Done;
+use crate::forest::record::ForestRecord;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus env`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus env grove
   morpheus env grove API_KEY")]
-pub struct Env {
+pub struct EnvArgs {
     /// Name of the forest
     pub forest: String,
     /// Variables to set, with their values taken from your environment
@@ -29,27 +29,27 @@ pub struct Env {
     pub env_file: Option<PathBuf>,
 }
 
-impl OnForest for Env {
+impl ForestCommand for EnvArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        mut plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let values = variables(&self.names, self.env_file.as_deref(), cx.env)?;
-        let mut next = String::new();
+        mut record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let values = read_variables(&self.names, self.env_file.as_deref(), cx.env)?;
+        let mut advice = String::new();
         if !values.is_empty() {
-            let _held = provider.hold(&plan.id, false)?;
-            plan = Plan::live(&provider.read()?, &plan.id)?;
-            provider.store().put_variables(&plan.id, &values)?;
-            next = format!("\n{}", provider.endow(&plan, &values, &mut cx.ui.progress()).await?);
+            let _lock = provider.lock(&record.id, false)?;
+            record = ForestRecord::require_live(&provider.read()?, &record.id)?;
+            provider.registry_client().set_variables(&record.id, &values)?;
+            advice = format!("\n{}", provider.set_env(&record, &values, &mut cx.ui.progress()).await?);
         }
-        let (forest, secrets) = (&plan.id, provider.store().secrets(&plan.id)?);
-        let names: Vec<&str> = secrets.variables().collect();
+        let (forest, secrets) = (&record.id, provider.registry_client().read_secrets(&record.id)?);
+        let names: Vec<&str> = secrets.env_var_names().collect();
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
-        let given = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
-        let text = format!("engine environment variables of {forest}: {given}{next}");
-        Ok(Done::new(json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}), text))
+        let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
+        let text = format!("engine environment variables of {forest}: {listing}{advice}");
+        Ok(CommandOutput::new(json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}), text))
     }
 }

@@ -7,15 +7,15 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use serde_json::json;
 
-use super::config::{absolute, ask};
-use crate::config::{self, Config, edit, find, machine, token};
-use crate::failure::Failure;
+use super::config::{absolute_path, prompt_for_value};
+use crate::config::{self, CliConfig, edit, locate_config, load_machine_config, load_api_token};
+use crate::failure::CliError;
 use crate::files;
-use crate::provider::{Context, Shared};
-use crate::ui::Done;
+use crate::provider::{CommandContext, ProvisionedShare};
+use crate::ui::CommandOutput;
 
 /// The prompt for the API token, which includes where to create one.
-const TOKEN: &str =
+const TOKEN_PROMPT: &str =
     "Hetzner Cloud API token (console.hetzner.cloud > your project > Security > API tokens, Read & Write)";
 
 /// Arguments of `morpheus init`.
@@ -23,10 +23,10 @@ const TOKEN: &str =
 #[command(after_help = "Examples:
   morpheus init
   morpheus init cloud --location fsn1")]
-pub struct Init {
+pub struct InitArgs {
     /// Pass `cloud` to create a Storage Box and a complete configuration from an API token; omit it to write
     /// a template
-    pub place: Option<Place>,
+    pub target: Option<InitTarget>,
     /// Name of an existing Storage Box to use (default: the one that morpheus manages, which is ordered if it
     /// does not exist)
     #[arg(long, value_name = "NAME", requires = "target")]
@@ -38,71 +38,71 @@ pub struct Init {
 
 /// The kind of setup that `init` performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Place {
+pub enum InitTarget {
     /// Set up Hetzner Cloud
     Cloud,
 }
 
-pub(super) async fn run(args: &Init, cx: &Context<'_>) -> Result<Done, Failure> {
-    match args.place {
-        None => template(cx),
-        Some(Place::Cloud) => args.cloud(cx).await,
+pub(super) async fn run(args: &InitArgs, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+    match args.target {
+        None => write_template(cx),
+        Some(InitTarget::Cloud) => args.set_up_cloud(cx).await,
     }
 }
 
 /// Writes the configuration template. Fails if a configuration file already exists.
-fn template(cx: &Context<'_>) -> Result<Done, Failure> {
-    let found = find(cx.named, cx.env);
-    if let Some(path) = found.path.as_ref().filter(|path| path.exists()) {
+fn write_template(cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+    let search = locate_config(cx.config_path, cx.env);
+    if let Some(path) = search.path.as_ref().filter(|path| path.exists()) {
         let message = format!("{} already exists; view it with `morpheus config list`", path.display());
-        return Err(Failure::new(Reason::NameTaken, message));
+        return Err(CliError::new(Reason::NameTaken, message));
     }
-    let path = found.fresh;
-    put(&path, config::TEMPLATE)?;
+    let path = search.path_for_new_file;
+    write_config(&path, config::TEMPLATE)?;
     let text = format!(
         "wrote {}; next: run `morpheus plant local`, or `morpheus init cloud` to set up Hetzner Cloud",
         path.display()
     );
-    Ok(Done::new(json!({"path": path}), text))
+    Ok(CommandOutput::new(json!({"path": path}), text))
 }
 
-fn put(path: &Path, text: &str) -> Result<(), Failure> {
+fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        files::make_dir(dir)?;
+        files::create_private_dir(dir)?;
     }
-    files::replace(&absolute(path)?, text)
+    files::replace(&absolute_path(path)?, text)
 }
 
-impl Init {
-    async fn cloud(&self, cx: &Context<'_>) -> Result<Done, Failure> {
-        let found = find(cx.named, cx.env);
-        let exists = found.path.as_deref().is_some_and(Path::exists);
-        let path = found.path.unwrap_or(found.fresh);
-        let before = if exists { config::load(&path)? } else { config::TEMPLATE.to_owned() };
-        Config::parse(&before, &path, cx.env)?;
-        if set_in(&before, "registry.type") {
+impl InitArgs {
+    async fn set_up_cloud(&self, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+        let search = locate_config(cx.config_path, cx.env);
+        let exists = search.path.as_deref().is_some_and(Path::exists);
+        let path = search.path.unwrap_or(search.path_for_new_file);
+        let original = if exists { config::read_config_file(&path)? } else { config::TEMPLATE.to_owned() };
+        CliConfig::parse(&original, &path, cx.env)?;
+        if is_key_set(&original, "registry.type") {
             let message =
                 format!("{} already configures a registry; verify it with `morpheus check`", path.display());
-            return Err(Failure::new(Reason::NameTaken, message));
+            return Err(CliError::new(Reason::NameTaken, message));
         }
-        let known = if exists { token(&path, cx.env)? } else { None };
-        let of_env = ["HCLOUD_TOKEN", "HETZNER_API_TOKEN"].iter().find_map(|name| cx.env.get(name));
-        let token = match known.or(of_env.map(Secret::from)) {
+        let configured_token = if exists { load_api_token(&path, cx.env)? } else { None };
+        let env_token = ["HCLOUD_TOKEN", "HETZNER_API_TOKEN"].iter().find_map(|name| cx.env.get(name));
+        let token = match configured_token.or(env_token.map(Secret::from)) {
             Some(token) => token,
-            None => ask("secrets.hetzner_api_token", TOKEN)?,
+            None => prompt_for_value("secrets.hetzner_api_token", TOKEN_PROMPT)?,
         };
-        let place = if exists { machine(&path, cx.env)? } else { config::Machine::default() }.location;
-        let location = self.location.clone().unwrap_or(place);
-        let kept = config::registry::password(&before, cx.env);
+        let default_location = if exists { load_machine_config(&path, cx.env)? } else { config::MachineConfig::default() }.location;
+        let location = self.location.clone().unwrap_or(default_location);
+        let saved_password = config::registry::password(&original, cx.env);
         // Save the token and the password first, so that an interrupted run can resume with them.
-        let draft = |password: &Secret| {
+        let save_draft = |password: &Secret| {
             let values =
                 [("secrets.hetzner_api_token", token.expose()), ("registry.password", password.expose())];
-            put(&path, &with(&before, &path, &values)?)
+            write_config(&path, &with_values(&original, &path, &values)?)
         };
-        let shared =
-            crate::provider::share(&token, &location, self.storage_box.as_deref(), kept, cx, draft).await?;
-        let Shared { url, username, password, name } = shared;
+        let share =
+            crate::provider::provision_share(&token, &location, self.storage_box.as_deref(), saved_password, cx, save_draft).await?;
+        let ProvisionedShare { url, username, password, name } = share;
         let values = [
             ("machine.provider", "hetzner"),
             ("machine.hetzner.location", location.as_str()),
@@ -112,23 +112,23 @@ impl Init {
             ("registry.username", &username),
             ("registry.password", password.expose()),
         ];
-        put(&path, &with(&before, &path, &values)?)?;
-        crate::provider::answers(cx).await?;
+        write_config(&path, &with_values(&original, &path, &values)?)?;
+        crate::provider::wait_for_share(cx).await?;
         let text = format!(
             "wrote {}; the registry is on the Storage Box {name}\nnext:     morpheus check, then morpheus \
              plant cloud medium --name grove --dry-run",
             path.display()
         );
-        Ok(Done::new(json!({"path": path, "storage_box": name}), text))
+        Ok(CommandOutput::new(json!({"path": path, "storage_box": name}), text))
     }
 }
 
-fn set_in(text: &str, key: &str) -> bool {
-    config::earlier::read(text).is_ok_and(|root| config::value(&root, key).is_some())
+fn is_key_set(text: &str, key: &str) -> bool {
+    config::earlier::parse_config(text).is_ok_and(|root| config::display_value(&root, key).is_some())
 }
 
 /// Returns the configuration text with these values set and everything else unchanged.
-fn with(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, Failure> {
+fn with_values(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, CliError> {
     values.iter().try_fold(text.to_owned(), |text, (key, value)| {
         edit::set(&text, key, value).ok_or_else(|| {
             let message = format!(
@@ -136,7 +136,7 @@ fn with(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, Fail
                  the file away and run this command again",
                 path.display()
             );
-            Failure::new(Reason::ConfigInvalid, message)
+            CliError::new(Reason::ConfigInvalid, message)
         })
     })
 }

@@ -6,20 +6,20 @@ use forest_core::registry::Registry;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::failure::Failure;
-use crate::forest::logs::{Line, since};
-use crate::forest::provider::{Forest, Provider, Span};
-use crate::forest::record::Plan;
+use crate::failure::CliError;
+use crate::forest::logs::{LogLine, parse_since};
+use crate::forest::provider::{LocatedForest, Provider, LogQuery};
+use crate::forest::record::ForestRecord;
 use crate::plain;
-use crate::provider::{Context, OnForest};
-use crate::ui::Done;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus logs`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus logs grove --follow
   morpheus logs grove grove-node-2 --since 10m")]
-pub struct Logs {
+pub struct LogsArgs {
     /// Name of the forest
     pub forest: String,
     /// Show only the logs of this node
@@ -36,34 +36,34 @@ pub struct Logs {
     pub tail: Option<usize>,
 }
 
-impl OnForest for Logs {
+impl ForestCommand for LogsArgs {
     /// Streams the log line by line. JSON output has one object per line.
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let from = self.since.as_deref().map(|text| since(text, Timestamp::now())).transpose();
-        let from = from.map_err(|message| Failure::new(Reason::Usage, message))?;
-        let forest = Forest::locate(provider, &registry, plan).await;
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let from = self.since.as_deref().map(|text| parse_since(text, Timestamp::now())).transpose();
+        let from = from.map_err(|message| CliError::new(Reason::Usage, message))?;
+        let forest = LocatedForest::locate(provider, &registry, record).await;
         let nodes = match &self.node {
-            Some(name) => vec![forest.one(name)?.node],
+            Some(name) => vec![forest.target(name)?.node],
             None => {
                 for absent in &forest.nodes.absent {
-                    cx.ui.tell(&format!("{}: {}", absent.node_id, absent.error));
+                    cx.ui.print_info(&format!("{}: {}", absent.node_id, absent.error));
                 }
                 forest.nodes.targets.iter().map(|target| target.node.clone()).collect()
             }
         };
-        let mut tell = |line: Line| {
-            let Line { node, source, text, .. } = &line;
-            cx.ui.stream(&line.json(), &format!("{node} {source} | {}", plain::line(text)))
+        let mut on_line = |line: LogLine| {
+            let LogLine { node, source, text, .. } = &line;
+            cx.ui.print_stream_item(&line.to_json(), &format!("{node} {source} | {}", plain::line(text)))
         };
-        let span = Span { from, follow: self.follow, tail: self.tail };
-        provider.logs(&forest, nodes, span, &mut tell).await?;
+        let query = LogQuery { from, follow: self.follow, tail: self.tail };
+        provider.stream_logs(&forest, nodes, query, &mut on_line).await?;
         // Everything was printed already.
-        Ok(Done::new(Value::Null, ""))
+        Ok(CommandOutput::new(Value::Null, ""))
     }
 }

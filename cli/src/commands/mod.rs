@@ -31,22 +31,22 @@ use forest_core::build;
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 
-use crate::args::Global;
+use crate::args::GlobalArgs;
 use crate::environment::Environment;
-use crate::failure::Failure;
-use crate::provider::{Context, on};
-use crate::ui::{Done, Ui};
+use crate::failure::CliError;
+use crate::provider::{CommandContext, run_on_forest};
+use crate::ui::{CommandOutput, Ui};
 
 /// Create, grow, monitor and tear down NATS clusters, called forests
 #[derive(Debug, Parser)]
-#[command(name = "morpheus", version = build::FULL.as_str(), arg_required_else_help = true)]
+#[command(name = "morpheus", version = build::FULL_VERSION.as_str(), arg_required_else_help = true)]
 #[command(after_help = "Examples:
   morpheus plant local medium --name grove
   morpheus status grove")]
 pub struct Cli {
     /// Options that every command accepts.
     #[command(flatten)]
-    pub global: Global,
+    pub global: GlobalArgs,
     /// The subcommand to run.
     #[command(subcommand)]
     pub command: Command,
@@ -56,123 +56,123 @@ pub struct Cli {
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create a forest (a NATS cluster) on this machine, over SSH or in the cloud
-    Plant(plant::Plant),
+    Plant(plant::PlantArgs),
     /// Show the load of a forest, or add nodes
-    Grow(grow::Grow),
+    Grow(grow::GrowArgs),
     /// Restart stopped agents (for example after a reboot), recreate missing machines and clean up leftovers
     Repair(repair::RepairArgs),
     /// Permanently remove nodes from a forest, after moving their stream replicas to other nodes
-    Shrink(shrink::Shrink),
+    Shrink(shrink::ShrinkArgs),
     /// Upgrade forest-agent or nats-server, one node at a time
-    Upgrade(upgrade::Upgrade),
+    Upgrade(upgrade::UpgradeArgs),
     /// List or set the environment variables of a forest's engines
-    Env(env::Env),
+    Env(env::EnvArgs),
     /// Switch NimsForest over to a standby node
-    Promote(promote::Promote),
+    Promote(promote::PromoteArgs),
     /// Rotate the route and system account passwords of a forest without disrupting clients
-    RotateSecrets(rotate::RotateSecrets),
+    RotateSecrets(rotate::RotateSecretsArgs),
     /// Destroy a forest, including its machines or processes and its data
-    Teardown(teardown::Teardown),
+    Teardown(teardown::TeardownArgs),
     /// List all forests
     #[command(after_help = "Examples:\n  morpheus list\n  morpheus list --json")]
     List,
     /// Show or set the default forest for commands that do not name one
-    Use(usual::Use),
+    Use(usual::UseArgs),
     /// Show the health of a forest
-    Status(status::Status),
+    Status(status::StatusArgs),
     /// Show a live dashboard of a forest's nodes, load and events
-    Watch(watch::Watch),
+    Watch(watch::WatchArgs),
     /// Diagnose a forest and list its problems with remedies, the most urgent first
-    Doctor(doctor::Doctor),
+    Doctor(doctor::DoctorArgs),
     /// Show the recent events of all nodes in chronological order
-    Events(events::Events),
+    Events(events::EventsArgs),
     /// Open the status page of a forest in a browser
-    Open(open::Open),
+    Open(open::OpenArgs),
     /// Print the logs of a forest's agents and engines
-    Logs(logs::Logs),
+    Logs(logs::LogsArgs),
     /// Print a client URL for a forest, opening an SSH tunnel if its nodes are remote
-    Connect(connect::Connect),
+    Connect(connect::ConnectArgs),
     /// Manage the users of external clients, which connect with TLS and an nkey
     #[command(subcommand)]
-    User(user::User),
+    User(user::UserCommand),
     /// Check this machine's setup for remote forests, and suggest fixes
-    Check(check::Check),
+    Check(check::CheckArgs),
     /// Write a configuration template, or set up Hetzner Cloud from an API token
-    Init(init::Init),
+    Init(init::InitArgs),
     /// Show or edit the configuration
     #[command(subcommand)]
-    Config(config::Action),
+    Config(config::ConfigCommand),
     /// Print the version (same as --version)
     #[command(after_help = "Examples:\n  morpheus version\n  morpheus version --json")]
     Version,
     /// Print a shell script that completes commands, forest names and node names
-    Completions(completions::Completions),
+    Completions(completions::CompletionsArgs),
 }
 
-pub(crate) use usual::meant;
+pub(crate) use usual::default_forest;
 
 /// Runs the command.
 ///
 /// # Errors
-/// Returns the command's [`Failure`], which determines the exit code of the process.
-pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<Done, Failure> {
-    let named = cli.global.config.as_deref();
-    if let Some(found) = left_aside(named, env) {
-        ui.tell(&found);
+/// Returns the command's [`CliError`], which determines the exit code of the process.
+pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<CommandOutput, CliError> {
+    let config_path = cli.global.config.as_deref();
+    if let Some(warning) = ignored_sections_warning(config_path, env) {
+        ui.print_info(&warning);
     }
-    let cx = &Context { named, env, ui };
+    let cx = &CommandContext { config_path, env, ui };
     match cli.command {
         Command::Plant(args) => plant::run(&args, cx).await,
-        Command::Grow(args) => on(&args.forest, &args, cx).await,
-        Command::Repair(args) => on(&args.forest, &args, cx).await,
-        Command::Upgrade(args) if args.agent.is_none() && args.engine.is_none() => {
+        Command::Grow(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Repair(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Upgrade(args) if args.agent_binary.is_none() && args.engine_binary.is_none() => {
             let message = "specify what to upgrade: --agent-binary FILE, --engine-binary FILE, or both";
-            Err(Failure::new(Reason::Usage, message))
+            Err(CliError::new(Reason::Usage, message))
         }
-        Command::Upgrade(args) => on(&args.forest, &args, cx).await,
-        Command::RotateSecrets(args) => on(&args.forest, &args, cx).await,
-        Command::Env(args) => on(&args.forest, &args, cx).await,
-        Command::Shrink(args) => on(&args.forest, &args, cx).await,
-        Command::Teardown(args) => on(&args.forest, &args, cx).await,
+        Command::Upgrade(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::RotateSecrets(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Env(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Teardown(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::List => list::run(cx),
         Command::Use(args) => usual::run(&args, cx),
-        Command::Status(args) => args.told(cx).await,
-        Command::Watch(args) => on(&args.forest, &args, cx).await,
-        Command::Open(args) => on(&args.forest, &args, cx).await,
-        Command::Doctor(args) => on(&args.forest, &args, cx).await,
-        Command::Events(args) => on(&args.forest, &args, cx).await,
-        Command::Logs(args) => on(&args.forest, &args, cx).await,
-        Command::Promote(args) => on(&args.forest, &args, cx).await,
-        Command::Connect(args) => on(&args.forest, &args, cx).await,
-        Command::User(args) => on(args.forest(), &args, cx).await,
-        Command::Check(args) => Ok(check::run(&args, named, env).await),
+        Command::Status(args) => args.run_or_watch(cx).await,
+        Command::Watch(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Open(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Doctor(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Events(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Logs(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Promote(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::Connect(args) => run_on_forest(&args.forest, &args, cx).await,
+        Command::User(args) => run_on_forest(args.forest(), &args, cx).await,
+        Command::Check(args) => Ok(check::run(&args, config_path, env).await),
         Command::Init(args) => init::run(&args, cx).await,
-        Command::Config(args) => config::run(&args, named, env),
-        Command::Version => Ok(version()),
+        Command::Config(args) => config::run(&args, config_path, env),
+        Command::Version => Ok(version_output()),
         Command::Completions(args) => {
-            let script = completions::script(args.shell);
-            Ok(Done::new(json!({"shell": args.shell.to_string(), "script": script}), script))
+            let script = completions::registration_script(args.shell);
+            Ok(CommandOutput::new(json!({"shell": args.shell.to_string(), "script": script}), script))
         }
     }
 }
 
 /// Returns a warning about legacy configuration sections that morpheus ignores. An unreadable file is not reported
 /// here, because the commands that need it report it.
-fn left_aside(named: Option<&Path>, env: &Environment) -> Option<String> {
-    let path = crate::config::find(named, env).path?;
-    let sections = crate::config::earlier::left_aside(&crate::config::load(&path).ok()?);
+fn ignored_sections_warning(config_path: Option<&Path>, env: &Environment) -> Option<String> {
+    let path = crate::config::locate_config(config_path, env).path?;
+    let sections = crate::config::earlier::ignored_sections(&crate::config::read_config_file(&path).ok()?);
     let (path, sections) = (path.display(), sections.join(", "));
     (!sections.is_empty()).then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
 }
 
-fn version() -> Done {
+fn version_output() -> CommandOutput {
     let (version, commit, date) = (build::VERSION, build::COMMIT, build::DATE);
-    let shape = json!({"version": version, "commit": commit, "date": date, "target": build::target()});
-    Done::new(shape, format!("morpheus {}", *build::FULL))
+    let output = json!({"version": version, "commit": commit, "date": date, "target": build::target()});
+    CommandOutput::new(output, format!("morpheus {}", *build::FULL_VERSION))
 }
 
 /// Serializes a report to JSON.
-fn json(report: &impl serde::Serialize) -> Value {
+fn to_json(report: &impl serde::Serialize) -> Value {
     serde_json::to_value(report).unwrap_or_default()
 }
 

@@ -9,61 +9,61 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use serde_json::json;
 
-use super::status::strangers;
-use crate::failure::Failure;
-use crate::forest::probe::{Http, Target};
-use crate::forest::provider::{Forest, Provider};
-use crate::forest::record::Plan;
-use crate::provider::{Context, OnForest};
-use crate::ui::Done;
+use super::status::targets_from_entries;
+use crate::failure::CliError;
+use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::record::ForestRecord;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::CommandOutput;
 
 /// Programs that open a URL in the default browser.
-const OPENERS: [&str; 2] = ["xdg-open", "open"];
+const BROWSER_LAUNCHERS: [&str; 2] = ["xdg-open", "open"];
 
 /// Arguments of `morpheus open`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus open grove")]
-pub struct Open {
+pub struct OpenArgs {
     /// Name of the forest
     pub forest: String,
 }
 
-impl OnForest for Open {
+impl ForestCommand for OpenArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let forest = Forest::locate(provider, &registry, plan).await;
-        self.shown(provider.http(), &forest.nodes.targets, cx.ui.may_ask()).await
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let forest = LocatedForest::locate(provider, &registry, record).await;
+        self.show_status_page(provider.http(), &forest.nodes.targets, cx.ui.can_prompt()).await
     }
 
-    async fn run_on_strangers(
+    async fn run_on_unmanaged(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        _: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        self.shown(&Http::new()?, &strangers(registry, forest).0, false).await
+        _: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        self.show_status_page(&ProbeClient::new()?, &targets_from_entries(registry, forest).0, false).await
     }
 }
 
-impl Open {
+impl OpenArgs {
     /// Returns the page URL of the first node that responds, and opens it in a browser if requested.
-    async fn shown(&self, http: &Http, targets: &[Target], opens: bool) -> Result<Done, Failure> {
-        let looks = http.look(targets).await;
+    async fn show_status_page(&self, http: &ProbeClient, targets: &[ProbeTarget], launch_browser: bool) -> Result<CommandOutput, CliError> {
+        let probes = http.probe_all(targets).await;
         let target =
-            looks.iter().find(|look| look.health.is_ok()).map(|look| &look.target).ok_or_else(|| {
+            probes.iter().find(|probe| probe.health.is_ok()).map(|probe| &probe.target).ok_or_else(|| {
                 let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
-                Failure::new(Reason::AgentUnreachable, message)
+                CliError::new(Reason::AgentUnreachable, message)
             })?;
         let url = format!("http://{}/", SocketAddr::new(target.ip, target.health_port));
-        if opens {
-            let quiet = |program: &&str| {
-                let mut command = Command::new(program);
+        if launch_browser {
+            let try_launch = |launcher: &&str| {
+                let mut command = Command::new(launcher);
                 command
                     .arg(&url)
                     .stdin(Stdio::null())
@@ -73,9 +73,9 @@ impl Open {
                     .is_ok()
             };
             // The URL is printed anyway, so a missing browser is not an error.
-            let _ = OPENERS.iter().any(quiet);
+            let _ = BROWSER_LAUNCHERS.iter().any(try_launch);
         }
         let json = json!({"forest_id": self.forest, "node_id": target.node.as_str(), "url": url});
-        Ok(Done::new(json, format!("the status page of {} is at {url}", self.forest)))
+        Ok(CommandOutput::new(json, format!("the status page of {} is at {url}", self.forest)))
     }
 }

@@ -5,25 +5,25 @@ use std::time::Duration;
 use clap::Args;
 use forest_core::registry::Registry;
 
-use crate::failure::Failure;
-use crate::forest::outside::tell_clients_anew;
-use crate::forest::probe::Target;
-use crate::forest::provider::{Forest, Provider};
-use crate::forest::record::Plan;
-use crate::forest::report::{ActionReport, actions};
-use crate::forest::shrink::halfway;
-use crate::provider::{Context, OnForest};
-use crate::ui::{Done, by_name};
+use crate::failure::CliError;
+use crate::forest::outside::refresh_client_contexts;
+use crate::forest::probe::ProbeTarget;
+use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::record::ForestRecord;
+use crate::forest::report::{ActionReport, node_actions};
+use crate::forest::shrink::resume_hint;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::{CommandOutput, format_node_list};
 
 /// Maximum wait for the remaining nodes to become healthy again.
-const SETTLES: Duration = Duration::from_secs(20);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Arguments of `morpheus shrink`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus shrink grove grove-node-4 grove-node-5
   morpheus shrink grove grove-node-3 --force")]
-pub struct Shrink {
+pub struct ShrinkArgs {
     /// Name of the forest
     pub forest: String,
     /// Nodes to remove, one at a time
@@ -34,39 +34,39 @@ pub struct Shrink {
     pub force: bool,
 }
 
-impl OnForest for Shrink {
+impl ForestCommand for ShrinkArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let (id, force) = (plan.id.clone(), self.force);
-        let forest = Forest::locate(provider, &registry, Plan::live(&registry, &id)?).await;
-        let leavers = forest.leavers(&self.nodes)?;
-        let loss = if force { ", and data that has no other replica will be lost" } else { "" };
-        let question = format!("{} will be permanently removed from forest {id}{loss}", by_name(&leavers));
-        cx.ui.confirm(&question, id.as_str())?;
-        let _held = provider.hold(&id, false)?;
-        let mut progress = cx.ui.progress().leaving(halfway(&id, &self.nodes, force));
-        let shrunk = forest.shrink(&leavers, force, &mut progress).await;
-        let problem = shrunk.fates.iter().find_map(|(_, _, end)| end.clone().err());
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let (id, force) = (record.id.clone(), self.force);
+        let forest = LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, &id)?).await;
+        let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;
+        let loss_warning = if force { ", and data that has no other replica will be lost" } else { "" };
+        let prompt = format!("{} will be permanently removed from forest {id}{loss_warning}", format_node_list(&leaving_nodes));
+        cx.ui.confirm(&prompt, id.as_str())?;
+        let _lock = provider.lock(&id, false)?;
+        let mut progress = cx.ui.progress().with_resume_hint(resume_hint(&id, &self.nodes, force));
+        let outcome = forest.shrink(&leaving_nodes, force, &mut progress).await;
+        let problem = outcome.outcomes.iter().find_map(|(_, _, result)| result.clone().err());
         if problem.is_none() && !force {
             // The remaining nodes normally recover within moments. If they do not, `status` shows the reason.
-            let stays = |target: &&Target| !leavers.contains(&target.node);
-            let stay: Vec<Target> = forest.nodes.targets.iter().filter(stays).cloned().collect();
-            let _ = forest.patience(SETTLES).healthy(&id, &stay, &mut progress).await;
+            let is_remaining = |target: &&ProbeTarget| !leaving_nodes.contains(&target.node);
+            let remaining: Vec<ProbeTarget> = forest.nodes.targets.iter().filter(is_remaining).cloned().collect();
+            let _ = forest.health_waiter(RECOVERY_TIMEOUT).wait_until_healthy(&id, &remaining, &mut progress).await;
         }
-        tell_clients_anew(provider, &id, cx.env, cx.ui).await;
+        refresh_client_contexts(provider, &id, cx.env, cx.ui).await;
         let mut report =
-            ActionReport::new(&id, "shrink", actions(&shrunk.fates, "removed"), problem.as_ref());
-        let mut text = report.table();
-        if !shrunk.lost.is_empty() {
-            text.push_str(&format!("\nstreams lost or left without a leader: {}", shrunk.lost.join(", ")));
+            ActionReport::new(&id, "shrink", node_actions(&outcome.outcomes, "removed"), problem.as_ref());
+        let mut text = report.render_table();
+        if !outcome.lost_streams.is_empty() {
+            text.push_str(&format!("\nstreams lost or left without a leader: {}", outcome.lost_streams.join(", ")));
         }
-        report.lost = shrunk.lost;
-        let report = report.billed(provider.bill().await, &mut text);
-        Ok(Done::new(super::json(&report), text).with_problem(problem))
+        report.lost = outcome.lost_streams;
+        let report = report.with_cost(provider.cost().await, &mut text);
+        Ok(CommandOutput::new(super::to_json(&report), text).with_error(problem))
     }
 }

@@ -7,31 +7,31 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use forest_core::health::{Note, Role, Status as Verdict};
+use forest_core::health::{HealthNote, NimsforestRole, HealthStatus as HealthStatus};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::plant::connect;
-use crate::failure::Failure;
-use crate::forest::diagnosis::cause;
-use crate::forest::probe::{Http, Look, Target};
-use crate::forest::provider::{Forest, Provider};
-use crate::forest::record::{self, Plan};
-use crate::forest::report::{self, Orphan, StatusReport};
+use super::plant::format_client_hint;
+use crate::failure::CliError;
+use crate::forest::diagnosis::describe_root_cause;
+use crate::forest::probe::{ProbeClient, NodeProbe, ProbeTarget};
+use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::record::{self, ForestRecord};
+use crate::forest::report::{self, OrphanedResource, StatusReport};
 use crate::plain;
-use crate::provider::{Context, OnForest, on};
-use crate::ui::Done;
-use crate::ui::table::{or_dash, table};
+use crate::provider::{CommandContext, ForestCommand, run_on_forest};
+use crate::ui::CommandOutput;
+use crate::ui::table::{or_dash, render_table};
 
 /// Arguments of `morpheus status`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus status grove
   morpheus status grove -o wide --watch")]
-pub struct Status {
+pub struct StatusArgs {
     /// Name of the forest
     pub forest: String,
     /// Refresh the status until Ctrl-C
@@ -40,175 +40,175 @@ pub struct Status {
 }
 
 /// Refresh interval of `--watch`.
-const PAUSE: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Status {
+impl StatusArgs {
     /// Shows the status once, or repeatedly with `--watch`.
-    pub(super) async fn told(&self, cx: &Context<'_>) -> Result<Done, Failure> {
+    pub(super) async fn run_or_watch(&self, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
         if !self.watch {
-            return on(&self.forest, self, cx).await;
+            return run_on_forest(&self.forest, self, cx).await;
         }
-        let mut interrupted = pin!(cx.ui.hears_interruptions()?);
-        while cx.ui.replaces(&on(&self.forest, self, cx).await?)? {
+        let mut interrupted = pin!(cx.ui.interrupt_signal()?);
+        while cx.ui.redraw_result(&run_on_forest(&self.forest, self, cx).await?)? {
             tokio::select! {
                 () = &mut interrupted => break,
-                () = tokio::time::sleep(PAUSE) => {}
+                () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             }
         }
-        Ok(Done::new(Value::Null, ""))
+        Ok(CommandOutput::new(Value::Null, ""))
     }
 }
 
-impl OnForest for Status {
+impl ForestCommand for StatusArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let forest = Forest::locate(provider, &registry, plan).await;
-        let name = forest.plan.id.as_str();
-        let fits = forest.nodes.orphans.is_empty()
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let forest = LocatedForest::locate(provider, &registry, record).await;
+        let name = forest.record.id.as_str();
+        let has_no_drift = forest.nodes.orphans.is_empty()
             && forest
-                .plan
+                .record
                 .members
                 .iter()
                 .all(|node| forest.nodes.hosts.is_err() || forest.host(node).is_ok());
-        let looks = provider.http().look(&forest.nodes.targets).await;
-        let next = match fits {
-            _ if forest.plan.status == record::Status::Removing => {
+        let probes = provider.http().probe_all(&forest.nodes.targets).await;
+        let advice = match has_no_drift {
+            _ if forest.record.status == record::ForestStatus::Removing => {
                 format!("the forest is partly torn down; run `morpheus teardown {name}` to finish")
             }
-            true => match looks.iter().find(|look| look.health.is_err()) {
-                Some(Look { target, .. }) => report::revival(name, target.node.as_str()),
+            true => match probes.iter().find(|probe| probe.health.is_err()) {
+                Some(NodeProbe { target, .. }) => report::unreachable_node_remedy(name, target.node.as_str()),
                 None => format!("run `morpheus logs {name}` or `morpheus connect {name}` to investigate"),
             },
             false => format!("run `morpheus repair {name}`, then check `morpheus logs {name}`"),
         };
-        let report = report::status(name, &forest.plan.provider, &looks, forest.nodes.orphans);
+        let report = report::status_report(name, &forest.record.provider, &probes, forest.nodes.orphans);
         let report = report.with_absent(forest.nodes.absent);
-        let way = match connect(&report.client_urls) {
-            way if way.is_empty() => format!("\n\nclients:  morpheus connect {name}"),
-            way => way,
+        let client_hint = match format_client_hint(&report.client_urls) {
+            client_hint if client_hint.is_empty() => format!("\n\nclients:  morpheus connect {name}"),
+            client_hint => client_hint,
         };
-        Ok(shown(&report, &looks, &way, &next, cx.ui.wide()))
+        Ok(render_status(&report, &probes, &client_hint, &advice, cx.ui.is_wide()))
     }
 
-    async fn run_on_strangers(
+    async fn run_on_unmanaged(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let (targets, orphans) = strangers(registry, forest);
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let (targets, orphans) = targets_from_entries(registry, forest);
         let provider = registry.forest(forest).and_then(|record| record.get("provider")?.as_str());
-        let looks = Http::new()?.look(&targets).await;
-        let report = report::status(forest.as_str(), provider.unwrap_or("unknown"), &looks, orphans);
-        let way = connect(&report.client_urls);
-        Ok(shown(&report, &looks, &way, "investigate the unhealthy nodes listed above", cx.ui.wide()))
+        let probes = ProbeClient::new()?.probe_all(&targets).await;
+        let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);
+        let client_hint = format_client_hint(&report.client_urls);
+        Ok(render_status(&report, &probes, &client_hint, "investigate the unhealthy nodes listed above", cx.ui.is_wide()))
     }
 }
 
 /// Returns the probe targets of a forest from its registry entries alone. Entries with an invalid ID or address are
 /// returned as orphans.
-pub(super) fn strangers(registry: &Registry, forest: &ForestId) -> (Vec<Target>, Vec<Orphan>) {
+pub(super) fn targets_from_entries(registry: &Registry, forest: &ForestId) -> (Vec<ProbeTarget>, Vec<OrphanedResource>) {
     let entries = registry.entries(forest);
-    let lost = entries.iter().filter(|entry| Target::of(entry).is_none());
-    let lost = lost.map(|entry| Orphan { kind: "entry", id: entry.id.clone() });
-    (entries.iter().filter_map(Target::of).collect(), lost.collect())
+    let invalid = entries.iter().filter(|entry| ProbeTarget::from_entry(entry).is_none());
+    let invalid = invalid.map(|entry| OrphanedResource { kind: "entry", id: entry.id.clone() });
+    (entries.iter().filter_map(ProbeTarget::from_entry).collect(), invalid.collect())
 }
 
 /// Renders the status report.
 ///
 /// `client_hint` explains how clients connect, `advice` is the advice for an unhealthy forest, and `wide` adds the detailed
 /// tables.
-fn shown(report: &StatusReport, looks: &[Look], way: &str, next: &str, wide: bool) -> Done {
+fn render_status(report: &StatusReport, probes: &[NodeProbe], client_hint: &str, advice: &str, wide: bool) -> CommandOutput {
     let name = &report.forest_id;
-    let has_roles = looks.iter().any(|look| look.role() != Role::None);
+    let has_roles = probes.iter().any(|probe| probe.role() != NimsforestRole::None);
     let rows = report.nodes.iter().map(|node| {
-        let look = looks.iter().find(|look| look.target.node.as_str() == node.node_id);
-        let (status, what) =
-            look.map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), words);
-        let mut row = vec![node.node_id.clone(), node.ip.clone(), status.to_owned(), what];
+        let probe = probes.iter().find(|probe| probe.target.node.as_str() == node.node_id);
+        let (status, detail) =
+            probe.map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), node_health_summary);
+        let mut row = vec![node.node_id.clone(), node.ip.clone(), status.to_owned(), detail];
         if has_roles {
-            row.insert(2, or_dash(look.map(|look| look.role().as_str().to_owned())));
+            row.insert(2, or_dash(probe.map(|probe| probe.role().as_str().to_owned())));
         }
         row
     });
-    let heads: &[&str] = if has_roles {
+    let headers: &[&str] = if has_roles {
         &["node", "address", "role", "health", ""]
     } else {
         &["node", "address", "health", ""]
     };
-    let mut text = format!("{name}: {}\n{}", word(report.status), table(heads, rows));
+    let mut text = format!("{name}: {}\n{}", status_label(report.status), render_table(headers, rows));
     if wide {
-        text.push_str(&format!("\n\n{}\n", wide::text(looks)));
+        text.push_str(&format!("\n\n{}\n", wide::render_tables(probes)));
     }
     for orphan in &report.orphans {
         text.push_str(&format!("\norphaned: {} {}", orphan.kind, plain::line(&orphan.id)));
     }
-    if let Some(encryption) = encryption(looks) {
+    if let Some(encryption) = encryption_summary(probes) {
         text.push_str(&format!("\n{encryption}"));
     }
-    for note in notes(looks) {
+    for note in collect_notes(probes) {
         text.push_str(&format!("\nnote: {note}"));
     }
-    text.push_str(way);
-    let problem = (report.status != Verdict::Pass)
-        .then(|| Failure::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {next}")));
-    Done::new(super::json(report), text).with_problem(problem)
+    text.push_str(client_hint);
+    let problem = (report.status != HealthStatus::Pass)
+        .then(|| CliError::new(Reason::NotHealthy, format!("forest {name} is not healthy; next: {advice}")));
+    CommandOutput::new(super::to_json(report), text).with_error(problem)
 }
 
 /// Returns a line with the CA and the shortest remaining certificate lifetime of the nodes that encrypt their routes.
 /// Returns `None` if no node does, or if one of them reports no certificate.
-fn encryption(looks: &[Look]) -> Option<String> {
-    let reports = looks.iter().filter_map(|look| look.health.as_ref().ok()).map(|health| &health.report);
+fn encryption_summary(probes: &[NodeProbe]) -> Option<String> {
+    let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
     let certificates: Option<Vec<_>> =
-        reports.filter(|report| report.encrypts).map(|report| report.certificate.as_ref()).collect();
-    let first = certificates?.into_iter().min_by_key(|certificate| certificate.until.clone())?;
-    let until: Timestamp = first.until.parse().ok()?;
-    let days = until.duration_since(Timestamp::now()).as_hours() / 24;
+        reports.filter(|report| report.routes_encrypted).map(|report| report.certificate.as_ref()).collect();
+    let earliest = certificates?.into_iter().min_by_key(|certificate| certificate.not_after.clone())?;
+    let expires_at: Timestamp = earliest.not_after.parse().ok()?;
+    let days = expires_at.duration_since(Timestamp::now()).as_hours() / 24;
     Some(format!(
         "routes encrypted: CA {}, all certificates valid for at least {days} days",
-        plain::line(&first.authority)
+        plain::line(&earliest.ca_fingerprint)
     ))
 }
 
 /// Returns the informational notes of all nodes, without duplicates.
-fn notes(looks: &[Look]) -> BTreeSet<String> {
-    let reports = looks.iter().filter_map(|look| look.health.as_ref().ok()).map(|health| &health.report);
-    let words = |note: &Note| {
+fn collect_notes(probes: &[NodeProbe]) -> BTreeSet<String> {
+    let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
+    let describe = |note: &HealthNote| {
         let remedy = note.reason.known().map(|reason| format!("; {}", reason.remedy()));
         plain::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
-    reports.flat_map(|report| &report.notes).map(words).collect()
+    reports.flat_map(|report| &report.notes).map(describe).collect()
 }
 
 /// Returns a short health status for a node, and the reason for it.
-pub(super) fn words(look: &Look) -> (&'static str, String) {
-    match &look.health {
-        Err(_) if look.varz.is_ok() => {
+pub(super) fn node_health_summary(probe: &NodeProbe) -> (&'static str, String) {
+    match &probe.health {
+        Err(_) if probe.varz.is_ok() => {
             ("no agent", "the agent is unreachable, but the NATS server is still running".to_owned())
         }
-        Err(why) => ("unreachable", why.clone()),
-        Ok(health) if health.report.status == Verdict::Pass => ("pass", String::new()),
-        Ok(health) => (word(health.report.status), cause(&health.report)),
+        Err(error) => ("unreachable", error.clone()),
+        Ok(health) if health.report.status == HealthStatus::Pass => ("pass", String::new()),
+        Ok(health) => (status_label(health.report.status), describe_root_cause(&health.report)),
     }
 }
 
 /// Returns the display name of a health status.
-pub(super) fn word(status: Verdict) -> &'static str {
+pub(super) fn status_label(status: HealthStatus) -> &'static str {
     match status {
-        Verdict::Pass => "pass",
-        Verdict::Warn => "warn",
-        Verdict::Fail => "fail",
+        HealthStatus::Pass => "pass",
+        HealthStatus::Warn => "warn",
+        HealthStatus::Fail => "fail",
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use forest_core::registry::Document as _;
+    use forest_core::registry::SharedDocument as _;
 
     use super::*;
 
@@ -217,8 +217,8 @@ mod tests {
         let text = r#"{"nodes":{"grove":[
             {"id":"grove-node-1","ip":"fd00::1","metadata":{"health_port":"9"}},{"id":"x","ip":"nowhere"}]}}"#;
         let registry = Registry::parse(text.as_bytes()).unwrap();
-        let (targets, orphans) = strangers(&registry, &"grove".parse().unwrap());
+        let (targets, orphans) = targets_from_entries(&registry, &"grove".parse().unwrap());
         assert_eq!((targets.len(), targets[0].health_port, targets[0].monitor_port), (1, 9, 8222));
-        assert_eq!(orphans, [Orphan { kind: "entry", id: "x".to_owned() }]);
+        assert_eq!(orphans, [OrphanedResource { kind: "entry", id: "x".to_owned() }]);
     }
 }

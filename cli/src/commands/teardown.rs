@@ -6,22 +6,22 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::forest::keyring::Keyring;
-use crate::forest::provider::{Provider, Taking};
-use crate::forest::record::Plan;
-use crate::forest::report::{ActionReport, actions};
-use crate::forest::teardown::{Fate, teardown, traces};
-use crate::provider::{Context, OnForest};
-use crate::ui::interrupt::Halfway;
-use crate::ui::{Done, by_name};
+use crate::forest::provider::{Provider, DestroyOptions};
+use crate::forest::record::ForestRecord;
+use crate::forest::report::{ActionReport, node_actions};
+use crate::forest::teardown::{NodeOutcome, teardown, known_nodes};
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::interrupt::ResumeHint;
+use crate::ui::{CommandOutput, format_node_list};
 
 /// Arguments of `morpheus teardown`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus teardown grove
   morpheus teardown grove --data --yes")]
-pub struct Teardown {
+pub struct TeardownArgs {
     /// Name of the forest
     pub forest: String,
     /// For SSH forests: also delete the nodes' data
@@ -32,70 +32,70 @@ pub struct Teardown {
     pub force: bool,
 }
 
-impl OnForest for Teardown {
+impl ForestCommand for TeardownArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let (id, name) = (&plan.id, plan.id.as_str());
-        let nodes = by_name(&plan.members);
-        let what = match P::KEEPS_DATA && !self.data {
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let (id, name) = (&record.id, record.id.as_str());
+        let nodes = format_node_list(&record.members);
+        let prompt = match P::TEARDOWN_KEEPS_DATA && !self.data {
             true => {
                 format!("forest {name} will be permanently removed; the data of {nodes} stays on the machines")
             }
             false => format!("forest {name} and the data of {nodes} will be permanently deleted"),
         };
-        cx.ui.confirm(&what, name)?;
-        let how = Taking { data: self.data, force: self.force };
-        let mut progress = cx.ui.progress().leaving(Halfway {
-            rest: format!("the remaining nodes of forest {name} keep running"),
-            next: format!("morpheus teardown {name}"),
-            undo: None,
+        cx.ui.confirm(&prompt, name)?;
+        let options = DestroyOptions { delete_data: self.data, force: self.force };
+        let mut progress = cx.ui.progress().with_resume_hint(ResumeHint {
+            notice: format!("the remaining nodes of forest {name} keep running"),
+            resume_command: format!("morpheus teardown {name}"),
+            undo_command: None,
         });
-        let _held = provider.hold(id, false)?;
-        let fell = async |registry: &Registry, plan: &Plan<_>| {
-            provider.fell(registry, plan, how, &mut progress).await
+        let _lock = provider.lock(id, false)?;
+        let destroy_all = async |registry: &Registry, record: &ForestRecord<_>| {
+            provider.destroy_all(registry, record, options, &mut progress).await
         };
-        let (fates, problem) = match teardown(provider, id, fell).await {
-            Ok(fates) => match problem(name, &fates) {
+        let (outcomes, problem) = match teardown(provider, id, destroy_all).await {
+            Ok(outcomes) => match combine_errors(name, &outcomes) {
                 None => {
-                    let forgotten = provider.forget(&plan).await;
-                    (fates, forgotten.and_then(|()| forget_keys(id, cx.env)).err())
+                    let cleanup = provider.clean_up_after_teardown(&record).await;
+                    (outcomes, cleanup.and_then(|()| delete_client_keys(id, cx.env)).err())
                 }
-                problem => (fates, problem),
+                problem => (outcomes, problem),
             },
             Err(err) if err.reason == Reason::ForestUnknown => return Err(err),
             Err(err) => {
-                let failed = |(node, ip)| (node, ip, Err(err.clone()));
-                let fates = traces(&registry, &plan).into_iter().map(failed).collect();
-                (fates, Some(again(name, err.reason, &err.message)))
+                let to_failed_outcome = |(node, ip)| (node, ip, Err(err.clone()));
+                let outcomes = known_nodes(&registry, &record).into_iter().map(to_failed_outcome).collect();
+                (outcomes, Some(error_with_retry_hint(name, err.reason, &err.message)))
             }
         };
-        let report = ActionReport::new(id, "teardown", actions(&fates, "removed"), problem.as_ref());
+        let report = ActionReport::new(id, "teardown", node_actions(&outcomes, "removed"), problem.as_ref());
         let mut text = match problem {
             None => format!("{name} has been torn down"),
-            Some(_) => report.table(),
+            Some(_) => report.render_table(),
         };
-        let report = report.billed(provider.bill().await, &mut text);
-        Ok(Done::new(super::json(&report), text).with_problem(problem))
+        let report = report.with_cost(provider.cost().await, &mut text);
+        Ok(CommandOutput::new(super::to_json(&report), text).with_error(problem))
     }
 }
 
 /// Deletes the forest's client keys from this machine. Without a home directory there are none to delete.
-fn forget_keys(forest: &ForestId, env: &Environment) -> Result<(), Failure> {
-    Keyring::of(forest, env).map_or(Ok(()), |ring| ring.forget_all())
+fn delete_client_keys(forest: &ForestId, env: &Environment) -> Result<(), CliError> {
+    Keyring::for_forest(forest, env).map_or(Ok(()), |keyring| keyring.delete_all())
 }
 
 /// Combines the failures of all nodes into one error.
-fn problem(name: &str, fates: &[Fate]) -> Option<Failure> {
-    let failures: Vec<&Failure> = fates.iter().filter_map(|(_, _, end)| end.as_ref().err()).collect();
-    let all: Vec<&str> = failures.iter().map(|failure| failure.message.as_str()).collect();
-    Some(again(name, failures.first()?.reason, &all.join("; ")))
+fn combine_errors(name: &str, outcomes: &[NodeOutcome]) -> Option<CliError> {
+    let errors: Vec<&CliError> = outcomes.iter().filter_map(|(_, _, result)| result.as_ref().err()).collect();
+    let messages: Vec<&str> = errors.iter().map(|error| error.message.as_str()).collect();
+    Some(error_with_retry_hint(name, errors.first()?.reason, &messages.join("; ")))
 }
 
-fn again(name: &str, reason: Reason, message: &str) -> Failure {
-    Failure::new(reason, format!("{message}\nnext: run `morpheus teardown {name}` again"))
+fn error_with_retry_hint(name: &str, reason: Reason, message: &str) -> CliError {
+    CliError::new(reason, format!("{message}\nnext: run `morpheus teardown {name}` again"))
 }

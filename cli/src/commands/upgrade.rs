@@ -6,122 +6,122 @@ use clap::Args;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
-use crate::args::Timeout;
-use crate::failure::Failure;
-use crate::forest::engines::{self, After, Before, Change};
-use crate::forest::provider::{Files, Forest, Provider, Restart};
-use crate::forest::record::Plan;
-use crate::forest::report::{ActionReport, actions};
-use crate::forest::teardown::Fate;
-use crate::provider::{Context, OnForest};
-use crate::ui::table::{or_dash, table};
-use crate::ui::{Done, counted};
+use crate::args::TimeoutArg;
+use crate::failure::CliError;
+use crate::forest::engines::{self, UpgradeComparison, UpgradeBaseline, VersionChange};
+use crate::forest::provider::{UpgradePaths, LocatedForest, Provider, RestartOptions};
+use crate::forest::record::ForestRecord;
+use crate::forest::report::{ActionReport, node_actions};
+use crate::forest::teardown::NodeOutcome;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::table::{or_dash, render_table};
+use crate::ui::{CommandOutput, pluralize};
 
 /// Arguments of `morpheus upgrade`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus upgrade grove --engine-binary ./nats-server
   morpheus upgrade grove --agent-binary ./forest-agent")]
-pub struct Upgrade {
+pub struct UpgradeArgs {
     /// Name of the forest
     pub forest: String,
     /// Path of the new forest-agent binary
     #[arg(long, value_name = "FILE")]
-    pub agent: Option<PathBuf>,
+    pub agent_binary: Option<PathBuf>,
     /// Path of the new nats-server binary
     #[arg(long, value_name = "FILE")]
-    pub engine: Option<PathBuf>,
+    pub engine_binary: Option<PathBuf>,
     /// Allow an older nats-server, provided that it can read all streams
     #[arg(long, requires = "engine_binary")]
     pub downgrade: bool,
     /// How long to wait after each node until the forest is healthy again
     #[command(flatten)]
-    pub timeout: Timeout,
+    pub timeout: TimeoutArg,
 }
 
-impl OnForest for Upgrade {
+impl ForestCommand for UpgradeArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         _: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let id = plan.id;
-        let _held = provider.hold(&id, false)?;
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let id = record.id;
+        let _lock = provider.lock(&id, false)?;
         let registry = provider.read()?;
-        let plan = Plan::live(&registry, &id)?;
-        let files = Files { agent: self.agent.as_deref(), engine: self.engine.as_deref() };
-        let newer = provider.newer(&plan, files).await?;
-        let mut forest = Forest::locate(provider, &registry, plan).await;
-        let targets = forest.all()?.to_vec();
-        let before = match &self.engine {
+        let record = ForestRecord::require_live(&registry, &id)?;
+        let paths = UpgradePaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
+        let new_binaries = provider.inspect_upgrade(&record, paths).await?;
+        let mut forest = LocatedForest::locate(provider, &registry, record).await;
+        let targets = forest.all_targets()?.to_vec();
+        let baseline = match &self.engine_binary {
             Some(engine) => {
-                let before = Before::look(provider.http(), &targets, &registry, &id).await;
-                if let Some(next) = engines::version(engine).await {
-                    before.allows(next, self.downgrade)?;
+                let baseline = UpgradeBaseline::capture(provider.http(), &targets, &registry, &id).await;
+                if let Some(new_version) = engines::query_binary_version(engine).await {
+                    baseline.check_target_version(new_version, self.downgrade)?;
                 }
-                Some(before)
+                Some(baseline)
             }
             None => None,
         };
-        let restart = Restart { limit: self.timeout.or(P::RESTART), downgrade: self.downgrade };
-        let mut progress = cx.ui.progress().leaving(cx.ui.upgrade_leaves());
-        let fates = forest.upgrade(&newer, restart, &mut progress).await?;
+        let restart = RestartOptions { timeout: self.timeout.unwrap_or(P::RESTART_TIMEOUT), allow_downgrade: self.downgrade };
+        let mut progress = cx.ui.progress().with_resume_hint(cx.ui.upgrade_resume_hint());
+        let outcomes = forest.upgrade(&new_binaries, restart, &mut progress).await?;
         // Compare server versions and stream contents only if every node came back.
-        let after = match before {
-            Some(before) if fates.iter().all(|(_, _, end)| end.is_ok()) => {
-                before.compare(provider.http(), &targets).await
+        let comparison = match baseline {
+            Some(baseline) if outcomes.iter().all(|(_, _, result)| result.is_ok()) => {
+                baseline.compare(provider.http(), &targets).await
             }
-            _ => After::default(),
+            _ => UpgradeComparison::default(),
         };
-        Ok(self.done(&forest, &fates, &after))
+        Ok(self.build_output(&forest, &outcomes, &comparison))
     }
 }
 
-impl Upgrade {
+impl UpgradeArgs {
     /// Builds the output of the command.
-    fn done<P: Provider>(&self, forest: &Forest<'_, P>, fates: &[Fate], after: &After) -> Done {
-        let left = counted(forest.plan.members.len().saturating_sub(fates.len()), "node");
-        let problem = fates.iter().find_map(|(node, _, end)| {
-            let failure = end.as_ref().err()?;
-            if failure.reason == Reason::StateFormat {
+    fn build_output<P: Provider>(&self, forest: &LocatedForest<'_, P>, outcomes: &[NodeOutcome], comparison: &UpgradeComparison) -> CommandOutput {
+        let remaining = pluralize(forest.record.members.len().saturating_sub(outcomes.len()), "node");
+        let problem = outcomes.iter().find_map(|(node, _, result)| {
+            let error = result.as_ref().err()?;
+            if error.reason == Reason::StateFormat {
                 // The node is still running. It was skipped by the initial check, or its state changed afterwards.
                 let message = format!(
-                    "{}; {left} not upgraded; the forest still records the new agent for new nodes, so run \
+                    "{}; {remaining} not upgraded; the forest still records the new agent for new nodes, so run \
                      `morpheus upgrade {} --agent-binary FILE` with an agent that every node accepts",
-                    failure.message, self.forest
+                    error.message, self.forest
                 );
-                return Some(Failure::new(failure.reason, message));
+                return Some(CliError::new(error.reason, message));
             }
             let message = format!(
-                "{node} did not recover after the upgrade: {}; {left} not upgraded\nnext: check `morpheus \
+                "{node} did not recover after the upgrade: {}; {remaining} not upgraded\nnext: check `morpheus \
                  logs {} {node}`, then run the upgrade again to resume; to roll back, run it with the \
                  previous binaries, which works only if no newer server has written to the stores",
-                failure.message, self.forest
+                error.message, self.forest
             );
-            Some(Failure::new(failure.reason, message))
+            Some(CliError::new(error.reason, message))
         });
-        let problem = problem.or_else(|| after.problem());
-        let report = ActionReport::new(&forest.plan.id, "upgrade", actions(fates, "pass"), problem.as_ref());
-        let mut json = super::json(&report);
-        json["engines"] = after.changes.iter().map(Change::json).collect();
-        json["stream_losses"] = after.fewer.clone().into();
-        Done::new(json, text(&report, after)).with_problem(problem)
+        let problem = problem.or_else(|| comparison.data_loss_error());
+        let report = ActionReport::new(&forest.record.id, "upgrade", node_actions(outcomes, "pass"), problem.as_ref());
+        let mut json = super::to_json(&report);
+        json["engines"] = comparison.changes.iter().map(VersionChange::to_json).collect();
+        json["stream_losses"] = comparison.stream_losses.clone().into();
+        CommandOutput::new(json, render_report(&report, comparison)).with_error(problem)
     }
 }
 
-fn text(report: &ActionReport, after: &After) -> String {
-    if after.changes.is_empty() {
-        return report.table();
+fn render_report(report: &ActionReport, comparison: &UpgradeComparison) -> String {
+    if comparison.changes.is_empty() {
+        return report.render_table();
     }
     let rows = report.nodes.iter().map(|node| {
-        let engine = or_dash(after.of_node(&node.node_id));
+        let engine = or_dash(comparison.format_version_change(&node.node_id));
         vec![node.node_id.clone(), node.ip.clone(), node.status.clone(), engine]
     });
-    let mut text = table(&["node", "address", "status", "engine"], rows);
-    if let Some(why) = &after.uncounted {
-        text.push_str(&format!("\ncould not check the streams for data loss: {why}"));
+    let mut text = render_table(&["node", "address", "status", "engine"], rows);
+    if let Some(cause) = &comparison.comparison_error {
+        text.push_str(&format!("\ncould not check the streams for data loss: {cause}"));
     }
     text
 }

@@ -14,7 +14,7 @@ use forest_core::health::{CheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::secrets::{PublicKey, Secrets, User as Known, UserName};
+use forest_core::secrets::{PublicNkey, ClusterDocument, ExternalUser as UserEntry, UserName};
 use futures::future::join_all;
 use ipnet::IpNet;
 use serde_json::json;
@@ -22,36 +22,36 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use self::permissions::PermissionFlags;
-use crate::failure::Failure;
-use crate::forest::diagnosis::complaint;
+use crate::failure::CliError;
+use crate::forest::diagnosis::describe_worst_check;
 use crate::forest::keyring::Keyring;
-use crate::forest::provider::{Forest, Provider};
-use crate::forest::record::Plan;
-use crate::provider::{Context, OnForest};
-use crate::ui::Done;
-use crate::ui::progress::Progress;
-use crate::ui::table::table;
+use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::record::ForestRecord;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::CommandOutput;
+use crate::ui::progress::ProgressReporter;
+use crate::ui::table::render_table;
 
 /// Maximum wait for the nodes to apply a change of users. It normally takes a second or two.
-const FOLLOWING: Duration = Duration::from_secs(60);
+const USER_RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a TCP connection to a server.
-const DIALING: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which an agent that does not respond is reported as unreachable.
-const SILENCE: Duration = Duration::from_secs(10);
+const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between health probes.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Arguments of `morpheus user`.
 #[derive(Debug, Subcommand)]
 #[command(after_help = "Examples:
   morpheus user add grove shop
   morpheus user list grove")]
-pub enum User {
+pub enum UserCommand {
     /// Add a user with its own key, or change a user's permissions
     ///
     /// A new user is unrestricted unless you pass permission flags, and then it gets only what they grant. An existing user
     /// keeps its key and its permissions, and each flag changes only its own part.
-    Add(Add),
+    Add(UserAddArgs),
     /// Show a user's permissions and public key
     #[command(after_help = "Examples:\n  morpheus user show grove shop")]
     Show {
@@ -84,8 +84,8 @@ pub enum User {
         /// Name of the forest
         forest: String,
         /// Networks or addresses, such as 192.0.2.0/24, or `any`
-        #[arg(required = true, value_name = "NETWORK", value_parser = network)]
-        networks: Vec<Source>,
+        #[arg(required = true, value_name = "NETWORK", value_parser = parse_network)]
+        networks: Vec<ClientNetwork>,
     },
 }
 
@@ -94,7 +94,7 @@ pub enum User {
 #[command(after_help = "Examples:
   morpheus user add grove shop
   morpheus user add grove shop --publish 'orders.>' --subscribe 'orders.status.*'")]
-pub struct Add {
+pub struct UserAddArgs {
     /// Name of the forest
     pub forest: String,
     /// Name of the user
@@ -105,9 +105,9 @@ pub struct Add {
 }
 
 /// A network that clients may connect from. `None` means any address.
-type Source = Option<IpNet>;
+type ClientNetwork = Option<IpNet>;
 
-fn network(text: &str) -> Result<Source, String> {
+fn parse_network(text: &str) -> Result<ClientNetwork, String> {
     if text == "any" {
         return Ok(None);
     }
@@ -115,11 +115,11 @@ fn network(text: &str) -> Result<Source, String> {
     network.map(Some).map_err(|_| "expected a network such as 192.0.2.0/24, an IP address, or `any`".to_owned())
 }
 
-impl User {
+impl UserCommand {
     /// Returns the name of the forest that the subcommand applies to.
     pub fn forest(&self) -> &str {
         match self {
-            Self::Add(Add { forest, .. })
+            Self::Add(UserAddArgs { forest, .. })
             | Self::Show { forest, .. }
             | Self::List { forest }
             | Self::Remove { forest, .. }
@@ -128,72 +128,72 @@ impl User {
     }
 }
 
-impl OnForest for User {
+impl ForestCommand for UserCommand {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
         match self {
-            Self::List { .. } => Ok(listed(&plan.id, &provider.store().secrets(&plan.id)?)),
-            Self::Show { user, .. } => show(&plan.id, &provider.store().secrets(&plan.id)?, user),
+            Self::List { .. } => Ok(list_users(&record.id, &provider.registry_client().read_secrets(&record.id)?)),
+            Self::Show { user, .. } => show_user(&record.id, &provider.registry_client().read_secrets(&record.id)?, user),
             Self::Add(add) => {
-                let _lock = provider.hold(&plan.id, false)?;
-                let forest = locate(provider, &registry, &plan.id).await?;
-                add.run(&forest, &Keyring::of(&plan.id, cx.env)?, &mut cx.ui.progress()).await
+                let _lock = provider.lock(&record.id, false)?;
+                let forest = locate_forest(provider, &registry, &record.id).await?;
+                add.run(&forest, &Keyring::for_forest(&record.id, cx.env)?, &mut cx.ui.progress()).await
             }
             Self::Remove { user, .. } => {
-                let _lock = provider.hold(&plan.id, false)?;
-                let forest = locate(provider, &registry, &plan.id).await?;
-                remove(&forest, &Keyring::of(&plan.id, cx.env)?, user, &mut cx.ui.progress()).await
+                let _lock = provider.lock(&record.id, false)?;
+                let forest = locate_forest(provider, &registry, &record.id).await?;
+                remove_user(&forest, &Keyring::for_forest(&record.id, cx.env)?, user, &mut cx.ui.progress()).await
             }
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
-                let _lock = provider.hold(&plan.id, false)?;
-                from(&locate(provider, &registry, &plan.id).await?, networks).await
+                let _lock = provider.lock(&record.id, false)?;
+                set_allowed_networks(&locate_forest(provider, &registry, &record.id).await?, networks).await
             }
         }
     }
 }
 
 /// Locates the forest's nodes. It reads the plan again, because the plan may have changed before the caller took the lock.
-async fn locate<'a, P: Provider>(
+async fn locate_forest<'a, P: Provider>(
     provider: &'a P,
     registry: &Registry,
     id: &ForestId,
-) -> Result<Forest<'a, P>, Failure> {
-    let plan = Plan::live(&provider.read()?, id)?;
-    Ok(Forest::locate(provider, registry, plan).await)
+) -> Result<LocatedForest<'a, P>, CliError> {
+    let record = ForestRecord::require_live(&provider.read()?, id)?;
+    Ok(LocatedForest::locate(provider, registry, record).await)
 }
 
 /// Returns the user called `name`, or `None` if the forest has no entry for it.
 ///
 /// An invalid entry is an error. Treating it as absent would let `user add` replace a limited user with an unrestricted one.
-fn find_user(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Option<Known>, Failure> {
+fn find_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -> Result<Option<UserEntry>, CliError> {
     let user = secrets.clients().users.into_iter().find(|user| user.name == *name);
     if user.is_none() && secrets.has_user_entry(name) {
         let message = format!(
             "the stored entry of user {name} is invalid, so its permissions are unknown and it cannot connect; run `morpheus \
              user remove {forest} {name}`, then add it again with the permissions that it needs"
         );
-        return Err(Failure::new(Reason::NameTaken, message));
+        return Err(CliError::new(Reason::NameTaken, message));
     }
     Ok(user)
 }
 
-impl Add {
+impl UserAddArgs {
     /// Returns the entry to store, given the current `secrets`. `existed` says whether the user existed when `key` was chosen.
     ///
     /// This runs under the lease, so it never undoes a change that another operator made in the meantime.
     fn updated_user(
         &self,
         forest: &ForestId,
-        secrets: &Secrets,
-        key: &PublicKey,
+        secrets: &ClusterDocument,
+        key: &PublicNkey,
         existed: bool,
-    ) -> Result<Known, Failure> {
+    ) -> Result<UserEntry, CliError> {
         let name = &self.user;
         let current = find_user(forest, secrets, name)?;
         if current.as_ref().map_or(existed, |user| user.key != *key) {
@@ -201,50 +201,50 @@ impl Add {
                 "another command removed or replaced user {name} while this one ran, so its permissions were not changed; \
                  check with: morpheus user show {forest} {name}"
             );
-            return Err(Failure::new(Reason::Busy, message));
+            return Err(CliError::new(Reason::Busy, message));
         }
         let permissions = self.permissions.apply(current.as_ref().map(|user| &user.permissions))?;
-        Ok(Known { name: name.clone(), key: key.clone(), permissions })
+        Ok(UserEntry { name: name.clone(), key: key.clone(), permissions })
     }
 
     async fn run<P: Provider>(
         &self,
-        forest: &Forest<'_, P>,
-        ring: &Keyring,
-        progress: &mut Progress,
-    ) -> Result<Done, Failure> {
-        let id = &forest.plan.id;
+        forest: &LocatedForest<'_, P>,
+        keyring: &Keyring,
+        progress: &mut ProgressReporter,
+    ) -> Result<CommandOutput, CliError> {
+        let id = &forest.record.id;
         let name = &self.user;
-        let store = forest.provider.store();
-        let secrets = store.secrets(id)?;
-        fit(forest, &secrets).await?;
-        let known = find_user(id, &secrets, name)?;
-        let key = match (ring.key(name)?, &known) {
+        let store = forest.provider.registry_client();
+        let secrets = store.read_secrets(id)?;
+        require_ingress_support(forest, &secrets).await?;
+        let existing = find_user(id, &secrets, name)?;
+        let key = match (keyring.read_public_key(name)?, &existing) {
             // A removed user always gets a new key, because the old one may have been stolen.
-            (_, None) => ring.make(name)?,
-            (Some(key), Some(known)) if key == known.key => key,
-            (_, Some(known)) => return Err(seed_is_elsewhere(id, known)),
+            (_, None) => keyring.generate_key(name)?,
+            (Some(key), Some(existing)) if key == existing.key => key,
+            (_, Some(existing)) => return Err(missing_seed_error(id, existing)),
         };
-        let existed = known.is_some();
+        let existed = existing.is_some();
         store.update_secrets(id, |secrets| {
             Ok(secrets.with_user(&self.updated_user(id, secrets, &key, existed)?))
         })?;
-        let secrets = store.secrets(id)?;
+        let secrets = store.read_secrets(id)?;
         let user = require_user(id, &secrets, name)?;
         // An unreachable node keeps the old permissions, so a command that may withdraw some needs every node to confirm.
-        let revoked = (existed && self.permissions.changes_a_list()).then_some(name.as_str());
-        let problem = followed(forest, &secrets, revoked, progress).await;
+        let revoked = (existed && self.permissions.changes_any_list()).then_some(name.as_str());
+        let problem = wait_for_user_reload(forest, &secrets, revoked, progress).await;
         if let Some(unreachable) =
             problem.as_ref().filter(|problem| problem.reason == Reason::AgentUnreachable)
         {
             return Err(unreachable.clone());
         }
-        let (urls, contexts) = match (forest.tell_clients(ring).await, &problem) {
+        let (urls, contexts) = match (forest.write_client_contexts(keyring).await, &problem) {
             (Err(_), Some(problem)) => return Err(problem.clone()),
-            (told, _) => told?,
+            (result, _) => result?,
         };
-        let context = contexts.into_iter().find(|context| *context == ring.context(name));
-        let (seed, ca) = (ring.seed(name), ring.authority());
+        let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
+        let (seed, ca) = (keyring.seed_path(name), keyring.ca_path());
         let mut text = format!(
             "{name} can connect to {id} as an external client\n\
              servers:  {urls}\n\
@@ -255,19 +255,19 @@ impl Add {
             ca.display(),
             permissions::summary(&user.permissions)
         );
-        if user.permissions.limits().is_some() {
+        if user.permissions.allow_lists().is_some() {
             text.push_str(&format!("\ninbox:    {} (set this as the client's inbox prefix)", user.inbox()));
         }
         let warnings = self.permissions.warnings(&user.permissions);
         text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
-        if !reaches_any(&urls).await {
+        if !is_any_server_reachable(&urls).await {
             text.push_str(&format!(
                 "\nnote:     none of the servers is reachable from this machine; if the provider's \
                  firewall blocks them, run `morpheus repair {id}`"
             ));
         }
         if let Some(context) = &context {
-            let example = if user.permissions.limits().is_some() { "rtt" } else { "pub hello world" };
+            let example = if user.permissions.allow_lists().is_some() { "rtt" } else { "pub hello world" };
             text.push_str(&format!("\ntry:      nats --context {context} {example}"));
         }
         let json = json!({
@@ -275,55 +275,55 @@ impl Add {
             "context": context, "inbox_prefix": user.inbox().as_str(),
             "permissions": user.permissions.to_json(), "warnings": warnings,
         });
-        Ok(Done::new(json, text).with_problem(problem))
+        Ok(CommandOutput::new(json, text).with_error(problem))
     }
 }
 
 /// Returns whether any of the comma-separated servers accepts a TCP connection from this machine.
-async fn reaches_any(urls: &str) -> bool {
-    let dials = urls.split(',').map(|url| async move {
-        let at = url.trim_start_matches("tls://").to_owned();
-        timeout(DIALING, TcpStream::connect(at)).await.is_ok_and(|dialed| dialed.is_ok())
+async fn is_any_server_reachable(urls: &str) -> bool {
+    let attempts = urls.split(',').map(|url| async move {
+        let address = url.trim_start_matches("tls://").to_owned();
+        timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await.is_ok_and(|connection| connection.is_ok())
     });
-    join_all(dials).await.contains(&true)
+    join_all(attempts).await.contains(&true)
 }
 
 /// Reports that the user's key was created on another machine.
-fn seed_is_elsewhere(forest: &ForestId, user: &Known) -> Failure {
+fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
     let name = &user.name;
     let message = format!(
         "user {name} already exists, and its seed is not on this machine; to replace its key and keep its permissions, run \
          `morpheus user remove {forest} {name}`, then `{}`",
         permissions::add_command(forest, user)
     );
-    Failure::new(Reason::NameTaken, message)
+    CliError::new(Reason::NameTaken, message)
 }
 
 /// Checks that the forest can accept external clients: every reachable node runs nats-server, and there is a CA.
-async fn fit<P: Provider>(forest: &Forest<'_, P>, secrets: &Secrets) -> Result<(), Failure> {
-    let id = &forest.plan.id;
+async fn require_ingress_support<P: Provider>(forest: &LocatedForest<'_, P>, secrets: &ClusterDocument) -> Result<(), CliError> {
+    let id = &forest.record.id;
     let refuse =
-        |message: String| Err(Failure::new(Reason::NotSupported, format!("{message}; nothing was changed")));
-    let looks = forest.provider.http().look(&forest.nodes.targets).await;
-    for look in &looks {
-        let (node, Ok(health)) = (&look.target.node, &look.health) else { continue };
+        |message: String| Err(CliError::new(Reason::NotSupported, format!("{message}; nothing was changed")));
+    let probes = forest.provider.http().probe_all(&forest.nodes.targets).await;
+    for probe in &probes {
+        let (node, Ok(health)) = (&probe.target.node, &probe.health) else { continue };
         if health.report.engine.kind != "nats-server" {
             let message =
                 format!("{node} runs {}, which does not accept external clients", health.report.engine.kind);
             return refuse(format!("{message}; use an SSH tunnel instead (`morpheus connect {id}`)"));
         }
     }
-    missing_ca(id, secrets).map_or(Ok(()), refuse)
+    missing_ca_message(id, secrets).map_or(Ok(()), refuse)
 }
 
 /// Explains why the forest has no CA that clients could trust. Returns `None` if it has one.
-fn missing_ca(id: &ForestId, secrets: &Secrets) -> Option<String> {
+fn missing_ca_message(id: &ForestId, secrets: &ClusterDocument) -> Option<String> {
     match secrets.record() {
         None => {
             Some(format!("{id} has no certificate authority yet; wait until `morpheus status {id}` passes"))
         }
         // The CA is created together with the record or never.
-        Some(record) if record.trust().is_none() => Some(format!(
+        Some(record) if record.trusted_cas().is_none() => Some(format!(
             "{id} has no certificate authority, which external clients need; {NO_CA_REMEDY}, or use `morpheus connect {id}`"
         )),
         Some(_) => None,
@@ -334,75 +334,75 @@ fn missing_ca(id: &ForestId, secrets: &Secrets) -> Option<String> {
 ///
 /// An unreachable node applies the list when it comes back. That is reported as a failure only if no node responds, or
 /// if the user `revoked` may have lost access or permissions.
-async fn followed<P: Provider>(
-    forest: &Forest<'_, P>,
-    secrets: &Secrets,
+async fn wait_for_user_reload<P: Provider>(
+    forest: &LocatedForest<'_, P>,
+    secrets: &ClusterDocument,
     revoked: Option<&str>,
-    progress: &mut Progress,
-) -> Option<Failure> {
+    progress: &mut ProgressReporter,
+) -> Option<CliError> {
     let clients = secrets.clients();
-    let due = (!clients.users.is_empty()).then(|| clients.digest());
-    let begun = Instant::now();
+    let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
+    let started_at = Instant::now();
     loop {
-        let (mut behind, mut silent, mut why) = (Vec::new(), Vec::new(), String::new());
-        for (target, report) in forest.nodes.targets.iter().zip(forest.reports().await) {
+        let (mut pending, mut unreachable, mut last_error) = (Vec::new(), Vec::new(), String::new());
+        for (target, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
             let report = match report {
                 Ok(report) => report,
                 Err(err) => {
-                    silent.push(target.node.to_string());
-                    why = err;
+                    unreachable.push(target.node.to_string());
+                    last_error = err;
                     continue;
                 }
             };
-            if report.outside.as_ref().map(|outside| &outside.users) != due.as_ref() {
-                behind.push(format!("{}: {}", target.node, complaint(&report)));
-                progress.at(target.node.as_str(), "reloading users");
+            if report.ingress.as_ref().map(|ingress| &ingress.users_digest) != expected_digest.as_ref() {
+                pending.push(format!("{}: {}", target.node, describe_worst_check(&report)));
+                progress.set_status(target.node.as_str(), "reloading users");
             }
         }
-        let some_answer = silent.len() < forest.nodes.targets.len();
-        if behind.is_empty() && (silent.is_empty() || revoked.is_none() && some_answer) {
+        let any_reachable = unreachable.len() < forest.nodes.targets.len();
+        if pending.is_empty() && (unreachable.is_empty() || revoked.is_none() && any_reachable) {
             return None;
         }
-        if behind.is_empty() && begun.elapsed() > SILENCE {
-            let (id, nodes) = (&forest.plan.id, silent.join(", "));
+        if pending.is_empty() && started_at.elapsed() > UNREACHABLE_TIMEOUT {
+            let (id, nodes) = (&forest.record.id, unreachable.join(", "));
             let message = match revoked {
                 Some(user) => format!(
                     "the agent on {nodes} is unreachable, so user {user} may keep its previous access \
                      there; run `morpheus repair {id}`"
                 ),
                 None => format!(
-                    "all agents of forest {id} are unreachable: {why}; the change is saved and takes \
+                    "all agents of forest {id} are unreachable: {last_error}; the change is saved and takes \
                      effect when they are back; run `morpheus repair {id}`, then this command again"
                 ),
             };
-            return Some(Failure::new(Reason::AgentUnreachable, message));
+            return Some(CliError::new(Reason::AgentUnreachable, message));
         }
-        if begun.elapsed() > FOLLOWING {
-            let message = format!("timed out waiting for all nodes to reload their users: {}", behind.join("; "));
-            return Some(Failure::new(Reason::NotHealthy, message));
+        if started_at.elapsed() > USER_RELOAD_TIMEOUT {
+            let message = format!("timed out waiting for all nodes to reload their users: {}", pending.join("; "));
+            return Some(CliError::new(Reason::NotHealthy, message));
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn remove<P: Provider>(
-    forest: &Forest<'_, P>,
-    ring: &Keyring,
+async fn remove_user<P: Provider>(
+    forest: &LocatedForest<'_, P>,
+    keyring: &Keyring,
     name: &str,
-    progress: &mut Progress,
-) -> Result<Done, Failure> {
-    let (id, store) = (&forest.plan.id, forest.provider.store());
-    let clients = store.secrets(id)?.clients();
+    progress: &mut ProgressReporter,
+) -> Result<CommandOutput, CliError> {
+    let (id, store) = (&forest.record.id, forest.provider.registry_client());
+    let clients = store.read_secrets(id)?.clients();
     let valid = clients.users.iter().map(|user| user.name.to_string());
-    let known: Vec<String> = valid.chain(clients.unreadable).collect();
+    let names: Vec<String> = valid.chain(clients.invalid_entries).collect();
     let user: Option<UserName> = name.parse().ok();
-    let is_here = user.as_ref().is_some_and(|user| ring.users().contains(user));
-    if !known.iter().any(|known| known == name) && !is_here {
-        return Err(Failure::unknown(Reason::UserUnknown, name, &known));
+    let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
+    if !names.iter().any(|names| names == name) && !has_local_key {
+        return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
     store.update_secrets(id, |secrets| Ok(secrets.without_user(name)))?;
-    let problem = followed(forest, &store.secrets(id)?, Some(name), progress).await;
-    user.map_or(Ok(()), |user| ring.forget(&user))?;
+    let problem = wait_for_user_reload(forest, &store.read_secrets(id)?, Some(name), progress).await;
+    user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
     let mut text = match problem {
         None => format!("revoked user {name} and deleted its key from this machine"),
         Some(_) => format!("removed user {name}, but not all nodes have revoked its access yet"),
@@ -412,50 +412,50 @@ async fn remove<P: Provider>(
         let command = permissions::add_command(id, removed);
         text.push_str(&format!("\nto add it again with a new key and the same permissions: {command}"));
     }
-    Ok(Done::new(json!({"forest_id": id.as_str(), "user": name}), text).with_problem(problem))
+    Ok(CommandOutput::new(json!({"forest_id": id.as_str(), "user": name}), text).with_error(problem))
 }
 
 /// Returns the networks to store, or `None` for `any`. Rejects `any` next to a network, because it would cancel the limit.
-fn allowed_networks(sources: &[Source]) -> Result<Option<Vec<String>>, Failure> {
+fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, CliError> {
     if sources.contains(&None) && sources.iter().any(Option::is_some) {
         let message =
             "`any` allows every address and cannot be combined with networks; pass one or the other";
-        return Err(Failure::new(Reason::Usage, message));
+        return Err(CliError::new(Reason::Usage, message));
     }
     Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
 }
 
-async fn from<P: Provider>(forest: &Forest<'_, P>, nets: Option<Vec<String>>) -> Result<Done, Failure> {
-    let (id, store) = (&forest.plan.id, forest.provider.store());
-    store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(nets.as_deref())))?;
-    let from = nets.as_ref().map_or_else(|| "any address".to_owned(), |nets| nets.join(", "));
+async fn set_allowed_networks<P: Provider>(forest: &LocatedForest<'_, P>, networks: Option<Vec<String>>) -> Result<CommandOutput, CliError> {
+    let (id, store) = (&forest.record.id, forest.provider.registry_client());
+    store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
+    let allowed_from = networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
     let mut text =
-        format!("clients of {id} may connect from {from}; the nodes update their firewalls within seconds");
-    let has_none = |report: &HealthReport| report.checks[CheckName::FirewallRules].observed_value.is_null();
-    let reports = forest.reports().await.into_iter().flatten();
-    let open: Vec<String> = reports.filter(has_none).map(|report| report.node_id).collect();
-    if !open.is_empty() {
+        format!("clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds");
+    let has_no_firewall = |report: &HealthReport| report.checks[CheckName::FirewallRules].observed_value.is_null();
+    let reports = forest.health_reports().await.into_iter().flatten();
+    let without_firewall: Vec<String> = reports.filter(has_no_firewall).map(|report| report.node_id).collect();
+    if !without_firewall.is_empty() {
         text.push_str(&format!(
             "\nnote:     forest-agent manages no firewall on {}, so clients can connect there from any \
              address",
-            open.join(", ")
+            without_firewall.join(", ")
         ));
     }
-    Ok(Done::new(json!({"forest_id": id.as_str(), "from": nets, "no_firewall": open}), text))
+    Ok(CommandOutput::new(json!({"forest_id": id.as_str(), "from": networks, "no_firewall": without_firewall}), text))
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.
-fn require_user(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Known, Failure> {
+fn require_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -> Result<UserEntry, CliError> {
     find_user(forest, secrets, name)?.ok_or_else(|| {
-        let known: Vec<String> = secrets.clients().users.iter().map(|user| user.name.to_string()).collect();
-        Failure::unknown(Reason::UserUnknown, name.as_str(), &known)
+        let names: Vec<String> = secrets.clients().users.iter().map(|user| user.name.to_string()).collect();
+        CliError::not_found(Reason::UserUnknown, name.as_str(), &names)
     })
 }
 
 /// Runs `user show`. The JSON is described in docs/schemas/user-show.json.
-fn show(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Done, Failure> {
+fn show_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -> Result<CommandOutput, CliError> {
     let user = require_user(forest, secrets, name)?;
-    let from = secrets.clients().from;
+    let allowed_from = secrets.clients().from;
     let warnings = permissions::warnings(&user.permissions);
     let mut text = format!(
         "user:     {name}\n\
@@ -466,24 +466,24 @@ fn show(forest: &ForestId, secrets: &Secrets, name: &UserName) -> Result<Done, F
         user.key,
         permissions::summary(&user.permissions),
         user.inbox(),
-        from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
+        allowed_from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "))
     );
     text.extend(warnings.iter().map(|warning| format!("\nwarning:  {warning}")));
     let json = json!({
         "forest_id": forest.as_str(), "user": name.as_str(), "nkey": user.key.as_str(),
-        "permissions": user.permissions.to_json(), "inbox_prefix": user.inbox().as_str(), "from": from, "warnings": warnings,
+        "permissions": user.permissions.to_json(), "inbox_prefix": user.inbox().as_str(), "from": allowed_from, "warnings": warnings,
     });
-    Ok(Done::new(json, text))
+    Ok(CommandOutput::new(json, text))
 }
 
-fn listed(forest: &ForestId, secrets: &Secrets) -> Done {
+fn list_users(forest: &ForestId, secrets: &ClusterDocument) -> CommandOutput {
     let clients = secrets.clients();
     let users = clients
         .users
         .iter()
         .map(|user| json!({"name": user.name.as_str(), "permissions": user.permissions.to_json()}));
-    let json = json!({"forest_id": forest.as_str(), "users": users.collect::<Vec<_>>(), "from": clients.from, "unreadable": clients.unreadable});
-    let left_out = match &clients.unreadable[..] {
+    let json = json!({"forest_id": forest.as_str(), "users": users.collect::<Vec<_>>(), "from": clients.from, "unreadable": clients.invalid_entries});
+    let invalid_note = match &clients.invalid_entries[..] {
         [] => String::new(),
         names => format!(
             "\nignored invalid user entries: {}; delete them with `morpheus user remove {forest} NAME`",
@@ -492,15 +492,15 @@ fn listed(forest: &ForestId, secrets: &Secrets) -> Done {
     };
     if clients.users.is_empty() {
         let text = format!(
-            "forest {forest} has no users; add one with `morpheus user add {forest} NAME`{left_out}"
+            "forest {forest} has no users; add one with `morpheus user add {forest} NAME`{invalid_note}"
         );
-        return Done::new(json, text);
+        return CommandOutput::new(json, text);
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
-    let from = clients.from.as_ref().map_or_else(|| "any address".to_owned(), |from| from.join(", "));
-    let text = format!("{}\nclients may connect from {from}{left_out}", table(&["user", "permissions"], rows));
-    Done::new(json, text)
+    let allowed_from = clients.from.as_ref().map_or_else(|| "any address".to_owned(), |allowed_from| allowed_from.join(", "));
+    let text = format!("{}\nclients may connect from {allowed_from}{invalid_note}", render_table(&["user", "permissions"], rows));
+    CommandOutput::new(json, text)
 }
 
 #[cfg(test)]

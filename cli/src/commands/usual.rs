@@ -5,65 +5,65 @@ use forest_core::reason::Reason;
 use serde_json::json;
 
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::files;
-use crate::provider::{self, Context};
-use crate::ui::Done;
+use crate::provider::{self, CommandContext};
+use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus use`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus use grove
   morpheus use")]
-pub struct Use {
+pub struct UseArgs {
     /// Forest to make the default; omit it to print the current default
     pub forest: Option<String>,
 }
 
 /// The environment variable that overrides the saved default, for example in one shell or project directory.
-const VARIABLE: &str = "MORPHEUS_FOREST";
+const FOREST_VARIABLE: &str = "MORPHEUS_FOREST";
 /// The file that stores the default forest, relative to the XDG state directory.
-const FILE: &str = "morpheus/forest";
+const DEFAULT_FOREST_FILE: &str = "morpheus/forest";
 
 /// Returns the default forest from the environment or the saved file.
-fn usual(env: &Environment) -> Option<String> {
-    if let Some(forest) = env.get(VARIABLE) {
+fn selected_forest(env: &Environment) -> Option<String> {
+    if let Some(forest) = env.get(FOREST_VARIABLE) {
         return Some(forest.to_owned());
     }
-    let kept = std::fs::read_to_string(env.xdg("XDG_STATE_HOME", ".local/state")?.join(FILE)).ok()?;
-    Some(kept.trim().to_owned()).filter(|forest| !forest.is_empty())
+    let saved = std::fs::read_to_string(env.xdg_dir("XDG_STATE_HOME", ".local/state")?.join(DEFAULT_FOREST_FILE)).ok()?;
+    Some(saved.trim().to_owned()).filter(|forest| !forest.is_empty())
 }
 
 /// Returns the forest for a command that names none: the selected default, or else the only forest that can exist.
-pub(crate) fn meant(env: &Environment) -> Option<String> {
-    usual(env).or_else(|| provider::only_one(env))
+pub(crate) fn default_forest(env: &Environment) -> Option<String> {
+    selected_forest(env).or_else(|| provider::sole_local_forest(env))
 }
 
-pub(super) fn run(args: &Use, cx: &Context<'_>) -> Result<Done, Failure> {
+pub(super) fn run(args: &UseArgs, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
     let Some(forest) = &args.forest else {
-        let now = usual(cx.env);
-        let text = now.clone().unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
-        return Ok(Done::new(json!({"forest_id": now}), text));
+        let current = selected_forest(cx.env);
+        let text = current.clone().unwrap_or_else(|| "no default forest; set one with `morpheus use FOREST`".to_owned());
+        return Ok(CommandOutput::new(json!({"forest_id": current}), text));
     };
-    let (known, problem) = provider::list(cx)?;
-    let known: Vec<String> = known.into_iter().map(|known| known.forest_id).collect();
-    if !known.contains(forest) {
+    let (forests, problem) = provider::list_forests(cx)?;
+    let forests: Vec<String> = forests.into_iter().map(|forests| forests.forest_id).collect();
+    if !forests.contains(forest) {
         // If a registry could not be read, the forest may be in it, so report that error instead.
-        return Err(problem.unwrap_or_else(|| Failure::unknown(Reason::ForestUnknown, forest, &known)));
+        return Err(problem.unwrap_or_else(|| CliError::not_found(Reason::ForestUnknown, forest, &forests)));
     }
-    let dir = cx.env.xdg("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
-        Failure::new(
+    let dir = cx.env.xdg_dir("XDG_STATE_HOME", ".local/state").ok_or_else(|| {
+        CliError::new(
             Reason::LocalState,
             format!("cannot save the default forest because neither HOME nor XDG_STATE_HOME is set; run \
-                 `export {VARIABLE}={forest}` instead"),
+                 `export {FOREST_VARIABLE}={forest}` instead"),
         )
     })?;
-    let path = dir.join(FILE);
-    files::make_dir(path.parent().unwrap_or(&dir))?;
+    let path = dir.join(DEFAULT_FOREST_FILE);
+    files::create_private_dir(path.parent().unwrap_or(&dir))?;
     files::replace(&path, &format!("{forest}\n"))?;
     let mut text = format!("the default forest is now {forest}");
-    if let Some(other) = cx.env.get(VARIABLE).filter(|other| other != forest) {
-        text.push_str(&format!(", but {VARIABLE}={other} overrides it in this shell"));
+    if let Some(overriding) = cx.env.get(FOREST_VARIABLE).filter(|overriding| overriding != forest) {
+        text.push_str(&format!(", but {FOREST_VARIABLE}={overriding} overrides it in this shell"));
     }
-    Ok(Done::new(json!({"forest_id": forest}), text))
+    Ok(CommandOutput::new(json!({"forest_id": forest}), text))
 }

@@ -13,135 +13,135 @@ use forest_core::registry::Registry;
 use serde_json::Value;
 use tokio::sync::mpsc;
 
-use super::status::strangers;
-use crate::failure::Failure;
-use crate::forest::logs::Line;
-use crate::forest::probe::{Http, Target};
-use crate::forest::provider::{Forest, Provider, Span};
-use crate::forest::record::Plan;
-use crate::forest::report::Absent;
+use super::status::targets_from_entries;
+use crate::failure::CliError;
+use crate::forest::logs::LogLine;
+use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::provider::{LocatedForest, Provider, LogQuery};
+use crate::forest::record::ForestRecord;
+use crate::forest::report::AbsentNode;
 use crate::plain;
-use crate::provider::{Context, OnForest};
-use crate::ui::{Done, Ui};
-use errands::Found;
+use crate::provider::{CommandContext, ForestCommand};
+use crate::ui::{CommandOutput, Ui};
+use errands::BackgroundResult;
 
 /// Arguments of `morpheus watch`.
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
   morpheus watch grove
   morpheus watch grove --json")]
-pub struct Watch {
+pub struct WatchArgs {
     /// Name of the forest
     pub forest: String,
 }
 
 /// The nodes of a forest: the probe targets, and the nodes without a known address.
 #[derive(Debug, Default, Clone, PartialEq)]
-struct Nodes {
-    targets: Vec<Target>,
-    absent: Vec<Absent>,
+struct WatchedNodes {
+    targets: Vec<ProbeTarget>,
+    absent: Vec<AbsentNode>,
 }
 
 /// The source of a watched forest's nodes and logs. A call can block for a long time if a server is unreachable.
-trait Ground {
-    fn http(&self) -> &Http;
+trait WatchSource {
+    fn http(&self) -> &ProbeClient;
 
     /// Returns the current nodes, or `None` if the forest no longer exists or the registry cannot be read.
-    async fn nodes(&self) -> Option<Nodes>;
+    async fn nodes(&self) -> Option<WatchedNodes>;
 
     /// Sends the log lines of a node to `sender` until the receiver is dropped.
-    async fn write(&self, node: NodeId, to: mpsc::UnboundedSender<Found>) -> Result<(), Failure>;
+    async fn follow_logs(&self, node: NodeId, sender: mpsc::UnboundedSender<BackgroundResult>) -> Result<(), CliError>;
 }
 
-struct Planted<'a, P> {
+struct ManagedForestSource<'a, P> {
     provider: &'a P,
     forest: ForestId,
 }
 
-impl<P: Provider> Planted<'_, P> {
-    async fn located(&self) -> Option<Forest<'_, P>> {
-        let registry = self.provider.store().read().ok()?;
-        let plan = Plan::find(&registry, &self.forest)?;
-        Some(Forest::locate(self.provider, &registry, plan).await)
+impl<P: Provider> ManagedForestSource<'_, P> {
+    async fn locate(&self) -> Option<LocatedForest<'_, P>> {
+        let registry = self.provider.registry_client().read().ok()?;
+        let record = ForestRecord::find(&registry, &self.forest)?;
+        Some(LocatedForest::locate(self.provider, &registry, record).await)
     }
 }
 
-impl<P: Provider> Ground for Planted<'_, P> {
-    fn http(&self) -> &Http {
+impl<P: Provider> WatchSource for ManagedForestSource<'_, P> {
+    fn http(&self) -> &ProbeClient {
         self.provider.http()
     }
 
-    async fn nodes(&self) -> Option<Nodes> {
-        let nodes = self.located().await?.nodes;
-        Some(Nodes { targets: nodes.targets, absent: nodes.absent })
+    async fn nodes(&self) -> Option<WatchedNodes> {
+        let nodes = self.locate().await?.nodes;
+        Some(WatchedNodes { targets: nodes.targets, absent: nodes.absent })
     }
 
-    async fn write(&self, node: NodeId, to: mpsc::UnboundedSender<Found>) -> Result<(), Failure> {
-        let Some(forest) = self.located().await else { return Ok(()) };
-        let span = Span { from: None, follow: true, tail: None };
-        let mut tell = |line: Line| {
+    async fn follow_logs(&self, node: NodeId, sender: mpsc::UnboundedSender<BackgroundResult>) -> Result<(), CliError> {
+        let Some(forest) = self.locate().await else { return Ok(()) };
+        let query = LogQuery { from: None, follow: true, tail: None };
+        let mut on_line = |line: LogLine| {
             let text = format!("{} | {}", line.source, plain::line(&line.text));
-            Ok(to.send(Found::Line(line.node, text)).is_ok())
+            Ok(sender.send(BackgroundResult::LogLine(line.node, text)).is_ok())
         };
-        self.provider.logs(&forest, vec![node], span, &mut tell).await
+        self.provider.stream_logs(&forest, vec![node], query, &mut on_line).await
     }
 }
 
 /// A forest of self-registered nodes, which morpheus did not plant.
-struct Strangers {
-    http: Http,
-    nodes: Nodes,
+struct UnmanagedForestSource {
+    http: ProbeClient,
+    nodes: WatchedNodes,
 }
 
-impl Ground for Strangers {
-    fn http(&self) -> &Http {
+impl WatchSource for UnmanagedForestSource {
+    fn http(&self) -> &ProbeClient {
         &self.http
     }
 
-    async fn nodes(&self) -> Option<Nodes> {
+    async fn nodes(&self) -> Option<WatchedNodes> {
         Some(self.nodes.clone())
     }
 
-    async fn write(&self, node: NodeId, _: mpsc::UnboundedSender<Found>) -> Result<(), Failure> {
+    async fn follow_logs(&self, node: NodeId, _: mpsc::UnboundedSender<BackgroundResult>) -> Result<(), CliError> {
         let message =
             format!("cannot show the logs of {node} because morpheus did not plant it; run `journalctl -u \
                  forest-agent` on its machine");
-        Err(Failure::new(Reason::NotSupported, message))
+        Err(CliError::new(Reason::NotSupported, message))
     }
 }
 
-impl OnForest for Watch {
+impl ForestCommand for WatchArgs {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let forest = plan.id.clone();
-        let found = Forest::locate(provider, &registry, plan).await.nodes;
-        let nodes = Nodes { targets: found.targets, absent: found.absent };
-        self.told(&Planted { provider, forest }, nodes, cx.ui).await
+        record: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let forest = record.id.clone();
+        let located = LocatedForest::locate(provider, &registry, record).await.nodes;
+        let nodes = WatchedNodes { targets: located.targets, absent: located.absent };
+        self.watch(&ManagedForestSource { provider, forest }, nodes, cx.ui).await
     }
 
-    async fn run_on_strangers(
+    async fn run_on_unmanaged(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        let nodes = Nodes { targets: strangers(registry, forest).0, absent: Vec::new() };
-        self.told(&Strangers { http: Http::new()?, nodes: nodes.clone() }, nodes, cx.ui).await
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        let nodes = WatchedNodes { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
+        self.watch(&UnmanagedForestSource { http: ProbeClient::new()?, nodes: nodes.clone() }, nodes, cx.ui).await
     }
 }
 
-impl Watch {
-    async fn told(&self, ground: &impl Ground, nodes: Nodes, ui: &Ui) -> Result<Done, Failure> {
-        let interrupted = ui.hears_interruptions()?;
-        match ui.screen()? {
-            Some(terminal) => errands::run(ground, &self.forest, nodes, terminal, interrupted).await?,
-            None => lines::tell(ground, nodes, ui, interrupted).await?,
+impl WatchArgs {
+    async fn watch(&self, source: &impl WatchSource, nodes: WatchedNodes, ui: &Ui) -> Result<CommandOutput, CliError> {
+        let interrupted = ui.interrupt_signal()?;
+        match ui.open_full_screen()? {
+            Some(terminal) => errands::run(source, &self.forest, nodes, terminal, interrupted).await?,
+            None => lines::print_changes(source, nodes, ui, interrupted).await?,
         }
-        Ok(Done::new(Value::Null, ""))
+        Ok(CommandOutput::new(Value::Null, ""))
     }
 }

@@ -3,36 +3,36 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
-use forest_core::yaml::raw::{self, Kind, Node};
+use forest_core::yaml::raw::{self, YamlValue, YamlNode};
 
 /// Returns the text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
-    let root = raw::read(text).ok();
-    let edited = match root.as_ref().and_then(|root| place(root, name)) {
-        Some((line, column)) => replace(text, line, column, value)?,
-        None => insert(text, root.as_ref(), name, value)?,
+    let root = raw::parse(text).ok();
+    let edited = match root.as_ref().and_then(|root| value_position(root, name)) {
+        Some((line, column)) => replace_scalar(text, line, column, value)?,
+        None => insert_key(text, root.as_ref(), name, value)?,
     };
-    let holds = raw::read(&edited).is_ok_and(|root| at(&root, name).is_some_and(|node| is(node, value)));
-    holds.then_some(edited)
+    let is_verified = raw::parse(&edited).is_ok_and(|root| lookup(&root, name).is_some_and(|node| has_text(node, value)));
+    is_verified.then_some(edited)
 }
 
-fn at<'a>(root: &'a Node, name: &str) -> Option<&'a Node> {
+fn lookup<'a>(root: &'a YamlNode, name: &str) -> Option<&'a YamlNode> {
     name.split('.').try_fold(root, |node, part| match &node.kind {
-        Kind::Map(entries) => entries.iter().find(|(key, _)| key.name == part).map(|(_, node)| node),
+        YamlValue::Map(entries) => entries.iter().find(|(key, _)| key.name == part).map(|(_, node)| node),
         _ => None,
     })
 }
 
 /// Returns the zero-based line and column at which the value of `name` starts.
-fn place(root: &Node, name: &str) -> Option<(usize, usize)> {
-    let node = at(root, name)?;
-    matches!(node.kind, Kind::Text(_)).then_some(())?;
+fn value_position(root: &YamlNode, name: &str) -> Option<(usize, usize)> {
+    let node = lookup(root, name)?;
+    matches!(node.kind, YamlValue::Text(_)).then_some(())?;
     let index = |n: u64| usize::try_from(n - 1).ok();
-    Some((index(node.at.line)?, index(node.at.column)?))
+    Some((index(node.position.line)?, index(node.position.column)?))
 }
 
-fn is(node: &Node, value: &str) -> bool {
-    matches!(&node.kind, Kind::Text(text) if text == value)
+fn has_text(node: &YamlNode, value: &str) -> bool {
+    matches!(&node.kind, YamlValue::Text(text) if text == value)
 }
 
 /// Formats a double-quoted scalar, which has the same syntax in YAML and JSON.
@@ -40,7 +40,7 @@ fn quoted(value: &str) -> String {
     serde_json::Value::from(value).to_string()
 }
 
-fn replace(text: &str, line: usize, column: usize, value: &str) -> Option<String> {
+fn replace_scalar(text: &str, line: usize, column: usize, value: &str) -> Option<String> {
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
     let old = lines.get_mut(line)?;
     let start = old.char_indices().nth(column)?.0;
@@ -73,41 +73,41 @@ fn scalar_len(text: &str) -> usize {
 }
 
 /// Adds the value under the deepest existing parent mapping, which must be in block style.
-fn insert(text: &str, root: Option<&Node>, name: &str, value: &str) -> Option<String> {
+fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> Option<String> {
     let parts: Vec<&str> = name.split('.').collect();
     let depth = (1..parts.len())
         .rev()
-        .find(|depth| root.is_some_and(|root| is_block(root, &parts[..*depth])))
+        .find(|depth| root.is_some_and(|root| is_nonempty_mapping(root, &parts[..*depth])))
         .unwrap_or(0);
     let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
-    let (at, indent) = match depth {
+    let (insert_line, indent) = match depth {
         0 => (lines.len(), 0),
-        _ => first_child(root?, &parts[..depth])?,
+        _ => first_key_position(root?, &parts[..depth])?,
     };
     let mut added = Vec::new();
     for (level, part) in parts[depth..].iter().enumerate() {
         let space = " ".repeat(indent + 2 * level);
-        let last = depth + level + 1 == parts.len();
-        added.push(if last {
+        let is_last = depth + level + 1 == parts.len();
+        added.push(if is_last {
             format!("{space}{part}: {}", quoted(value))
         } else {
             format!("{space}{part}:")
         });
     }
-    lines.splice(at..at, added);
+    lines.splice(insert_line..insert_line, added);
     Some(lines.join("\n") + "\n")
 }
 
-fn is_block(root: &Node, path: &[&str]) -> bool {
-    at(root, &path.join("."))
-        .is_some_and(|node| matches!(&node.kind, Kind::Map(entries) if !entries.is_empty()))
+fn is_nonempty_mapping(root: &YamlNode, path: &[&str]) -> bool {
+    lookup(root, &path.join("."))
+        .is_some_and(|node| matches!(&node.kind, YamlValue::Map(entries) if !entries.is_empty()))
 }
 
 /// Returns the line and indentation of a mapping's first key. New keys are inserted before it.
-fn first_child(root: &Node, path: &[&str]) -> Option<(usize, usize)> {
-    let Kind::Map(entries) = &at(root, &path.join("."))?.kind else {
+fn first_key_position(root: &YamlNode, path: &[&str]) -> Option<(usize, usize)> {
+    let YamlValue::Map(entries) = &lookup(root, &path.join("."))?.kind else {
         return None;
     };
     let (key, _) = entries.first()?;
-    Some((usize::try_from(key.at.line - 1).ok()?, usize::try_from(key.at.column - 1).ok()?))
+    Some((usize::try_from(key.position.line - 1).ok()?, usize::try_from(key.position.column - 1).ok()?))
 }

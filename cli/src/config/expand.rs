@@ -2,25 +2,25 @@
 //! intended for morpheus are allowed, so a configuration from an untrusted source cannot exfiltrate the operator's
 //! other secrets.
 
-use forest_core::yaml::{Field, Problem};
+use forest_core::yaml::{ConfigField, ConfigProblem};
 
-use crate::environment::{Environment, is_own};
+use crate::environment::{Environment, is_reserved};
 
 /// Returns the field's text with every `${NAME}` expanded.
-pub(super) fn text(field: &Field<'_>, env: &Environment) -> Result<String, Problem> {
-    expand(field.text()?, env).map_err(|(what, remedy)| field.problem(what, remedy))
+pub(super) fn expand_field(field: &ConfigField<'_>, env: &Environment) -> Result<String, ConfigProblem> {
+    expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
 }
 
 fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
     let mut rest = text;
     let mut out = String::new();
-    while let Some((before, behind)) = rest.split_once("${") {
-        let name = behind.split_once('}').filter(|(name, _)| is_name(name));
+    while let Some((before, remainder)) = rest.split_once("${") {
+        let name = remainder.split_once('}').filter(|(name, _)| is_variable_name(name));
         let Some((name, after)) = name else {
             return Err(("`${` is not followed by a valid variable name and `}`".to_owned(), "use the form ${NAME}".to_owned()));
         };
-        if !is_own(name) {
-            return Err(strange(name));
+        if !is_reserved(name) {
+            return Err(disallowed_variable_problem(name));
         }
         let Some(value) = env.get(name) else {
             return Err((
@@ -37,20 +37,20 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
 }
 
 /// Returns the problem and the remedy for the first disallowed variable in a value, if there is one.
-pub fn stranger(text: &str) -> Option<(String, String)> {
+pub fn find_disallowed_variable(text: &str) -> Option<(String, String)> {
     let names = text.split("${").skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name));
-    names.filter(|name| is_name(name)).find(|name| !is_own(name)).map(strange)
+    names.filter(|name| is_variable_name(name)).find(|name| !is_reserved(name)).map(disallowed_variable_problem)
 }
 
-fn strange(name: &str) -> (String, String) {
-    let what = format!(
+fn disallowed_variable_problem(name: &str) -> (String, String) {
+    let problem = format!(
         "the variable {name} is not allowed: only STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and \
          names that start with MORPHEUS_ are expanded"
     );
-    (what, format!("export it as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
+    (problem, format!("export it as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
 }
 
-fn is_name(name: &str) -> bool {
+fn is_variable_name(name: &str) -> bool {
     !name.is_empty()
         && !name.starts_with(|c: char| c.is_ascii_digit())
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
@@ -58,7 +58,7 @@ fn is_name(name: &str) -> bool {
 
 /// Returns whether the whole value is a single variable reference. A variable's name is safe to display.
 pub(super) fn is_reference(text: &str) -> bool {
-    text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(is_name)
+    text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(is_variable_name)
 }
 
 #[cfg(test)]
@@ -80,10 +80,10 @@ mod tests {
         assert_eq!(expand("$A $ {A}", &env), Ok("$A $ {A}".to_owned()));
         assert!(expand("${MORPHEUS_C}", &env).unwrap_err().0.contains("MORPHEUS_C is not set"));
         assert!(expand("${A", &env).is_err() && expand("${}", &env).is_err());
-        let (what, remedy) = expand("${AWS_SECRET}", &env).unwrap_err();
-        assert!(what.contains("AWS_SECRET is not allowed") && remedy.contains("${MORPHEUS_AWS_SECRET}"));
-        assert_eq!(stranger("${MORPHEUS_A}${AWS_SECRET}"), Some((what, remedy)));
-        assert_eq!(stranger("${STORAGEBOX_PASSWORD}${HETZNER_API_TOKEN}$"), None);
+        let (problem, remedy) = expand("${AWS_SECRET}", &env).unwrap_err();
+        assert!(problem.contains("AWS_SECRET is not allowed") && remedy.contains("${MORPHEUS_AWS_SECRET}"));
+        assert_eq!(find_disallowed_variable("${MORPHEUS_A}${AWS_SECRET}"), Some((problem, remedy)));
+        assert_eq!(find_disallowed_variable("${STORAGEBOX_PASSWORD}${HETZNER_API_TOKEN}$"), None);
         assert!(is_reference("${A_1}") && !is_reference("a${A}") && !is_reference("${A}${B}"));
     }
 

@@ -11,58 +11,58 @@ use forest_core::yaml::{self, ConfigError};
 use rustix::process::geteuid;
 
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
 /// Path of the system-wide configuration file.
-const SYSTEM: &str = "/etc/morpheus/config.yaml";
-const NAME: &str = "config.yaml";
+const SYSTEM_CONFIG_PATH: &str = "/etc/morpheus/config.yaml";
+const CONFIG_FILE_NAME: &str = "config.yaml";
 
 /// Result of the search for the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
+pub struct ConfigSearch {
     /// The file to use, or `None` if none was found.
     pub path: Option<PathBuf>,
     /// The paths that were searched.
     pub searched: Vec<PathBuf>,
     /// The path at which a new file should be created.
-    pub fresh: PathBuf,
+    pub path_for_new_file: PathBuf,
 }
 
 /// Locates the configuration file: `explicit_path` (from `--config`), then `$MORPHEUS_CONFIG`, then the default paths.
-pub fn find(named: Option<&Path>, env: &Environment) -> Found {
-    let named = named.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
-    if let Some(path) = named {
-        return Found { path: Some(path.clone()), searched: vec![path.clone()], fresh: path };
+pub fn locate_config(explicit_path: Option<&Path>, env: &Environment) -> ConfigSearch {
+    let explicit_path = explicit_path.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
+    if let Some(path) = explicit_path {
+        return ConfigSearch { path: Some(path.clone()), searched: vec![path.clone()], path_for_new_file: path };
     }
-    let xdg = env.xdg("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("morpheus").join(NAME));
-    let home = env.get("HOME").map(|home| Path::new(home).join(".morpheus").join(NAME));
+    let xdg = env.xdg_dir("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("morpheus").join(CONFIG_FILE_NAME));
+    let home = env.get("HOME").map(|home| Path::new(home).join(".morpheus").join(CONFIG_FILE_NAME));
     let searched: Vec<PathBuf> =
-        [home, xdg.clone(), Some(PathBuf::from(SYSTEM))].into_iter().flatten().collect();
-    Found {
+        [home, xdg.clone(), Some(PathBuf::from(SYSTEM_CONFIG_PATH))].into_iter().flatten().collect();
+    ConfigSearch {
         path: searched.iter().find(|path| path.exists()).cloned(),
         searched,
-        fresh: xdg.unwrap_or_else(|| PathBuf::from(SYSTEM)),
+        path_for_new_file: xdg.unwrap_or_else(|| PathBuf::from(SYSTEM_CONFIG_PATH)),
     }
 }
 
-impl Found {
+impl ConfigSearch {
     /// Returns the path of the file to use.
     ///
     /// # Errors
-    /// Returns a [`Failure`] that lists the searched paths if no file was found.
-    pub fn file(self) -> Result<PathBuf, Failure> {
+    /// Returns a [`CliError`] that lists the searched paths if no file was found.
+    pub fn require_path(self) -> Result<PathBuf, CliError> {
         let searched: Vec<String> = self.searched.iter().map(|path| path.display().to_string()).collect();
         self.path.ok_or_else(|| {
             // Older versions read this file implicitly.
-            let here = match Path::new(NAME).exists() {
+            let cwd_hint = match Path::new(CONFIG_FILE_NAME).exists() {
                 true => "; to use the config.yaml in the current directory, pass --config config.yaml",
                 false => "",
             };
             let message = format!(
-                "no configuration file found (searched {}); run `morpheus init` to create one{here}",
+                "no configuration file found (searched {}); run `morpheus init` to create one{cwd_hint}",
                 searched.join(", ")
             );
-            Failure::new(Reason::ConfigUnreadable, message)
+            CliError::new(Reason::ConfigUnreadable, message)
         })
     }
 }
@@ -71,21 +71,21 @@ impl Found {
 ///
 /// # Errors
 /// Returns a [`ConfigError`] if the file cannot be read or another user could have written it.
-pub fn load(path: &Path) -> Result<String, ConfigError> {
-    yaml::load_if(path, |meta: &Metadata| objection(meta.uid(), meta.mode(), geteuid().as_raw()))
+pub fn read_config_file(path: &Path) -> Result<String, ConfigError> {
+    yaml::load_checked(path, |meta: &Metadata| check_owner_and_mode(meta.uid(), meta.mode(), geteuid().as_raw()))
 }
 
 /// Checks that the user `current_uid` can trust a file with this owner and mode. An error holds the problem and the
 /// remedy.
-fn objection(owner: u32, mode: u32, me: u32) -> Result<(), (String, &'static str)> {
-    if owner != me && owner != 0 {
-        let what =
+fn check_owner_and_mode(owner: u32, mode: u32, current_uid: u32) -> Result<(), (String, &'static str)> {
+    if owner != current_uid && owner != 0 {
+        let problem =
             format!("is owned by another user (uid {owner}), who could redirect your passwords and tokens");
-        return Err((what, "review the file, then use a copy that you own"));
+        return Err((problem, "review the file, then use a copy that you own"));
     }
     if mode & 0o022 != 0 {
-        let what = "is writable by other users, who could redirect your passwords and tokens".to_owned();
-        return Err((what, "review the file, then run chmod go-w on it"));
+        let problem = "is writable by other users, who could redirect your passwords and tokens".to_owned();
+        return Err((problem, "review the file, then run chmod go-w on it"));
     }
     Ok(())
 }
@@ -96,13 +96,13 @@ mod tests {
 
     #[test]
     fn config_must_be_owned_by_the_user_or_root_and_not_writable_by_others() {
-        for (owner, mode, me) in [(1000, 0o100_600, 1000), (0, 0o100_644, 1000), (0, 0o100_600, 0)] {
-            assert_eq!(objection(owner, mode, me), Ok(()), "{owner} {mode:o} {me}");
+        for (owner, mode, current_uid) in [(1000, 0o100_600, 1000), (0, 0o100_644, 1000), (0, 0o100_600, 0)] {
+            assert_eq!(check_owner_and_mode(owner, mode, current_uid), Ok(()), "{owner} {mode:o} {current_uid}");
         }
-        for (owner, mode, me) in
+        for (owner, mode, current_uid) in
             [(1001, 0o100_600, 1000), (1000, 0o100_600, 0), (1000, 0o100_660, 1000), (0, 0o100_602, 1000)]
         {
-            assert!(objection(owner, mode, me).is_err(), "{owner} {mode:o} {me}");
+            assert!(check_owner_and_mode(owner, mode, current_uid).is_err(), "{owner} {mode:o} {current_uid}");
         }
     }
 }

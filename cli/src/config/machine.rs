@@ -4,18 +4,18 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, Problem, Table};
+use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
 
-use super::{VOCABULARY, earlier, expand, load};
+use super::{CONFIG_KEYS, earlier, expand, read_config_file};
 use crate::environment::Environment;
 
 /// Settings for new cloud servers and for SSH access to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Machine {
+pub struct MachineConfig {
     /// Server type. `None` selects the cheapest adequate type.
     pub server_type: Option<String>,
     /// Server types to try, in order, if the preferred type is unavailable.
-    pub fallback: Vec<String>,
+    pub fallback_types: Vec<String>,
     /// Name of the OS image.
     pub image: String,
     pub location: String,
@@ -26,11 +26,11 @@ pub struct Machine {
     pub key_path: Option<PathBuf>,
 }
 
-impl Default for Machine {
+impl Default for MachineConfig {
     fn default() -> Self {
         Self {
             server_type: None,
-            fallback: Vec::new(),
+            fallback_types: Vec::new(),
             image: "debian-12".to_owned(),
             location: "fsn1".to_owned(),
             ipv4: false,
@@ -41,37 +41,37 @@ impl Default for Machine {
 }
 
 /// Reads the `machine` section of the file at `path`.
-pub fn machine(path: &Path, env: &Environment) -> Result<Machine, ConfigError> {
-    with_root(path, |root| settings(&root.section("machine")?, env))
+pub fn load_machine_config(path: &Path, env: &Environment) -> Result<MachineConfig, ConfigError> {
+    with_root_table(path, |root| parse_machine_section(&root.section("machine")?, env))
 }
 
 /// Reads the API token from the file at `path`. Returns `None` if the file has none or `HCLOUD_TOKEN` overrides it.
-pub fn token(path: &Path, env: &Environment) -> Result<Option<Secret>, ConfigError> {
-    with_root(path, |root| configured_token(root, env))
+pub fn load_api_token(path: &Path, env: &Environment) -> Result<Option<Secret>, ConfigError> {
+    with_root_table(path, |root| configured_token(root, env))
 }
 
-fn with_root<T>(path: &Path, read: impl Fn(&Table<'_>) -> Result<T, Problem>) -> Result<T, ConfigError> {
-    let text = load(path)?;
-    let found = earlier::read(&text).and_then(|node| read(&Table::root(&node, &VOCABULARY)?));
-    found.map_err(|problem| ConfigError::invalid(path, problem))
+fn with_root_table<T>(path: &Path, read: impl Fn(&ConfigTable<'_>) -> Result<T, ConfigProblem>) -> Result<T, ConfigError> {
+    let text = read_config_file(path)?;
+    let result = earlier::parse_config(&text).and_then(|node| read(&ConfigTable::root(&node, &CONFIG_KEYS)?));
+    result.map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-fn settings(machine: &Table<'_>, env: &Environment) -> Result<Machine, Problem> {
+fn parse_machine_section(machine: &ConfigTable<'_>, env: &Environment) -> Result<MachineConfig, ConfigProblem> {
     let (hetzner, ssh) = (machine.section("hetzner")?, machine.section("ssh")?);
-    let text = |table: &Table<'_>, key| table.get(key).map(|field| expand::text(&field, env)).transpose();
-    let standard = Machine::default();
-    let mut fallback = Vec::new();
+    let text = |table: &ConfigTable<'_>, key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
+    let defaults = MachineConfig::default();
+    let mut fallback_types = Vec::new();
     if let Some(field) = hetzner.get("server_type_fallback") {
         for item in field.list()? {
-            fallback.push(expand::text(&item, env)?);
+            fallback_types.push(expand::expand_field(&item, env)?);
         }
     }
-    let ipv4 = machine.section("ipv4")?.get("enabled").map(|field| field.flag()).transpose()?;
-    Ok(Machine {
+    let ipv4 = machine.section("ipv4")?.get("enabled").map(|field| field.as_bool()).transpose()?;
+    Ok(MachineConfig {
         server_type: text(&hetzner, "server_type")?,
-        fallback,
-        image: text(&hetzner, "image")?.unwrap_or(standard.image),
-        location: text(&hetzner, "location")?.unwrap_or(standard.location),
+        fallback_types,
+        image: text(&hetzner, "image")?.unwrap_or(defaults.image),
+        location: text(&hetzner, "location")?.unwrap_or(defaults.location),
         ipv4: ipv4.unwrap_or_default(),
         key_name: text(&ssh, "key_name")?,
         key_path: text(&ssh, "key_path")?.map(PathBuf::from),
@@ -79,12 +79,12 @@ fn settings(machine: &Table<'_>, env: &Environment) -> Result<Machine, Problem> 
 }
 
 /// Reads the configured token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset variable.
-fn configured_token(root: &Table<'_>, env: &Environment) -> Result<Option<Secret>, Problem> {
+fn configured_token(root: &ConfigTable<'_>, env: &Environment) -> Result<Option<Secret>, ConfigProblem> {
     if env.get("HCLOUD_TOKEN").is_some() {
         return Ok(None);
     }
     let field = root.section("secrets")?.get("hetzner_api_token");
-    Ok(field.map(|field| expand::text(&field, env)).transpose()?.map(Secret::from))
+    Ok(field.map(|field| expand::expand_field(&field, env)).transpose()?.map(Secret::from))
 }
 
 #[cfg(test)]
@@ -92,13 +92,13 @@ mod tests {
 
     use super::*;
 
-    const TEXT: &str = "machine:\n  hetzner: { server_type: \"${MORPHEUS_TYPE}\", server_type_fallback: [a, b], location: hel1 }\n  \
+    const SAMPLE_CONFIG: &str = "machine:\n  hetzner: { server_type: \"${MORPHEUS_TYPE}\", server_type_fallback: [a, b], location: hel1 }\n  \
                         ssh: { key_path: /k.pub }\nsecrets: { hetzner_api_token: \"${HETZNER_API_TOKEN}\" }\n";
 
-    fn read(env: &Environment) -> Result<(Machine, Option<Secret>), ConfigError> {
+    fn read(env: &Environment) -> Result<(MachineConfig, Option<Secret>), ConfigError> {
         let file = tempfile::NamedTempFile::new().unwrap();
-        std::fs::write(file.path(), TEXT).unwrap();
-        Ok((machine(file.path(), env)?, token(file.path(), env)?))
+        std::fs::write(file.path(), SAMPLE_CONFIG).unwrap();
+        Ok((load_machine_config(file.path(), env)?, load_api_token(file.path(), env)?))
     }
 
     #[test]
@@ -106,14 +106,14 @@ mod tests {
         let (machine, token) =
             read(&Environment::from([("MORPHEUS_TYPE", "cx23"), ("HETZNER_API_TOKEN", "t0")])).unwrap();
         assert_eq!((machine.server_type.as_deref(), machine.location.as_str()), (Some("cx23"), "hel1"));
-        assert_eq!((machine.fallback.len(), machine.image.as_str(), machine.ipv4), (2, "debian-12", false));
+        assert_eq!((machine.fallback_types.len(), machine.image.as_str(), machine.ipv4), (2, "debian-12", false));
         assert_eq!(token.unwrap().expose(), "t0");
         let err = read(&Environment::from([("MORPHEUS_TYPE", "cx23")])).unwrap_err().to_string();
         assert!(
             err.contains("secrets.hetzner_api_token: the variable HETZNER_API_TOKEN is not set"),
             "{err}"
         );
-        let with_own = [("MORPHEUS_TYPE", "cx23"), ("HCLOUD_TOKEN", "own")];
-        assert!(read(&Environment::from(with_own)).unwrap().1.is_none());
+        let with_hcloud_token = [("MORPHEUS_TYPE", "cx23"), ("HCLOUD_TOKEN", "own")];
+        assert!(read(&Environment::from(with_hcloud_token)).unwrap().1.is_none());
     }
 }

@@ -14,18 +14,18 @@ mod vocabulary;
 
 use std::path::{Path, PathBuf};
 
-use forest_core::program::NotSha256;
-use forest_core::yaml::raw::Node;
-use forest_core::yaml::{ConfigError, Field, Problem, Table};
+use forest_core::program::ParseSha256Error;
+use forest_core::yaml::raw::YamlNode;
+use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem, ConfigTable};
 use url::Url;
 
-pub use expand::stranger;
-pub use find::{find, load};
-pub use forest_core::program::{Download, EngineKind};
-pub use machine::{Machine, machine, token};
-pub use registry::RegistryAt;
-pub use show::{value, values};
-pub use vocabulary::{VOCABULARY, is_secret};
+pub use expand::find_disallowed_variable;
+pub use find::{locate_config, read_config_file};
+pub use forest_core::program::{DownloadSource, EngineKind};
+pub use machine::{MachineConfig, load_machine_config, load_api_token};
+pub use registry::RegistryConfig;
+pub use show::{display_value, display_values};
+pub use vocabulary::{CONFIG_KEYS, is_secret};
 
 use crate::environment::Environment;
 
@@ -34,18 +34,18 @@ pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 
 /// The general settings. The other sections are only checked for their structure here.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Config {
+pub struct CliConfig {
     /// The provider of machines, or `None` if none is configured.
-    pub provider: Option<Provider>,
+    pub provider: Option<ProviderKind>,
     /// Existing machines, as SSH destinations.
     pub machines: Vec<String>,
     /// The engine that nodes run.
-    pub engine: Engine,
+    pub engine: EngineConfig,
 }
 
 /// The value of `machine.provider`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Provider {
+pub enum ProviderKind {
     /// Hetzner Cloud servers.
     Hetzner,
     /// The local machine.
@@ -56,22 +56,22 @@ pub enum Provider {
 
 /// The `engine` section.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Engine {
+pub struct EngineConfig {
     /// `nats-server` or `nimsforest`, if specified.
     pub kind: Option<EngineKind>,
     /// Absolute path of the engine binary.
     pub binary: Option<PathBuf>,
     /// Download URL and checksum of the engine binary.
-    pub download: Option<Download>,
+    pub download: Option<DownloadSource>,
 }
 
-impl Config {
+impl CliConfig {
     /// Reads and validates the file at `path`.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] if the file is unreadable or invalid. A validation error includes the line and column.
     pub fn load(path: &Path, env: &Environment) -> Result<Self, ConfigError> {
-        Self::parse(&load(path)?, path, env)
+        Self::parse(&read_config_file(path)?, path, env)
     }
 
     /// Parses and validates `text`. `path` is used only in error messages.
@@ -79,71 +79,71 @@ impl Config {
     /// # Errors
     /// Returns a [`ConfigError`] with the line and column of the problem.
     pub fn parse(text: &str, path: &Path, env: &Environment) -> Result<Self, ConfigError> {
-        earlier::read(text)
-            .and_then(|node| settings(&node, env))
+        earlier::parse_config(text)
+            .and_then(|node| parse_root(&node, env))
             .map_err(|problem| ConfigError::invalid(path, problem))
     }
 }
 
-fn settings(node: &Node, env: &Environment) -> Result<Config, Problem> {
-    let root = Table::root(node, &VOCABULARY)?;
+fn parse_root(node: &YamlNode, env: &Environment) -> Result<CliConfig, ConfigProblem> {
+    let root = ConfigTable::root(node, &CONFIG_KEYS)?;
     let machine = root.section("machine")?;
-    form(&machine)?;
+    check_machine_section(&machine)?;
     let table = root.section("registry")?;
     if let Some(field) = table.get("type") {
-        one_of(&field, &registry::TYPES, expand::text(&field, env)?.as_str())?;
+        require_one_of(&field, &registry::REGISTRY_TYPES, expand::expand_field(&field, env)?.as_str())?;
     }
-    texts(&table, &["url", "path", "storagebox_host", "username", "password"])?;
-    texts(&root.section("secrets")?, &["hetzner_api_token"])?;
-    let provider = machine.get("provider").map(|field| provider(&field, env)).transpose()?;
-    let engine = engine(&root.section("engine")?, env)?;
+    require_strings(&table, &["url", "path", "storagebox_host", "username", "password"])?;
+    require_strings(&root.section("secrets")?, &["hetzner_api_token"])?;
+    let provider = machine.get("provider").map(|field| parse_provider(&field, env)).transpose()?;
+    let engine = parse_engine(&root.section("engine")?, env)?;
     let machines = match root.get("machines") {
-        Some(field) => field.list()?.iter().map(|item| expand::text(item, env)).collect::<Result<_, _>>()?,
+        Some(field) => field.list()?.iter().map(|item| expand::expand_field(item, env)).collect::<Result<_, _>>()?,
         None => Vec::new(),
     };
-    Ok(Config { provider, machines, engine })
+    Ok(CliConfig { provider, machines, engine })
 }
 
 /// Checks the structure of the `machine` section, except for `provider`.
-fn form(machine: &Table<'_>) -> Result<(), Problem> {
+fn check_machine_section(machine: &ConfigTable<'_>) -> Result<(), ConfigProblem> {
     let hetzner = machine.section("hetzner")?;
-    texts(&hetzner, &["server_type", "image", "location"])?;
+    require_strings(&hetzner, &["server_type", "image", "location"])?;
     if let Some(field) = hetzner.get("server_type_fallback") {
         for item in field.list()? {
             item.text()?;
         }
     }
-    texts(&machine.section("ssh")?, &["key_name", "key_path"])?;
+    require_strings(&machine.section("ssh")?, &["key_name", "key_path"])?;
     if let Some(field) = machine.section("ipv4")?.get("enabled") {
-        field.flag()?;
+        field.as_bool()?;
     }
     Ok(())
 }
 
-fn texts(table: &Table<'_>, keys: &[&'static str]) -> Result<(), Problem> {
+fn require_strings(table: &ConfigTable<'_>, keys: &[&'static str]) -> Result<(), ConfigProblem> {
     keys.iter().filter_map(|key| table.get(key)).try_for_each(|field| field.text().map(drop))
 }
 
-fn one_of<'a>(field: &Field<'_>, known: &[&'a str], text: &str) -> Result<&'a str, Problem> {
-    known.iter().copied().find(|known| *known == text).ok_or_else(|| {
-        field.problem(format!("unknown value `{text}`"), format!("use {}", known.join(" or ")))
+fn require_one_of<'a>(field: &ConfigField<'_>, allowed: &[&'a str], text: &str) -> Result<&'a str, ConfigProblem> {
+    allowed.iter().copied().find(|allowed| *allowed == text).ok_or_else(|| {
+        field.problem(format!("unknown value `{text}`"), format!("use {}", allowed.join(" or ")))
     })
 }
 
-fn provider(field: &Field<'_>, env: &Environment) -> Result<Provider, Problem> {
-    let text = expand::text(field, env)?;
-    Ok(match one_of(field, &["hetzner", "local", "ssh"], &text)? {
-        "local" => Provider::Local,
-        "ssh" => Provider::Ssh,
-        _ => Provider::Hetzner,
+fn parse_provider(field: &ConfigField<'_>, env: &Environment) -> Result<ProviderKind, ConfigProblem> {
+    let text = expand::expand_field(field, env)?;
+    Ok(match require_one_of(field, &["hetzner", "local", "ssh"], &text)? {
+        "local" => ProviderKind::Local,
+        "ssh" => ProviderKind::Ssh,
+        _ => ProviderKind::Hetzner,
     })
 }
 
-fn engine(table: &Table<'_>, env: &Environment) -> Result<Engine, Problem> {
-    let text = |key| table.get(key).map(|field| expand::text(&field, env)).transpose();
+fn parse_engine(table: &ConfigTable<'_>, env: &Environment) -> Result<EngineConfig, ConfigProblem> {
+    let text = |key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
     let kind = match table.get("kind") {
         None => None,
-        Some(field) => EngineKind::named(one_of(&field, &EngineKind::NAMES, &expand::text(&field, env)?)?),
+        Some(field) => EngineKind::from_name(require_one_of(&field, &EngineKind::NAMES, &expand::expand_field(&field, env)?)?),
     };
     let binary = text("binary")?.map(PathBuf::from);
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
@@ -151,7 +151,7 @@ fn engine(table: &Table<'_>, env: &Environment) -> Result<Engine, Problem> {
     }
     let download = match (text("download_url")?, text("sha256")?) {
         (None, None) => None,
-        (Some(url), Some(sha256)) => Some(download(table, &url, &sha256)?),
+        (Some(url), Some(sha256)) => Some(parse_download(table, &url, &sha256)?),
         (Some(_), None) => {
             return Err(table.problem(
                 "engine.sha256",
@@ -164,11 +164,11 @@ fn engine(table: &Table<'_>, env: &Environment) -> Result<Engine, Problem> {
                 "set it to the URL of the engine binary"));
         }
     };
-    Ok(Engine { kind, binary, download })
+    Ok(EngineConfig { kind, binary, download })
 }
 
 /// Validates the download settings. Errors never include the URL because it may contain a token.
-fn download(table: &Table<'_>, url: &str, sha256: &str) -> Result<Download, Problem> {
+fn parse_download(table: &ConfigTable<'_>, url: &str, sha256: &str) -> Result<DownloadSource, ConfigProblem> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"));
     let Some(url) = parsed else {
         return Err(table.problem(
@@ -178,13 +178,13 @@ fn download(table: &Table<'_>, url: &str, sha256: &str) -> Result<Download, Prob
         ));
     };
     if !url.username().is_empty() || url.password().is_some() {
-        let what = "contains a user name or a password, which would end up in logs";
-        return Err(table.problem("engine.download_url", what, "use a URL without them"));
+        let problem = "contains a user name or a password, which would end up in logs";
+        return Err(table.problem("engine.download_url", problem, "use a URL without them"));
     }
-    let sha256 = sha256.parse().map_err(|err: NotSha256| {
+    let sha256 = sha256.parse().map_err(|err: ParseSha256Error| {
         table.problem("engine.sha256", err.to_string(), "use the output of `sha256sum FILE`")
     })?;
-    Ok(Download { url, sha256 })
+    Ok(DownloadSource { url, sha256 })
 }
 
 #[cfg(test)]

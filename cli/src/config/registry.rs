@@ -4,55 +4,55 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::secret::Secret;
-use forest_core::yaml::{ConfigError, Problem, Table};
+use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
 
-use super::{VOCABULARY, earlier, expand, one_of};
+use super::{CONFIG_KEYS, earlier, expand, require_one_of};
 use crate::environment::Environment;
-use crate::webdav::{Login, Place};
+use crate::webdav::{WebDavCredentials, WebDavLocation};
 
 /// Valid values of `registry.type`.
-pub(super) const TYPES: [&str; 2] = ["storagebox", "local"];
+pub(super) const REGISTRY_TYPES: [&str; 2] = ["storagebox", "local"];
 
 /// Location of the registry.
 #[derive(Debug)]
-pub enum RegistryAt {
+pub enum RegistryConfig {
     /// On a WebDAV server, such as a Storage Box.
-    Storagebox(Place, Login),
+    Storagebox(WebDavLocation, WebDavCredentials),
     /// In a local or mounted directory. Holds the path of the registry file.
     Directory(PathBuf),
 }
 
 /// Reads the `registry` section of the file at `path`. Returns `None` if only the default registry for local forests
 /// applies.
-pub fn load(path: &Path, env: &Environment) -> Result<Option<RegistryAt>, ConfigError> {
-    let text = super::load(path)?;
+pub fn load(path: &Path, env: &Environment) -> Result<Option<RegistryConfig>, ConfigError> {
+    let text = super::read_config_file(path)?;
     parse(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryAt>, Problem> {
-    let node = earlier::read(text)?;
-    let root = Table::root(&node, &VOCABULARY)?;
+pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryConfig>, ConfigProblem> {
+    let node = earlier::parse_config(text)?;
+    let root = ConfigTable::root(&node, &CONFIG_KEYS)?;
     let table = root.section("registry")?;
     let Some(field) = table.get("type") else {
         return Ok(None);
     };
-    let kind = expand::text(&field, env)?;
-    match one_of(&field, &TYPES, &kind)? {
-        "local" => directory(&table, env),
-        _ => storagebox(&table, env).map(Some),
+    let kind = expand::expand_field(&field, env)?;
+    match require_one_of(&field, &REGISTRY_TYPES, &kind)? {
+        "local" => parse_directory_registry(&table, env),
+        _ => parse_webdav_registry(&table, env).map(Some),
     }
 }
 
 /// Returns the registry password in `text`, if there is one, even if the rest of the section is incomplete.
 pub fn password(text: &str, env: &Environment) -> Option<Secret> {
-    let node = earlier::read(text).ok()?;
-    let table = Table::root(&node, &VOCABULARY).ok()?.section("registry").ok()?;
-    table.get("password").and_then(|field| expand::text(&field, env).ok()).map(Secret::from)
+    let node = earlier::parse_config(text).ok()?;
+    let table = ConfigTable::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
+    table.get("password").and_then(|field| expand::expand_field(&field, env).ok()).map(Secret::from)
 }
 
 /// SMB access to the registry's directory, which nodes use to mount the share.
 #[derive(Debug, Clone)]
-pub struct Share {
+pub struct SmbShare {
     /// Mount source in the form `//host/share/directory`.
     pub source: String,
     /// The SMB user.
@@ -62,55 +62,55 @@ pub struct Share {
 
 /// Returns the access details of the Storage Box: the registry's WebDAV location, its credentials, and the SMB share
 /// for the nodes. Returns `None` if the registry is not on a Storage Box.
-pub fn storage(path: &Path, env: &Environment) -> Result<Option<(Place, Login, Share)>, ConfigError> {
-    let text = super::load(path)?;
-    both_doors(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
+pub fn load_storage_box(path: &Path, env: &Environment) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigError> {
+    let text = super::read_config_file(path)?;
+    parse_storage_box(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-pub(super) fn both_doors(text: &str, env: &Environment) -> Result<Option<(Place, Login, Share)>, Problem> {
-    let Some(RegistryAt::Storagebox(place, login)) = parse(text, env)? else {
+pub(super) fn parse_storage_box(text: &str, env: &Environment) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigProblem> {
+    let Some(RegistryConfig::Storagebox(location, credentials)) = parse(text, env)? else {
         return Ok(None);
     };
-    let node = earlier::read(text)?;
-    let table = Table::root(&node, &VOCABULARY)?.section("registry")?;
-    let host = table.get("storagebox_host").map(|field| expand::text(&field, env)).transpose()?;
-    let host = host.unwrap_or_else(|| place.host().to_owned());
-    let share = Share {
-        source: source(&host, &login.username, &place.folders()),
-        username: login.username.clone(),
-        password: login.password.clone(),
+    let node = earlier::parse_config(text)?;
+    let table = ConfigTable::root(&node, &CONFIG_KEYS)?.section("registry")?;
+    let host = table.get("storagebox_host").map(|field| expand::expand_field(&field, env)).transpose()?;
+    let host = host.unwrap_or_else(|| location.host().to_owned());
+    let share = SmbShare {
+        source: smb_source(&host, &credentials.username, &location.dir_segments()),
+        username: credentials.username.clone(),
+        password: credentials.password.clone(),
     };
-    Ok(Some((place, login, share)))
+    Ok(Some((location, credentials, share)))
 }
 
 /// Builds the SMB mount source. The main account's share is named `backup`, and a subaccount's share is named after its
 /// user. `dir_segments` is the directory part of the WebDAV URL.
-pub fn source(host: &str, username: &str, folders: &[String]) -> String {
+pub fn smb_source(host: &str, username: &str, dir_segments: &[String]) -> String {
     let share = if username.contains("-sub") { username } else { "backup" };
-    let below: String = folders.iter().map(|folder| format!("/{folder}")).collect();
-    format!("//{host}/{share}{below}")
+    let subpath: String = dir_segments.iter().map(|segment| format!("/{segment}")).collect();
+    format!("//{host}/{share}{subpath}")
 }
 
-fn directory(table: &Table<'_>, env: &Environment) -> Result<Option<RegistryAt>, Problem> {
+fn parse_directory_registry(table: &ConfigTable<'_>, env: &Environment) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let Some(field) = table.get("path") else {
         return Ok(None);
     };
-    let path = PathBuf::from(expand::text(&field, env)?);
+    let path = PathBuf::from(expand::expand_field(&field, env)?);
     if !path.is_absolute() || path.extension().is_none_or(|extension| extension != "json") {
         let remedy = "use the file's full path, such as /mnt/forest/registry.json";
         return Err(field.problem("is not the absolute path of a .json file", remedy));
     }
-    Ok(Some(RegistryAt::Directory(path)))
+    Ok(Some(RegistryConfig::Directory(path)))
 }
 
-fn storagebox(table: &Table<'_>, env: &Environment) -> Result<RegistryAt, Problem> {
+fn parse_webdav_registry(table: &ConfigTable<'_>, env: &Environment) -> Result<RegistryConfig, ConfigProblem> {
     let text = |key, example| {
         let field = table.require(key, example)?;
-        Ok((expand::text(&field, env)?, field))
+        Ok((expand::expand_field(&field, env)?, field))
     };
     let (url, field) = text("url", "https://u12345.your-storagebox.de/morpheus/registry.json")?;
-    let place = Place::parse(&url).map_err(|err| field.problem(err.what, err.remedy))?;
+    let location = WebDavLocation::parse(&url).map_err(|err| field.problem(err.problem, err.remedy))?;
     let (username, _) = text("username", "u12345")?;
     let (password, _) = text("password", "\"${STORAGEBOX_PASSWORD}\"")?;
-    Ok(RegistryAt::Storagebox(place, Login { username, password: Secret::from(password) }))
+    Ok(RegistryConfig::Storagebox(location, WebDavCredentials { username, password: Secret::from(password) }))
 }

@@ -5,11 +5,11 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn parse(text: &str) -> Result<Config, ConfigError> {
-    Config::parse(text, Path::new("config.yaml"), &Environment::from([("MORPHEUS_BIN", "/opt/nats-server")]))
+fn parse(text: &str) -> Result<CliConfig, ConfigError> {
+    CliConfig::parse(text, Path::new("config.yaml"), &Environment::from([("MORPHEUS_BIN", "/opt/nats-server")]))
 }
 
-fn refusal(text: &str) -> String {
+fn error_message(text: &str) -> String {
     let message = parse(text).expect_err(text).to_string();
     assert!(!message.contains('\n') && !message.contains("hunter2"), "{message}");
     message
@@ -18,7 +18,7 @@ fn refusal(text: &str) -> String {
 #[test]
 fn the_template_is_valid() {
     let config = parse(TEMPLATE).unwrap();
-    assert_eq!(config.provider, Some(Provider::Local));
+    assert_eq!(config.provider, Some(ProviderKind::Local));
 }
 
 #[test]
@@ -49,24 +49,24 @@ fn errors_name_key_line_and_column_but_no_secret() {
         ("machine: { ipv4: { enabled: perhaps } }", "neither true nor false"),
         ("machine: [", "invalid YAML"),
     ] {
-        let message = refusal(&format!("{password}{lines}\n"));
+        let message = error_message(&format!("{password}{lines}\n"));
         assert!(message.contains(part), "{lines}: {message}");
     }
 }
 
 #[test]
 fn registry_section_is_validated_only_when_used() {
-    let at = |lines: &str| {
+    let parse_registry = |lines: &str| {
         registry::parse(&format!("registry:\n{lines}"), &Environment::from([("MORPHEUS_PW", "hunter2")]))
     };
     let share = "  type: storagebox\n  url: https://u1.example.org/morpheus/registry.json\n  username: u1\n";
-    let found = at(&format!("{share}  password: ${{MORPHEUS_PW}}\n")).unwrap().unwrap();
-    assert!(matches!(&found, RegistryAt::Storagebox(place, login)
-        if place.file() == "registry.json" && login.username == "u1"));
-    assert!(!format!("{found:?}").contains("hunter2"));
-    assert!(at("  type: local\n").unwrap().is_none());
-    assert!(matches!(at("  type: local\n  path: /mnt/forest/registry.json\n").unwrap(),
-        Some(RegistryAt::Directory(path)) if path == Path::new("/mnt/forest/registry.json")));
+    let registry_config = parse_registry(&format!("{share}  password: ${{MORPHEUS_PW}}\n")).unwrap().unwrap();
+    assert!(matches!(&registry_config, RegistryConfig::Storagebox(location, credentials)
+        if location.file() == "registry.json" && credentials.username == "u1"));
+    assert!(!format!("{registry_config:?}").contains("hunter2"));
+    assert!(parse_registry("  type: local\n").unwrap().is_none());
+    assert!(matches!(parse_registry("  type: local\n  path: /mnt/forest/registry.json\n").unwrap(),
+        Some(RegistryConfig::Directory(path)) if path == Path::new("/mnt/forest/registry.json")));
     for (lines, part) in [
         (share.to_owned(), "password"),
         (share.replace("https://", "https://u1:hunter2@") + "  password: x\n", "user name or a password"),
@@ -74,7 +74,7 @@ fn registry_section_is_validated_only_when_used() {
         ("  type: local\n  path: registry.json\n".to_owned(), "absolute path"),
         (format!("{share}  password: ${{MORPHEUS_NONE}}\n"), "MORPHEUS_NONE is not set"),
     ] {
-        let problem = format!("{:?}", at(&lines).unwrap_err());
+        let problem = format!("{:?}", parse_registry(&lines).unwrap_err());
         assert!(problem.contains(part) && !problem.contains("hunter2"), "{problem}");
         // These errors must not block commands that do not use the registry.
         assert!(parse(&format!("registry:\n{lines}")).is_ok());
@@ -85,8 +85,8 @@ fn registry_section_is_validated_only_when_used() {
 fn values_are_shown_and_secrets_are_masked() {
     let text = "registry: { username: u1, password: hunter2 }\nsecrets:\n  hetzner_api_token: \"${TOKEN}\"\n\
                 machine: { hetzner: { server_type_fallback: [a, b] } }\n";
-    let root = raw::read(text).unwrap();
-    let shown: Vec<_> = values(&root).into_iter().map(|shown| (shown.name, shown.text)).collect();
+    let root = raw::parse(text).unwrap();
+    let shown: Vec<_> = display_values(&root).into_iter().map(|shown| (shown.name, shown.text)).collect();
     let expected = [
         ("machine.hetzner.server_type_fallback", "[a, b]"),
         ("registry.username", "u1"),
@@ -118,11 +118,11 @@ fn a_file_that_cannot_be_edited_is_refused() {
 proptest! {
     #[test]
     fn any_value_that_is_set_can_be_read_back(value in "[^\\x00-\\x1f\\x7f-\\x9f]{1,30}", name in 0usize..18) {
-        let name = VOCABULARY.names().nth(name % VOCABULARY.names().count()).unwrap();
+        let name = CONFIG_KEYS.names().nth(name % CONFIG_KEYS.names().count()).unwrap();
         if let Some(text) = edit::set(TEMPLATE, &name, &value) {
-            let root = raw::read(&text).unwrap();
+            let root = raw::parse(&text).unwrap();
             if !is_secret(&name) {
-                prop_assert_eq!(super::value(&root, &name).unwrap().text, value);
+                prop_assert_eq!(super::display_value(&root, &name).unwrap().text, value);
             }
         }
     }
@@ -138,8 +138,8 @@ proptest! {
 fn smb_source_names_the_same_directory_as_the_webdav_url() {
     let source = |registry: &str| {
         let text = format!("registry: {{ type: storagebox, password: x, {registry} }}");
-        let both = registry::both_doors(&text, &Environment::default()).unwrap().unwrap();
-        both.2.source
+        let storage_box = registry::parse_storage_box(&text, &Environment::default()).unwrap().unwrap();
+        storage_box.2.source
     };
     assert_eq!(
         source("url: \"https://u1.example.org/morpheus/registry.json\", username: u1"),

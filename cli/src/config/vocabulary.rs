@@ -1,9 +1,9 @@
 //! The single definition of the keys of `config.yaml`.
 
-use forest_core::yaml::Vocabulary;
+use forest_core::yaml::KeySchema;
 
 /// All valid keys, by section.
-pub const VOCABULARY: Vocabulary = Vocabulary {
+pub const CONFIG_KEYS: KeySchema = KeySchema {
     tables: &[
         ("", &["machine", "machines", "registry", "engine", "secrets"]),
         ("machine", &["provider", "hetzner", "ssh", "ipv4"]),
@@ -14,11 +14,11 @@ pub const VOCABULARY: Vocabulary = Vocabulary {
         ("engine", &["kind", "binary", "download_url", "sha256"]),
         ("secrets", &["hetzner_api_token"]),
     ],
-    nothing: "add at least `machine: { provider: local }`",
-    instead,
+    empty_file_remedy: "add at least `machine: { provider: local }`",
+    unknown_key_hint,
 };
 
-fn instead(_key: &str) -> Option<&'static str> {
+fn replacement_hint(_key: &str) -> Option<&'static str> {
     None
 }
 

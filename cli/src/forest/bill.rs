@@ -2,11 +2,11 @@
 
 use serde::Serialize;
 
-use crate::ui::counted;
+use crate::ui::pluralize;
 
 /// The cost of all resources in a cloud project that have the morpheus label, across all forests.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Bill {
+pub struct MonthlyCost {
     pub servers: usize,
     /// Number of Storage Boxes. They hold the registry, so they remain after the last forest is torn down.
     pub storage_boxes: usize,
@@ -16,15 +16,15 @@ pub struct Bill {
     pub currency: String,
 }
 
-impl Bill {
+impl MonthlyCost {
     /// Returns a one-line summary for the operator, or `None` if there are no billable resources.
-    pub fn in_words(&self) -> Option<String> {
+    pub fn summary(&self) -> Option<String> {
         let Self { servers, storage_boxes, monthly, currency } = self;
         let parts = [(*servers, "server"), (*storage_boxes, "Storage Box")];
         let parts =
-            parts.into_iter().filter(|(count, _)| *count > 0).map(|(count, what)| match (count, what) {
+            parts.into_iter().filter(|(count, _)| *count > 0).map(|(count, noun)| match (count, noun) {
                 (count, "Storage Box") if count > 1 => format!("{count} Storage Boxes"),
-                (count, what) => counted(count, what),
+                (count, noun) => pluralize(count, noun),
             });
         let parts: Vec<String> = parts.collect();
         (!parts.is_empty()).then(|| {
@@ -43,19 +43,19 @@ mod tests {
 
     #[test]
     fn cost_summary_counts_servers_and_storage_boxes() {
-        let bill = |servers, storage_boxes, monthly| Bill {
+        let cost = |servers, storage_boxes, monthly| MonthlyCost {
             servers,
             storage_boxes,
             monthly,
             currency: "EUR".into(),
         };
-        let line = bill(3, 1, 13.67).in_words().unwrap();
+        let line = cost(3, 1, 13.67).summary().unwrap();
         assert_eq!(
             line,
             "cost:     13.67 EUR per month for 3 servers and 1 Storage Box managed by morpheus, excluding \
              tax, traffic and IPv4 addresses"
         );
-        assert!(bill(0, 2, 6.4).in_words().unwrap().contains("for 2 Storage Boxes managed"));
-        assert_eq!(bill(0, 0, 0.0).in_words(), None);
+        assert!(cost(0, 2, 6.4).summary().unwrap().contains("for 2 Storage Boxes managed"));
+        assert_eq!(cost(0, 0, 0.0).summary(), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
 
-use forest_core::health::{Check, CheckName, HealthReport, PeerReport, Status};
+use forest_core::health::{HealthCheck, CheckName, HealthReport, PeerReport, HealthStatus};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
@@ -8,18 +8,18 @@ use crate::plain;
 
 /// The conditions under which a node counts as ready.
 #[derive(Debug, Clone, Default)]
-pub struct Due {
+pub struct ReadinessCriteria {
     /// Number of other nodes that it must know.
     pub peers: usize,
     /// Peers that were already unreachable before the node was added. Failing to reach them does not count against it.
-    pub away: Vec<NodeId>,
+    pub unreachable_peers: Vec<NodeId>,
 }
 
-impl Due {
+impl ReadinessCriteria {
     pub(super) fn is_met(&self, report: &HealthReport) -> bool {
         // At step `engine`, the server may not have loaded its current configuration yet.
-        let is_well = report.is_settled() && report.step != "engine" && !self.keeps_witness(report);
-        missing(report, self.peers) == 0 && (is_well || self.is_about_the_away(report))
+        let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
+        undiscovered_peer_count(report, self.peers) == 0 && (is_healthy || self.warns_only_about_unreachable_peers(report))
     }
 
     /// Returns whether the node still counts a witness in a meta group that no longer needs one.
@@ -27,64 +27,64 @@ impl Due {
     /// While the witness is a member, losing its node removes two of four voters and therefore the quorum. The witness
     /// is removed within seconds. Every node has to learn of that, because nodes that still count it could not elect a
     /// new leader.
-    fn keeps_witness(&self, report: &HealthReport) -> bool {
-        let group = report.checks[CheckName::NatsJetstream].observed_value.as_u64();
+    fn has_unneeded_witness(&self, report: &HealthReport) -> bool {
+        let meta_group_size = report.checks[CheckName::NatsJetstream].observed_value.as_u64();
         // There may be more peers than were planted, because other machines can register themselves.
-        let known = report.checks[CheckName::PeersReachable].peers.as_ref();
-        let peers = known.map_or(0, Vec::len).max(self.peers);
-        peers >= 2 && group == u64::try_from(peers).ok().map(|peers| peers + 2)
+        let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
+        let peers = known_peers.map_or(0, Vec::len).max(self.peers);
+        peers >= 2 && meta_group_size == u64::try_from(peers).ok().map(|peers| peers + 2)
     }
 
     /// Returns whether the node's only warnings concern peers that were already unreachable.
-    fn is_about_the_away(&self, report: &HealthReport) -> bool {
-        let is_away = |node: &str| self.away.iter().any(|away| away.as_str() == node);
+    fn warns_only_about_unreachable_peers(&self, report: &HealthReport) -> bool {
+        let is_unreachable = |node: &str| self.unreachable_peers.iter().any(|unreachable| unreachable.as_str() == node);
         let peers = report.checks[CheckName::PeersReachable].peers.as_deref().unwrap_or_default();
-        let reached = |peer: &PeerReport| (peer.tcp && peer.route) || is_away(&peer.node_id);
-        let mut ill = report.checks.iter().into_iter().filter(|(_, check)| check.status != Status::Pass);
+        let is_acceptable = |peer: &PeerReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
+        let mut failing = report.checks.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
         !peers.is_empty()
             && report.step == "ready"
-            && report.status == Status::Warn
-            && ill.all(|(name, check)| match name {
-                CheckName::PeersReachable => peers.iter().all(reached),
+            && report.status == HealthStatus::Warn
+            && failing.all(|(name, check)| match name {
+                CheckName::PeersReachable => peers.iter().all(is_acceptable),
                 CheckName::NatsJetstream => {
                     check.is(Reason::MemberNotCurrent)
-                        && check.not_current.iter().map(String::as_str).all(is_away)
+                        && check.not_current.iter().map(String::as_str).all(is_unreachable)
                 }
                 _ => false,
             })
     }
 
     /// Describes the startup stage of a responding node. The text changes only when the node's state does.
-    pub(super) fn stage(&self, report: &HealthReport) -> String {
-        match missing(report, self.peers) {
+    pub(super) fn describe_stage(&self, report: &HealthReport) -> String {
+        match undiscovered_peer_count(report, self.peers) {
             _ if self.is_met(report) => "ready".to_owned(),
             _ if report.step != "ready" && report.is_settled() => {
                 format!("step {}", plain::line(&report.step))
             }
-            _ if report.step != "ready" => format!("step {}: {}", plain::line(&report.step), cause(report)),
-            missing if report.is_settled() && missing > 0 => {
-                format!("{missing} of its {} peers not found in the registry yet", self.peers)
+            _ if report.step != "ready" => format!("step {}: {}", plain::line(&report.step), describe_root_cause(report)),
+            undiscovered if report.is_settled() && undiscovered > 0 => {
+                format!("{undiscovered} of its {} peers not found in the registry yet", self.peers)
             }
-            _ if report.is_settled() && self.keeps_witness(report) => {
+            _ if report.is_settled() && self.has_unneeded_witness(report) => {
                 "removing the witness from the meta group, which no longer needs it".to_owned()
             }
-            _ => complaint(report),
+            _ => describe_worst_check(report),
         }
     }
 }
 
 /// Returns how many peers the node has not found in the registry yet. Its checks do not cover those peers.
-pub(super) fn missing(report: &HealthReport, peers: usize) -> usize {
-    let known = report.checks[CheckName::PeersReachable].peers.as_ref();
-    known.map_or(0, |known| peers.saturating_sub(known.len()))
+pub(super) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> usize {
+    let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
+    known_peers.map_or(0, |known_peers| peers.saturating_sub(known_peers.len()))
 }
 
 /// Returns a short progress message if the node is in a normal, transient startup state.
-pub(super) fn on_its_way(report: &HealthReport) -> Option<&'static str> {
-    if let Some((_, check)) = of_step(report) {
+pub(super) fn startup_progress_message(report: &HealthReport) -> Option<&'static str> {
+    if let Some((_, check)) = failing_check_of_step(report) {
         // The agent or the forest's founder is about to write these.
-        let soon = [Reason::EntryMissing, Reason::EntryDiffers, Reason::SecretsMissing];
-        return soon.iter().any(|reason| check.is(*reason)).then_some("adding itself to the registry");
+        let transient_reasons = [Reason::EntryMissing, Reason::EntryDrifted, Reason::SecretsMissing];
+        return transient_reasons.iter().any(|reason| check.has_reason(*reason)).then_some("adding itself to the registry");
     }
     let checks = report.checks.iter();
     [
@@ -92,24 +92,24 @@ pub(super) fn on_its_way(report: &HealthReport) -> Option<&'static str> {
             &[Reason::Starting, Reason::EngineStarting, Reason::NatsUnreachable, Reason::NatsUnhealthy][..],
             "the NATS server is starting",
         ),
-        (&[Reason::JetstreamNoLeader, Reason::JetstreamNoAnswer], "waiting for a JetStream meta leader"),
+        (&[Reason::JetstreamNoLeader, Reason::JetstreamApiUnreachable], "waiting for a JetStream meta leader"),
         (&[Reason::PeerUnreachable, Reason::PeerNoRoute], "waiting for the other nodes"),
         (&[Reason::MemberNotCurrent], "catching up with the meta group"),
     ]
     .into_iter()
-    .find(|(usual, _)| usual.iter().any(|reason| checks.iter().any(|(_, check)| check.is(*reason))))
-    .map(|(_, words)| words)
+    .find(|(reasons, _)| reasons.iter().any(|reason| checks.iter().any(|(_, check)| check.has_reason(*reason))))
+    .map(|(_, message)| message)
     .or_else(|| (report.step != "ready" && report.is_settled()).then_some("finishing startup"))
 }
 
 /// Explains why a node is unhealthy. The check of its current step comes first, because the other failures follow from
 /// it. Otherwise the worst check is used.
-pub fn cause(report: &HealthReport) -> String {
-    of_step(report).map_or_else(|| complaint(report), |(key, check)| told(key, check))
+pub fn describe_root_cause(report: &HealthReport) -> String {
+    failing_check_of_step(report).map_or_else(|| describe_worst_check(report), |(check_name, check)| describe_check(check_name, check))
 }
 
 /// Returns the check that belongs to the node's current step, if that check reports a problem.
-fn of_step(report: &HealthReport) -> Option<(CheckName, &Check)> {
+fn failing_check_of_step(report: &HealthReport) -> Option<(CheckName, &HealthCheck)> {
     let name = match report.step.as_str() {
         "share" => CheckName::ShareMounted,
         "registry" | "secrets" => CheckName::RegistryEntry,
@@ -117,22 +117,22 @@ fn of_step(report: &HealthReport) -> Option<(CheckName, &Check)> {
         _ => return None,
     };
     let check = &report.checks[name];
-    (check.status != Status::Pass && !check.is(Reason::Starting)).then_some((name, check))
+    (check.status != HealthStatus::Pass && !check.has_reason(Reason::Starting)).then_some((name, check))
 }
 
 /// Describes the worst check that does not pass: its name, output and reason code.
-pub fn complaint(report: &HealthReport) -> String {
+pub fn describe_worst_check(report: &HealthReport) -> String {
     let checks = report.checks.iter();
     // Take the first of equally bad checks, because the later ones are its consequences.
-    let ill = checks.iter().rev().filter(|(_, check)| check.status != Status::Pass);
-    ill.max_by_key(|(_, check)| check.status)
-        .map_or_else(|| "all checks pass".to_owned(), |(key, check)| told(*key, check))
+    let failing = checks.iter().rev().filter(|(_, check)| check.status != HealthStatus::Pass);
+    failing.max_by_key(|(_, check)| check.status)
+        .map_or_else(|| "all checks pass".to_owned(), |(check_name, check)| describe_check(*check_name, check))
 }
 
-fn told(key: CheckName, check: &Check) -> String {
+fn describe_check(check_name: CheckName, check: &HealthCheck) -> String {
     let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
     let output = if check.output.is_empty() { "unhealthy" } else { &check.output };
-    plain::line(&format!("{key}: {output}{reason}"))
+    plain::line(&format!("{check_name}: {output}{reason}"))
 }
 
 #[cfg(test)]
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     /// Returns the report of a node at this step whose checks all pass.
-    fn at(step: &str) -> HealthReport {
+    fn passing_report(step: &str) -> HealthReport {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let checks = json!({
             "engine:process": check, "nats:server": check, "nats:jetstream": check, "peers:reachable": check,
@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn node_is_not_ready_before_its_server_is_reloaded() {
-        assert_eq!(Due::default().stage(&at("engine")), "step engine");
-        assert!(Due::default().is_met(&at("ready")));
+        assert_eq!(ReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
+        assert!(ReadinessCriteria::default().is_met(&passing_report("ready")));
     }
 }

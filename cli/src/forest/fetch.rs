@@ -2,44 +2,44 @@
 
 use std::time::Duration;
 
-use forest_core::program::{Sha256, printable};
+use forest_core::program::{Sha256, redact_url};
 use forest_core::reason::Reason;
 
-use crate::config::Download;
+use crate::config::DownloadSource;
 use crate::download;
-use crate::failure::Failure;
-use crate::ui::progress::Progress;
+use crate::failure::CliError;
+use crate::ui::progress::ProgressReporter;
 
 /// Timeout for connecting and for each read.
-const STALL: Duration = Duration::from_secs(30);
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the contents of the binary after verifying them against the configured SHA-256.
-pub(crate) async fn fetch(name: &str, from: &Download, progress: &mut Progress) -> Result<Vec<u8>, Failure> {
-    let shown = printable(&from.url);
-    let failed = |why: &str| {
+pub(crate) async fn download_verified(name: &str, source: &DownloadSource, progress: &mut ProgressReporter) -> Result<Vec<u8>, CliError> {
+    let display_url = redact_url(&source.url);
+    let download_error = |cause: &str| {
         let message =
-            format!("failed to download {name} from {shown}: {why}; {}", Reason::DownloadFailed.remedy());
-        Failure::new(Reason::DownloadFailed, message)
+            format!("failed to download {name} from {display_url}: {cause}; {}", Reason::DownloadFailed.remedy());
+        CliError::new(Reason::DownloadFailed, message)
     };
-    let bytes = match from.url.scheme() {
+    let bytes = match source.url.scheme() {
         "file" => {
-            let path = from.url.to_file_path().map_err(|()| failed("the URL is not a local file path"))?;
-            std::fs::read(path).map_err(|err| failed(&err.to_string()))?
+            let path = source.url.to_file_path().map_err(|()| download_error("the URL is not a local file path"))?;
+            std::fs::read(path).map_err(|err| download_error(&err.to_string()))?
         }
         _ => {
             let label = format!("downloading {name}");
             let body =
-                download::get(&from.url, STALL, |done, total| progress.part(&label, done, total)).await;
-            body.map_err(|err| failed(&err.to_string()))?
+                download::get(&source.url, NETWORK_TIMEOUT, |received, total| progress.set_transfer_progress(&label, received, total)).await;
+            body.map_err(|err| download_error(&err.to_string()))?
         }
     };
-    let sha256 = Sha256::of(&bytes);
-    if sha256 != from.sha256 {
+    let sha256 = Sha256::digest(&bytes);
+    if sha256 != source.sha256 {
         let message = format!(
-            "checksum mismatch for {name}: {shown} has the SHA-256 {sha256}, but engine.sha256 is {}",
-            from.sha256
+            "checksum mismatch for {name}: {display_url} has the SHA-256 {sha256}, but engine.sha256 is {}",
+            source.sha256
         );
-        return Err(Failure::new(Reason::DownloadSha256, message));
+        return Err(CliError::new(Reason::DownloadSha256, message));
     }
     Ok(bytes)
 }

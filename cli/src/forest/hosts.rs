@@ -10,10 +10,10 @@ use forest_core::id::NodeId;
 
 /// A trusted machine address. It is created only from the provider's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Host(IpAddr);
+pub struct TrustedHost(IpAddr);
 
-impl Host {
-    pub(crate) fn told(ip: IpAddr) -> Self {
+impl TrustedHost {
+    pub(crate) fn from_provider(ip: IpAddr) -> Self {
         Self(ip)
     }
 
@@ -24,22 +24,22 @@ impl Host {
 
 /// The machines of a forest by node ID, including machines that belong to no member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Hosts(BTreeMap<NodeId, Host>);
+pub struct TrustedHosts(BTreeMap<NodeId, TrustedHost>);
 
-impl FromIterator<(NodeId, Host)> for Hosts {
-    fn from_iter<T: IntoIterator<Item = (NodeId, Host)>>(machines: T) -> Self {
+impl FromIterator<(NodeId, TrustedHost)> for TrustedHosts {
+    fn from_iter<T: IntoIterator<Item = (NodeId, TrustedHost)>>(machines: T) -> Self {
         Self(machines.into_iter().collect())
     }
 }
 
-impl Hosts {
+impl TrustedHosts {
     /// Returns the IDs of the nodes that have a machine.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeId> {
         self.0.keys()
     }
 
     /// Returns the machine of a node, if it has one.
-    pub fn get(&self, node: &NodeId) -> Option<Host> {
+    pub fn get(&self, node: &NodeId) -> Option<TrustedHost> {
         self.0.get(node).copied()
     }
 }

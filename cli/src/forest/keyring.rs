@@ -7,32 +7,32 @@ use std::path::{Path, PathBuf};
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::secrets::{PublicKey, UserName};
+use forest_core::secrets::{PublicNkey, UserName};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::files;
 
 /// The name prefix of temporary files.
-const UNFINISHED: &str = ".new.";
+const TEMP_FILE_PREFIX: &str = ".new.";
 
 /// The client credentials of one forest.
 pub(crate) struct Keyring {
     forest: ForestId,
     dir: PathBuf,
-    contexts: PathBuf,
+    contexts_dir: PathBuf,
 }
 
 impl Keyring {
     /// Locates the keyring under the XDG configuration directory.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if neither `HOME` nor `XDG_CONFIG_HOME` is set.
-    pub(crate) fn of(forest: &ForestId, env: &Environment) -> Result<Self, Failure> {
-        let config = env.xdg("XDG_CONFIG_HOME", ".config").ok_or_else(|| {
-            Failure::new(
+    /// Returns a [`CliError`] if neither `HOME` nor `XDG_CONFIG_HOME` is set.
+    pub(crate) fn for_forest(forest: &ForestId, env: &Environment) -> Result<Self, CliError> {
+        let config = env.xdg_dir("XDG_CONFIG_HOME", ".config").ok_or_else(|| {
+            CliError::new(
                 Reason::LocalState,
                 "cannot locate the directory for user keys: neither HOME nor XDG_CONFIG_HOME is set",
             )
@@ -40,22 +40,22 @@ impl Keyring {
         Ok(Self {
             forest: forest.clone(),
             dir: config.join("morpheus/clients").join(forest.as_str()),
-            contexts: config.join("nats/context"),
+            contexts_dir: config.join("nats/context"),
         })
     }
 
     /// Returns the path of a user's seed file.
-    pub(crate) fn seed(&self, name: &UserName) -> PathBuf {
+    pub(crate) fn seed_path(&self, name: &UserName) -> PathBuf {
         self.dir.join(format!("{name}.nk"))
     }
 
     /// Returns the path of the forest's CA certificate.
-    pub(crate) fn authority(&self) -> PathBuf {
+    pub(crate) fn ca_path(&self) -> PathBuf {
         self.dir.join("ca.pem")
     }
 
     /// Returns the name of a user's context, `FOREST.USER`. It is unambiguous because neither part contains a dot.
-    pub(crate) fn context(&self, name: &UserName) -> String {
+    pub(crate) fn context_name(&self, name: &UserName) -> String {
         format!("{}.{name}", self.forest)
     }
 
@@ -71,92 +71,92 @@ impl Keyring {
     /// Returns the public key of a user, or `None` if its seed is not on this machine.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the file is unreadable or does not contain a valid seed.
-    pub(crate) fn key(&self, name: &UserName) -> Result<Option<PublicKey>, Failure> {
-        let path = self.seed(name);
+    /// Returns a [`CliError`] if the file is unreadable or does not contain a valid seed.
+    pub(crate) fn read_public_key(&self, name: &UserName) -> Result<Option<PublicNkey>, CliError> {
+        let path = self.seed_path(name);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(err) if err.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(err) => return Err(Failure::state("read", &path, &err)),
+            Err(err) => return Err(CliError::local_io("read", &path, &err)),
         };
         let key = KeyPair::from_seed(text.trim()).map_err(|_| {
             let message =
                 format!("{} does not contain a valid nkey seed; delete it and run this command again", path.display());
-            Failure::new(Reason::LocalState, message)
+            CliError::new(Reason::LocalState, message)
         })?;
-        public(&key).map(Some)
+        public_key_of(&key).map(Some)
     }
 
     /// Generates a key for a user, saves the seed, and returns the public key.
-    pub(crate) fn make(&self, name: &UserName) -> Result<PublicKey, Failure> {
+    pub(crate) fn generate_key(&self, name: &UserName) -> Result<PublicNkey, CliError> {
         let key = KeyPair::new_user();
-        let seed = key.seed().map_err(|err| Failure::new(Reason::LocalState, err.to_string()))?;
-        files::make_dir(&self.dir)?;
+        let seed = key.seed().map_err(|err| CliError::new(Reason::LocalState, err.to_string()))?;
+        files::create_private_dir(&self.dir)?;
         // Delete the temporary files of interrupted runs, because they may contain seeds.
-        for left in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
-            if left.file_name().to_string_lossy().starts_with(UNFINISHED) {
-                remove(&left.path())?;
+        for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
+            if entry.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
+                remove_file_if_exists(&entry.path())?;
             }
         }
-        files::replace(&self.seed(name), &format!("{seed}\n"))?;
-        public(&key)
+        files::replace(&self.seed_path(name), &format!("{seed}\n"))?;
+        public_key_of(&key)
     }
 
     /// Writes the CA certificates with which clients verify the forest's servers.
-    pub(crate) fn trust(&self, authority: &str) -> Result<(), Failure> {
-        files::make_dir(&self.dir)?;
-        files::replace(&self.authority(), authority)
+    pub(crate) fn write_ca(&self, ca_pem: &str) -> Result<(), CliError> {
+        files::create_private_dir(&self.dir)?;
+        files::replace(&self.ca_path(), ca_pem)
     }
 
     /// Writes a user's context with these servers, and returns its name. Returns `None` without writing if the operator
     /// has their own context of that name.
-    pub(crate) fn write(
+    pub(crate) fn write_user_context(
         &self,
         name: &UserName,
         inbox: &str,
         servers: &str,
-    ) -> Result<Option<String>, Failure> {
+    ) -> Result<Option<String>, CliError> {
         let text = json!({
             "description": self.description(Some(name)),
             "url": servers,
-            "nkey": self.seed(name),
-            "ca": self.authority(),
+            "nkey": self.seed_path(name),
+            "ca": self.ca_path(),
             "inbox_prefix": inbox,
         });
-        self.put(self.context(name), &text)
+        self.write_context(self.context_name(name), &text)
     }
 
     /// Writes a context, named after the forest, for local clients that need no key.
-    pub(crate) fn write_local(&self, servers: &str) -> Result<Option<String>, Failure> {
+    pub(crate) fn write_local_context(&self, servers: &str) -> Result<Option<String>, CliError> {
         let text = json!({"description": self.description(None), "url": servers});
-        self.put(self.forest.to_string(), &text)
+        self.write_context(self.forest.to_string(), &text)
     }
 
-    fn put(&self, context: String, text: &Value) -> Result<Option<String>, Failure> {
-        let path = self.file_of(&context);
-        if path.exists() && !is_described(&path, text["description"].as_str().unwrap_or_default()) {
+    fn write_context(&self, context: String, text: &Value) -> Result<Option<String>, CliError> {
+        let path = self.context_path(&context);
+        if path.exists() && !has_description(&path, text["description"].as_str().unwrap_or_default()) {
             return Ok(None);
         }
-        files::make_dir(&self.contexts)?;
+        files::create_private_dir(&self.contexts_dir)?;
         files::replace(&path, &format!("{text:#}\n"))?;
         Ok(Some(context))
     }
 
     /// Deletes a user's seed and context. Deleting the last user also removes the directory.
-    pub(crate) fn forget(&self, name: &UserName) -> Result<(), Failure> {
-        let context = Some(self.file_of(&self.context(name)))
-            .filter(|path| is_described(path, &self.description(Some(name))));
-        [Some(self.seed(name)), context].into_iter().flatten().try_for_each(|path| remove(&path))?;
-        if self.users().is_empty() { files::remove_dir(&self.dir) } else { Ok(()) }
+    pub(crate) fn delete_user(&self, name: &UserName) -> Result<(), CliError> {
+        let context = Some(self.context_path(&self.context_name(name)))
+            .filter(|path| has_description(path, &self.description(Some(name))));
+        [Some(self.seed_path(name)), context].into_iter().flatten().try_for_each(|path| remove_file_if_exists(&path))?;
+        if self.users().is_empty() { files::remove_dir_if_exists(&self.dir) } else { Ok(()) }
     }
 
     /// Deletes the seeds and contexts of all users, and the context for local clients.
-    pub(crate) fn forget_all(&self) -> Result<(), Failure> {
-        let local = self.file_of(self.forest.as_str());
-        if is_described(&local, &self.description(None)) {
-            remove(&local)?;
+    pub(crate) fn delete_all(&self) -> Result<(), CliError> {
+        let local = self.context_path(self.forest.as_str());
+        if has_description(&local, &self.description(None)) {
+            remove_file_if_exists(&local)?;
         }
-        self.users().iter().try_for_each(|name| self.forget(name))
+        self.users().iter().try_for_each(|name| self.delete_user(name))
     }
 
     /// Returns the users whose seeds are on this machine, sorted by name.
@@ -168,23 +168,23 @@ impl Keyring {
         users
     }
 
-    fn file_of(&self, context: &str) -> PathBuf {
-        self.contexts.join(format!("{context}.json"))
+    fn context_path(&self, context: &str) -> PathBuf {
+        self.contexts_dir.join(format!("{context}.json"))
     }
 }
 
-fn remove(path: &Path) -> Result<(), Failure> {
+fn remove_file_if_exists(path: &Path) -> Result<(), CliError> {
     match fs::remove_file(path) {
-        Err(err) if err.kind() != ErrorKind::NotFound => Err(Failure::state("remove", path, &err)),
+        Err(err) if err.kind() != ErrorKind::NotFound => Err(CliError::local_io("remove", path, &err)),
         _ => Ok(()),
     }
 }
 
-fn public(key: &KeyPair) -> Result<PublicKey, Failure> {
-    key.public_key().parse().map_err(|err| Failure::new(Reason::LocalState, format!("invalid user key: {err}")))
+fn public_key_of(key: &KeyPair) -> Result<PublicNkey, CliError> {
+    key.public_key().parse().map_err(|err| CliError::new(Reason::LocalState, format!("invalid user key: {err}")))
 }
 
-fn is_described(context: &Path, description: &str) -> bool {
+fn has_description(context: &Path, description: &str) -> bool {
     let text = fs::read(context).unwrap_or_default();
     let text: Value = serde_json::from_slice(&text).unwrap_or_default();
     text["description"] == description
@@ -200,39 +200,39 @@ mod tests {
     fn seed_and_context_exist_until_the_user_is_deleted() {
         let home = tempfile::tempdir().unwrap();
         let env = Environment::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
-        let ring = Keyring::of(&"grove".parse().unwrap(), &env).unwrap();
+        let keyring = Keyring::for_forest(&"grove".parse().unwrap(), &env).unwrap();
         let (app, shop): (UserName, UserName) = ("app".parse().unwrap(), "shop".parse().unwrap());
-        assert_eq!(ring.key(&app).unwrap(), None);
-        let key = ring.make(&app).unwrap();
-        assert_eq!(ring.key(&app).unwrap(), Some(key));
-        assert_eq!(fs::metadata(ring.seed(&app)).unwrap().permissions().mode() & 0o777, 0o600);
-        ring.make(&shop).unwrap();
-        ring.trust("PEM").unwrap();
-        assert_eq!(ring.write(&app, "_INBOX", "tls://192.0.2.1:4224").unwrap().as_deref(), Some("grove.app"));
+        assert_eq!(keyring.read_public_key(&app).unwrap(), None);
+        let key = keyring.generate_key(&app).unwrap();
+        assert_eq!(keyring.read_public_key(&app).unwrap(), Some(key));
+        assert_eq!(fs::metadata(keyring.seed_path(&app)).unwrap().permissions().mode() & 0o777, 0o600);
+        keyring.generate_key(&shop).unwrap();
+        keyring.write_ca("PEM").unwrap();
+        assert_eq!(keyring.write_user_context(&app, "_INBOX", "tls://192.0.2.1:4224").unwrap().as_deref(), Some("grove.app"));
         let context = home.path().join("nats/context/grove.app.json");
         let text: Value = serde_json::from_slice(&fs::read(&context).unwrap()).unwrap();
         assert_eq!(
             (text["url"].as_str(), text["nkey"].as_str()),
-            (Some("tls://192.0.2.1:4224"), ring.seed(&app).to_str())
+            (Some("tls://192.0.2.1:4224"), keyring.seed_path(&app).to_str())
         );
-        let own = home.path().join("nats/context/grove.shop.json");
-        fs::write(&own, r#"{"description":"mine"}"#).unwrap();
-        assert_eq!(ring.write(&shop, "_INBOX", "tls://192.0.2.1:4224").unwrap(), None);
-        ring.forget(&app).unwrap();
-        assert!(!context.exists() && ring.authority().exists());
-        ring.forget_all().unwrap();
-        assert!(own.exists() && !home.path().join("morpheus/clients/grove").exists());
+        let operator_context = home.path().join("nats/context/grove.shop.json");
+        fs::write(&operator_context, r#"{"description":"mine"}"#).unwrap();
+        assert_eq!(keyring.write_user_context(&shop, "_INBOX", "tls://192.0.2.1:4224").unwrap(), None);
+        keyring.delete_user(&app).unwrap();
+        assert!(!context.exists() && keyring.ca_path().exists());
+        keyring.delete_all().unwrap();
+        assert!(operator_context.exists() && !home.path().join("morpheus/clients/grove").exists());
     }
 
     #[test]
     fn invalid_seed_error_names_the_file_but_hides_its_contents() {
         let home = tempfile::tempdir().unwrap();
         let env = Environment::from([("HOME", home.path().to_str().unwrap())]);
-        let ring = Keyring::of(&"grove".parse().unwrap(), &env).unwrap();
+        let keyring = Keyring::for_forest(&"grove".parse().unwrap(), &env).unwrap();
         let app = "app".parse().unwrap();
-        ring.make(&app).unwrap();
-        fs::write(ring.seed(&app), "SUNOSEED").unwrap();
-        let failure = ring.key(&app).unwrap_err();
-        assert!(failure.message.contains("app.nk") && !failure.message.contains("SUNOSEED"), "{failure}");
+        keyring.generate_key(&app).unwrap();
+        fs::write(keyring.seed_path(&app), "SUNOSEED").unwrap();
+        let error = keyring.read_public_key(&app).unwrap_err();
+        assert!(error.message.contains("app.nk") && !error.message.contains("SUNOSEED"), "{error}");
     }
 }

@@ -10,7 +10,7 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Line {
+pub struct LogLine {
     /// The node that wrote the line.
     pub node: NodeId,
     /// The process that wrote the line: `agent`, `engine` or another child of the agent.
@@ -21,23 +21,23 @@ pub struct Line {
     pub text: String,
 }
 
-impl Line {
+impl LogLine {
     /// Returns the JSON object for machine-readable output.
-    pub(crate) fn json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let Self { node, source, time, text } = self;
         json!({"node_id": node.as_str(), "source": source, "time": time.map(rfc3339), "line": text})
     }
 }
 
 /// Keeps the newest `limit` lines of each node, in their original order. `None` keeps all lines.
-pub(crate) fn newest(mut lines: Vec<Line>, most: Option<usize>) -> Vec<Line> {
-    let Some(most) = most else { return lines };
-    let mut kept = BTreeMap::<NodeId, usize>::new();
+pub(crate) fn keep_newest(mut lines: Vec<LogLine>, limit: Option<usize>) -> Vec<LogLine> {
+    let Some(limit) = limit else { return lines };
+    let mut counts = BTreeMap::<NodeId, usize>::new();
     lines.reverse();
     lines.retain(|line| {
-        let count = kept.entry(line.node.clone()).or_default();
+        let count = counts.entry(line.node.clone()).or_default();
         *count += 1;
-        *count <= most
+        *count <= limit
     });
     lines.reverse();
     lines
@@ -45,31 +45,31 @@ pub(crate) fn newest(mut lines: Vec<Line>, most: Option<usize>) -> Vec<Line> {
 
 /// Parses the timestamp of a log line. The agent writes RFC 3339, and nats-server writes `[pid] 2026/11/22
 /// 20:16:55.123456` in the local time zone.
-pub(crate) fn time(line: &str) -> Option<Timestamp> {
-    let mut words = line.split_ascii_whitespace();
-    let first = words.next()?;
+pub(crate) fn parse_timestamp(line: &str) -> Option<Timestamp> {
+    let mut fields = line.split_ascii_whitespace();
+    let first = fields.next()?;
     if !first.starts_with('[') {
         return first.parse().ok();
     }
-    let text = format!("{}T{}", words.next()?.replace('/', "-"), words.next()?);
+    let text = format!("{}T{}", fields.next()?.replace('/', "-"), fields.next()?);
     let local: DateTime = text.parse().ok()?;
     local.to_zoned(TimeZone::system()).ok().map(|zoned| zoned.timestamp())
 }
 
 /// Parses the value of `--since`: a timestamp, or a duration before `now`.
-pub fn since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
+pub fn parse_since(text: &str, now: Timestamp) -> Result<Timestamp, String> {
     if let Ok(time) = text.parse() {
         return Ok(time);
     }
-    let wrong = || {
+    let invalid = || {
         format!(
             "invalid --since value `{}`: expected a timestamp such as 2026-11-22T20:16:55Z or a duration \
              such as 10m",
             text.escape_default()
         )
     };
-    let span: SignedDuration = text.parse().map_err(|_| wrong())?;
-    now.checked_sub(span).map_err(|_| wrong())
+    let duration: SignedDuration = text.parse().map_err(|_| invalid())?;
+    now.checked_sub(duration).map_err(|_| invalid())
 }
 
 #[cfg(test)]
@@ -80,33 +80,33 @@ mod tests {
 
     #[test]
     fn agent_and_nats_server_timestamps_are_parsed() {
-        let at = "2026-11-22T20:16:55.123456Z".parse().ok();
-        assert_eq!(time("2026-11-22T20:16:55.123456Z  INFO started"), at);
+        let expected = "2026-11-22T20:16:55.123456Z".parse().ok();
+        assert_eq!(parse_timestamp("2026-11-22T20:16:55.123456Z  INFO started"), expected);
         let local =
             "2026-11-22T20:16:55.123456".parse::<DateTime>().unwrap().to_zoned(TimeZone::system()).unwrap();
-        assert_eq!(time("[12] 2026/11/22 20:16:55.123456 [INF] Starting"), Some(local.timestamp()));
-        assert_eq!(time("  at 3:1"), None);
-        assert_eq!(time("[INF] x y"), None);
+        assert_eq!(parse_timestamp("[12] 2026/11/22 20:16:55.123456 [INF] Starting"), Some(local.timestamp()));
+        assert_eq!(parse_timestamp("  at 3:1"), None);
+        assert_eq!(parse_timestamp("[INF] x y"), None);
     }
 
     #[test]
     fn since_accepts_a_timestamp_or_a_duration() {
         let now: Timestamp = "2026-11-22T20:00:00Z".parse().unwrap();
-        assert_eq!(since("10m", now), "2026-11-22T19:50:00Z".parse().map_err(|_| String::new()));
-        assert_eq!(since("2026-11-22T19:50:00Z", now), since("10m", now));
-        assert!(since("yesterday", now).unwrap_err().contains("yesterday"));
+        assert_eq!(parse_since("10m", now), "2026-11-22T19:50:00Z".parse().map_err(|_| String::new()));
+        assert_eq!(parse_since("2026-11-22T19:50:00Z", now), parse_since("10m", now));
+        assert!(parse_since("yesterday", now).unwrap_err().contains("yesterday"));
     }
 
     #[test]
     fn tail_keeps_the_newest_lines_of_each_node() {
-        let line = |node: &str, text: &str| Line {
+        let line = |node: &str, text: &str| LogLine {
             node: node.parse().unwrap(),
             source: "agent".to_owned(),
             time: None,
             text: text.to_owned(),
         };
         let all = [line("a", "1"), line("b", "2"), line("a", "3"), line("a", "4")];
-        let texts = |most| newest(all.to_vec(), most).into_iter().map(|line| line.text).collect::<String>();
+        let texts = |limit| keep_newest(all.to_vec(), limit).into_iter().map(|line| line.text).collect::<String>();
         assert_eq!(
             (texts(None), texts(Some(2)), texts(Some(0))),
             ("1234".into(), "234".into(), String::new())
@@ -116,7 +116,7 @@ mod tests {
     proptest! {
         #[test]
         fn timestamp_parser_never_panics(line in "\\PC*[\\x00-\\x1f]{0,3}\\PC*") {
-            let _ = time(&line);
+            let _ = parse_timestamp(&line);
         }
     }
 }

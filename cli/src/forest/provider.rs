@@ -17,73 +17,73 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::agent;
-use super::bill::Bill;
-use super::gifts::Brought;
-use super::hosts::{Host, Hosts};
-use super::logs::Line;
-use super::probe::{Http, Target};
-use super::ready::{Awaited, Patience};
-use super::record::{Change, Plan, Programs, Request, number};
-use super::report::{Absent, Orphan};
+use super::bill::MonthlyCost;
+use super::gifts::LaunchInputs;
+use super::hosts::{TrustedHost, TrustedHosts};
+use super::logs::LogLine;
+use super::probe::{ProbeClient, ProbeTarget};
+use super::ready::{AwaitedNode, HealthWaiter};
+use super::record::{ForestRecordChange, ForestRecord, RecordedBinaries, PlantRequest, node_number};
+use super::report::{AbsentNode, OrphanedResource};
 use super::server_download::ServerDownloader;
-use super::shelf::Shelved;
-use super::teardown::Fate;
+use super::shelf::Artifact;
+use super::teardown::NodeOutcome;
 use crate::args;
-use crate::failure::Failure;
-use crate::store::Store;
+use crate::failure::CliError;
+use crate::store::RegistryClient;
 use crate::ui::Ui;
-use crate::ui::progress::Progress;
+use crate::ui::progress::ProgressReporter;
 
 /// An edit of the registry. It may be applied more than once, and returns `None` if it changes nothing.
-pub type Edit<'a> = &'a mut dyn FnMut(&Registry) -> Result<Option<Registry>, Failure>;
+pub type RegistryEdit<'a> = &'a mut dyn FnMut(&Registry) -> Result<Option<Registry>, CliError>;
 
 /// Access to the registry and the forests' secrets, independent of the storage backend.
-pub trait Ledger {
+pub trait RegistryAccess {
     /// Reads the current registry.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the registry cannot be read.
-    fn read(&self) -> Result<Registry, Failure>;
+    /// Returns a [`CliError`] if the registry cannot be read.
+    fn read(&self) -> Result<Registry, CliError>;
 
     /// Applies an edit to the registry.
     ///
     /// # Errors
-    /// Returns the edit's own error, or a [`Failure`] that explains what blocked the update.
-    fn update(&self, change: Edit<'_>) -> Result<(), Failure>;
+    /// Returns the edit's own error, or a [`CliError`] that explains what blocked the update.
+    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError>;
 
     /// Deletes the secrets of a forest. Missing secrets are not an error.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if a file cannot be deleted.
-    fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure>;
+    /// Returns a [`CliError`] if a file cannot be deleted.
+    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError>;
 
     /// Deletes those of the forest's artifacts (`files`) from the share that no forest in `registry` uses.
     ///
     /// It is called under the lease, so a forest that is being recorded concurrently is either seen here or finds the
     /// artifacts already gone.
-    fn sweep(&self, registry: &Registry, forest: &ForestId, files: &[Shelved]);
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[Artifact]);
 }
 
 /// Applies a change to a forest record, and returns the new record and the nodes to provision.
 ///
 /// # Errors
 /// Returns the change's own error, or an error of [`Ledger::update`].
-pub fn change<P>(
-    ledger: &(impl Ledger + ?Sized),
-    change: impl Fn(&Registry) -> Result<Change<P>, Failure>,
-) -> Result<(Plan<P>, Vec<NodeId>), Failure> {
-    let mut done = None;
-    ledger.update(&mut |registry| {
-        let (next, plan, nodes) = change(registry)?;
-        done = Some((plan, nodes));
+pub fn update_record<P>(
+    access: &(impl RegistryAccess + ?Sized),
+    change: impl Fn(&Registry) -> Result<ForestRecordChange<P>, CliError>,
+) -> Result<(ForestRecord<P>, Vec<NodeId>), CliError> {
+    let mut applied = None;
+    access.update(&mut |registry| {
+        let (next, record, nodes) = change(registry)?;
+        applied = Some((record, nodes));
         Ok(next)
     })?;
-    done.ok_or_else(|| Failure::new(Reason::RegistryWrite, "internal error: the registry update finished without applying the change"))
+    applied.ok_or_else(|| CliError::new(Reason::RegistryWrite, "internal error: the registry update finished without applying the change"))
 }
 
 /// The selection of log lines to show.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Span {
+pub(crate) struct LogQuery {
     /// The time of the oldest line to include.
     pub(crate) from: Option<Timestamp>,
     /// Whether to keep streaming new lines.
@@ -94,7 +94,7 @@ pub(crate) struct Span {
 
 /// The paths of the binaries for an upgrade.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Files<'a> {
+pub(crate) struct UpgradePaths<'a> {
     /// The new forest-agent binary.
     pub(crate) agent: Option<&'a Path>,
     /// The new engine binary.
@@ -102,69 +102,69 @@ pub(crate) struct Files<'a> {
 }
 
 /// A source of machines for a forest's nodes.
-pub(crate) trait Provider: Ledger {
+pub(crate) trait Provider: RegistryAccess {
     /// The record of the binaries that the nodes run.
-    type Programs: Programs;
+    type Binaries: RecordedBinaries;
     /// The result of the preflight checks that run before nodes are created.
-    type Prepared;
+    type Preflight;
     /// The inspected binaries for an upgrade.
-    type Newer;
+    type UpgradeBinaries;
 
     /// Default wait for new nodes to become healthy.
-    const PLANTING: Duration;
+    const PROVISION_TIMEOUT: Duration;
     /// Default wait for a restarted node to become healthy.
-    const RESTART: Duration;
+    const RESTART_TIMEOUT: Duration;
     /// Whether a teardown keeps the nodes' data by default.
-    const KEEPS_DATA: bool = false;
+    const TEARDOWN_KEEPS_DATA: bool = false;
 
     /// Returns the HTTP client for probing nodes.
-    fn http(&self) -> &Http;
+    fn http(&self) -> &ProbeClient;
 
     /// Returns the client for the registry and the secrets.
-    fn store(&self) -> &Store;
+    fn registry_client(&self) -> &RegistryClient;
 
     /// Returns troubleshooting advice for a new machine that does not respond.
-    fn hint(ip: IpAddr) -> String;
+    fn unreachable_hint(ip: IpAddr) -> String;
 
     /// Describes what remains of the forest if the command is interrupted.
-    fn rest(forest: &ForestId) -> String;
+    fn interrupt_notice(forest: &ForestId) -> String;
 
     /// Returns the command that resumes a plant: either the original command line (`command_line`), or one built from the
     /// minimal arguments (`args`).
-    fn resume(typed: String, words: &str) -> String;
+    fn resume_command(command_line: String, args: &str) -> String;
 
     /// Locks the forest for this command, if the provider needs a lock. `is_new` means that the forest is not recorded
     /// yet.
-    fn hold(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure>;
+    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError>;
 
     /// Finds the nodes of a forest, and any missing or leftover resources.
-    async fn locate(&self, registry: &Registry, plan: &Plan<Self::Programs>) -> Located;
+    async fn locate(&self, registry: &Registry, record: &ForestRecord<Self::Binaries>) -> LocatedNodes;
 
     /// Builds the command that runs forest-agent on a node with the given arguments.
-    fn agent(
+    fn agent_command(
         &self,
-        plan: &Plan<Self::Programs>,
+        record: &ForestRecord<Self::Binaries>,
         node: &NodeId,
-        host: Host,
-        words: &[&str],
-    ) -> Result<Command, Failure>;
+        host: TrustedHost,
+        args: &[&str],
+    ) -> Result<Command, CliError>;
 
     /// Builds the command that forwards a port from a machine. Returns `None` if local clients can reach it directly.
-    fn tunnel(
+    fn tunnel_command(
         &self,
-        plan: &Plan<Self::Programs>,
-        host: Host,
+        record: &ForestRecord<Self::Binaries>,
+        host: TrustedHost,
         forward: &str,
-    ) -> Result<Option<Command>, Failure>;
+    ) -> Result<Option<Command>, CliError>;
 
     /// Passes the log lines of agents and engines to the callback, until it returns `false`.
-    async fn logs(
+    async fn stream_logs(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        span: Span,
-        tell: &mut dyn FnMut(Line) -> Result<bool, Failure>,
-    ) -> Result<(), Failure>
+        query: LogQuery,
+        on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    ) -> Result<(), CliError>
     where
         Self: Sized;
 
@@ -176,106 +176,106 @@ pub(crate) trait Provider: Ledger {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&Plan<Self::Programs>>,
-        more: usize,
-        named: &args::Programs,
+        record: Option<&ForestRecord<Self::Binaries>>,
+        additional_nodes: usize,
+        binaries: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
-    ) -> Result<Self::Prepared, Failure>;
+    ) -> Result<Self::Preflight, CliError>;
 
     /// Returns the notes to show the operator before nodes are created.
-    fn notes<'a>(&self, prepared: &'a Self::Prepared) -> &'a [String];
+    fn notes<'a>(&self, prepared: &'a Self::Preflight) -> &'a [String];
 
     /// Returns the settings to record for a new forest.
-    fn request(
+    fn plant_request(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        prepared: &Self::Prepared,
-    ) -> Result<Request<Self::Programs>, Failure>;
+        prepared: &Self::Preflight,
+    ) -> Result<PlantRequest<Self::Binaries>, CliError>;
 
     /// Checks that the names and ports of these nodes are available.
-    async fn is_free(&self, plan: &Plan<Self::Programs>, nodes: &[NodeId]) -> Result<(), Failure>;
+    async fn check_available(&self, record: &ForestRecord<Self::Binaries>, nodes: &[NodeId]) -> Result<(), CliError>;
 
     /// Describes everything that [`Self::provision`] would do, as JSON and as text.
     fn preview(
         &self,
-        plan: &Plan<Self::Programs>,
-        prepared: &Self::Prepared,
-    ) -> Result<Option<(Value, String)>, Failure>;
+        record: &ForestRecord<Self::Binaries>,
+        prepared: &Self::Preflight,
+    ) -> Result<Option<(Value, String)>, CliError>;
 
     /// Creates whatever is missing of these nodes' machines, and starts their agents.
     async fn provision(
         &self,
-        plan: &mut Plan<Self::Programs>,
+        record: &mut ForestRecord<Self::Binaries>,
         nodes: &[NodeId],
-        prepared: &Self::Prepared,
-        brought: &Brought,
-        progress: &mut Progress,
-    ) -> Result<Vec<Awaited>, Failure>;
+        prepared: &Self::Preflight,
+        launch_inputs: &LaunchInputs,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<AwaitedNode>, CliError>;
 
     /// Repairs drift, and returns the members whose machines must be recreated or restarted.
     async fn repair(
         &self,
         forest: &ForestId,
-        named: &args::Programs,
+        binaries: &args::BinaryArgs,
         ui: &Ui,
-    ) -> Result<Vec<NodeId>, Failure>;
+    ) -> Result<Vec<NodeId>, CliError>;
 
     /// Destroys the machine of a node that has left the forest.
-    async fn destroy(&self, plan: &Plan<Self::Programs>, node: &NodeId) -> Result<(), Failure>;
+    async fn destroy_node(&self, record: &ForestRecord<Self::Binaries>, node: &NodeId) -> Result<(), CliError>;
 
     /// Destroys all machines of a forest, and returns the result for each node.
-    async fn fell(
+    async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &Plan<Self::Programs>,
-        how: Taking,
-        progress: &mut Progress,
-    ) -> Result<Vec<Fate>, Failure>;
+        record: &ForestRecord<Self::Binaries>,
+        options: DestroyOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError>;
 
     /// Cleans up after a forest has been torn down. Fails if resources with its name remain that have another owner.
-    async fn forget(&self, plan: &Plan<Self::Programs>) -> Result<(), Failure>;
+    async fn clean_up_after_teardown(&self, record: &ForestRecord<Self::Binaries>) -> Result<(), CliError>;
 
     /// Sets environment variables for the forest's engines, and returns a message that explains when they take effect.
-    async fn endow(
+    async fn set_env(
         &self,
-        plan: &Plan<Self::Programs>,
+        record: &ForestRecord<Self::Binaries>,
         values: &[(String, Secret)],
-        progress: &mut Progress,
-    ) -> Result<String, Failure>;
+        progress: &mut ProgressReporter,
+    ) -> Result<String, CliError>;
 
     /// Inspects and validates the binaries for an upgrade.
-    async fn newer(&self, plan: &Plan<Self::Programs>, files: Files<'_>) -> Result<Self::Newer, Failure>;
+    async fn inspect_upgrade(&self, record: &ForestRecord<Self::Binaries>, paths: UpgradePaths<'_>) -> Result<Self::UpgradeBinaries, CliError>;
 
     /// Makes the new binaries available to the nodes, and returns what the registry should record.
     ///
-    /// Unless [`Provider::newer`] could check the nodes itself, each of `nodes` must accept the binaries first. New
+    /// Unless [`Provider::inspect_upgrade`] could check the nodes itself, each of `nodes` must accept the binaries first. New
     /// machines boot what is recorded, so a refused binary must not be recorded anywhere.
-    async fn supply(
+    async fn upload(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: &[&NodeId],
-        newer: &Self::Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<Self::Programs, Failure>
+        new_binaries: &Self::UpgradeBinaries,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Self::Binaries, CliError>
     where
         Self: Sized;
 
     /// Upgrades one node to the new binaries, which the forest's record already lists.
-    async fn go_over(
+    async fn upgrade_node(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         node: &NodeId,
-        newer: &Self::Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<(), Failure>
+        new_binaries: &Self::UpgradeBinaries,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError>
     where
         Self: Sized;
 
     /// Returns the current cost of the provider's resources, or `None` if there is no cost or it is unknown.
-    async fn bill(&self) -> Option<Bill> {
+    async fn cost(&self) -> Option<MonthlyCost> {
         None
     }
 
@@ -284,120 +284,120 @@ pub(crate) trait Provider: Ledger {
     /// # Errors
     /// Fails with `not_supported` if the provider does not manage share accounts. After any failure the node still has
     /// a working account.
-    async fn renew_account(
+    async fn rotate_share_account(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         _: &NodeId,
-        _: &mut Progress,
-    ) -> Result<(), Failure>
+        _: &mut ProgressReporter,
+    ) -> Result<(), CliError>
     where
         Self: Sized,
     {
-        let message = format!("morpheus does not manage the share accounts of forest {}, so it cannot rotate them", forest.plan.id);
-        Err(Failure::new(Reason::NotSupported, message))
+        let message = format!("morpheus does not manage the share accounts of forest {}, so it cannot rotate them", forest.record.id);
+        Err(CliError::new(Reason::NotSupported, message))
     }
 }
 
 /// Teardown options for machines that the operator owns.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Taking {
+pub(crate) struct DestroyOptions {
     /// Whether to delete the nodes' data too.
-    pub(crate) data: bool,
+    pub(crate) delete_data: bool,
     /// Whether to abandon machines that are unreachable.
     pub(crate) force: bool,
 }
 
 /// Options for restarting a server during an upgrade.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Restart {
+pub(crate) struct RestartOptions {
     /// Maximum wait for the restart.
-    pub(crate) limit: Duration,
+    pub(crate) timeout: Duration,
     /// Whether an older server version is allowed.
-    pub(crate) downgrade: bool,
+    pub(crate) allow_downgrade: bool,
 }
 
 /// The located nodes of a forest, and any missing or leftover resources.
 #[derive(Debug)]
-pub(crate) struct Located {
+pub(crate) struct LocatedNodes {
     /// The nodes that can be probed.
-    pub(crate) targets: Vec<Target>,
+    pub(crate) targets: Vec<ProbeTarget>,
     /// Nodes without a known address.
-    pub(crate) absent: Vec<Absent>,
+    pub(crate) absent: Vec<AbsentNode>,
     /// Leftover resources that belong to no node.
-    pub(crate) orphans: Vec<Orphan>,
+    pub(crate) orphans: Vec<OrphanedResource>,
     /// The nodes' machines, or the reason that the provider could not list them.
-    pub(crate) hosts: Result<Hosts, Failure>,
+    pub(crate) hosts: Result<TrustedHosts, CliError>,
 }
 
 /// Sets the forest's CA on the non-loopback targets that serve HTTPS, because their traffic could be intercepted. If
 /// the CA cannot be read, they are probed unencrypted.
-fn know(store: &Store, registry: &Registry, forest: &ForestId, targets: &mut [Target]) {
+fn attach_ca_to_targets(store: &RegistryClient, registry: &Registry, forest: &ForestId, targets: &mut [ProbeTarget]) {
     let entries = registry.entries(forest);
-    let serves = |target: &Target| {
+    let serves_https = |target: &ProbeTarget| {
         !target.ip.is_loopback()
             && entries.iter().any(|entry| entry.id == target.node.as_str() && entry.serves_https())
     };
-    if !targets.iter().any(serves) {
+    if !targets.iter().any(serves_https) {
         return;
     }
-    let secrets = store.secrets(forest).inspect_err(|err| {
+    let secrets = store.read_secrets(forest).inspect_err(|err| {
         tracing::debug!(error = err.message.as_str(), "failed to read the CA; probing nodes unencrypted");
     });
-    let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trust()?.certificates()));
-    let Some(authority) = trust.map(Arc::<str>::from) else { return };
-    for target in targets.iter_mut().filter(|target| serves(target)) {
-        target.authority = Some(Arc::clone(&authority));
+    let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trusted_cas()?.certificates()));
+    let Some(ca_pem) = trust.map(Arc::<str>::from) else { return };
+    for target in targets.iter_mut().filter(|target| serves_https(target)) {
+        target.ca_pem = Some(Arc::clone(&ca_pem));
     }
 }
 
 /// A forest together with its provider and its located nodes.
-pub(crate) struct Forest<'a, P: Provider> {
+pub(crate) struct LocatedForest<'a, P: Provider> {
     pub(crate) provider: &'a P,
-    pub(crate) plan: Plan<P::Programs>,
-    pub(crate) nodes: Located,
+    pub(crate) record: ForestRecord<P::Binaries>,
+    pub(crate) nodes: LocatedNodes,
 }
 
-impl<'a, P: Provider> Forest<'a, P> {
+impl<'a, P: Provider> LocatedForest<'a, P> {
     /// Locates the nodes of a forest.
-    pub(crate) async fn locate(provider: &'a P, registry: &Registry, plan: Plan<P::Programs>) -> Self {
-        let mut nodes = provider.locate(registry, &plan).await;
-        know(provider.store(), registry, &plan.id, &mut nodes.targets);
-        Self { provider, plan, nodes }
+    pub(crate) async fn locate(provider: &'a P, registry: &Registry, record: ForestRecord<P::Binaries>) -> Self {
+        let mut nodes = provider.locate(registry, &record).await;
+        attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets);
+        Self { provider, record, nodes }
     }
 
     /// Returns a waiter for this forest's nodes with the given timeout.
-    pub(crate) fn patience(&self, limit: Duration) -> Patience<'a> {
-        Patience { http: self.provider.http(), limit, hint: P::hint }
+    pub(crate) fn health_waiter(&self, timeout: Duration) -> HealthWaiter<'a> {
+        HealthWaiter { http: self.provider.http(), timeout, unreachable_hint: P::unreachable_hint }
     }
 
     /// Returns the probe target of one node.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the node does not exist or has no known address.
-    pub(crate) fn one(&self, name: &str) -> Result<Target, Failure> {
-        let Located { targets, absent, .. } = &self.nodes;
+    /// Returns a [`CliError`] if the node does not exist or has no known address.
+    pub(crate) fn target(&self, name: &str) -> Result<ProbeTarget, CliError> {
+        let LocatedNodes { targets, absent, .. } = &self.nodes;
         if let Some(target) = targets.iter().find(|target| target.node.as_str() == name) {
             return Ok(target.clone());
         }
         if let Some(absent) = absent.iter().find(|absent| absent.node_id == name) {
-            return Err(Failure::new(Reason::AgentUnreachable, format!("{name}: {}", absent.error)));
+            return Err(CliError::new(Reason::AgentUnreachable, format!("{name}: {}", absent.error)));
         }
         let mut known: Vec<String> = targets.iter().map(|target| target.node.to_string()).collect();
         known.extend(absent.iter().map(|absent| absent.node_id.clone()));
-        known.sort_by_key(|node| number(node).unwrap_or(u64::MAX));
-        Err(Failure::unknown(Reason::NodeUnknown, name, &known))
+        known.sort_by_key(|node| node_number(node).unwrap_or(u64::MAX));
+        Err(CliError::not_found(Reason::NodeUnknown, name, &known))
     }
 
     /// Returns the probe targets of all nodes.
     ///
     /// # Errors
-    /// Returns a [`Failure`] that names the first node without a known address.
-    pub(crate) fn all(&self) -> Result<&[Target], Failure> {
+    /// Returns a [`CliError`] that names the first node without a known address.
+    pub(crate) fn all_targets(&self) -> Result<&[ProbeTarget], CliError> {
         match self.nodes.absent.first() {
             None => Ok(&self.nodes.targets),
             Some(absent) => {
                 let message = format!("{}: {}; nothing was changed", absent.node_id, absent.error);
-                Err(Failure::new(Reason::AgentUnreachable, message))
+                Err(CliError::new(Reason::AgentUnreachable, message))
             }
         }
     }
@@ -405,45 +405,45 @@ impl<'a, P: Provider> Forest<'a, P> {
     /// Returns the machine of a node.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the node has no machine, or the provider could not list the machines.
-    pub(crate) fn host(&self, node: &NodeId) -> Result<Host, Failure> {
+    /// Returns a [`CliError`] if the node has no machine, or the provider could not list the machines.
+    pub(crate) fn host(&self, node: &NodeId) -> Result<TrustedHost, CliError> {
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         hosts.get(node).ok_or_else(|| {
             let message = format!(
                 "{node} is missing or not running; run `morpheus repair {}` to restore it",
-                self.plan.id
+                self.record.id
             );
-            Failure::new(Reason::AgentUnreachable, message)
+            CliError::new(Reason::AgentUnreachable, message)
         })
     }
 
     /// Runs an agent command on `node` and returns its JSON result. Progress is shown under the node `progress_node`.
     ///
     /// # Errors
-    /// Returns a [`Failure`] with the agent's own reason and message, or if the command cannot be run.
+    /// Returns a [`CliError`] with the agent's own reason and message, or if the command cannot be run.
     pub(crate) async fn exec(
         &self,
         node: &NodeId,
-        words: &[&str],
-        of: &NodeId,
-        progress: &mut Progress,
-    ) -> Result<Value, Failure> {
-        let command = self.provider.agent(&self.plan, node, self.host(node)?, words)?;
-        agent::run(command, words, None, of.as_str(), progress).await
+        args: &[&str],
+        progress_node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<Value, CliError> {
+        let command = self.provider.agent_command(&self.record, node, self.host(node)?, args)?;
+        agent::run(command, args, None, progress_node.as_str(), progress).await
     }
 
     /// Runs an agent command on `node` with a secret on its standard input, and returns its JSON result.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::exec`].
-    pub(crate) async fn tell(
+    pub(crate) async fn exec_with_secret(
         &self,
         node: &NodeId,
-        words: &[&str],
+        args: &[&str],
         input: &Secret,
-        progress: &mut Progress,
-    ) -> Result<Value, Failure> {
-        let command = self.provider.agent(&self.plan, node, self.host(node)?, words)?;
-        agent::run(command, words, Some(input), node.as_str(), progress).await
+        progress: &mut ProgressReporter,
+    ) -> Result<Value, CliError> {
+        let command = self.provider.agent_command(&self.record, node, self.host(node)?, args)?;
+        agent::run(command, args, Some(input), node.as_str(), progress).await
     }
 }

@@ -18,97 +18,97 @@ use std::net::Ipv4Addr;
 
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::registry::{Owner, Registry};
+use forest_core::registry::{ProcessIdentity, Registry};
 use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::gifts::Gifts;
-use super::network::Network;
-use super::shelf::{Shelved, is_name};
-use crate::args::{Monitoring, node_name};
+use super::gifts::LaunchOptions;
+use super::network::LoopbackNetwork;
+use super::shelf::{Artifact, is_safe_file_name};
+use crate::args::{MonitoringAccess, nth_node_id};
 use crate::config::EngineKind;
-use crate::failure::Failure;
+use crate::failure::CliError;
 
 pub use change::{
-    Change, Request, adopt, bury, clear, drop_entries, endow, equip, grow, plant, renew, settle, shrink,
+    ForestRecordChange, PlantRequest, set_binaries_for_new_nodes, mark_removing, clear_entries, tombstone_and_remove_entries, set_launch_options, set_binaries, grow, plant, mark_for_recreation, mark_ready, remove_member,
 };
 
 /// Age after which a pending node counts as abandoned. No command works on a node for longer.
-const LONGEST: SignedDuration = SignedDuration::from_hours(2);
+const PENDING_NODE_TTL: SignedDuration = SignedDuration::from_hours(2);
 
 /// The provider-specific record of the binaries that a forest's nodes run.
-pub trait Programs: Clone + PartialEq + Serialize + DeserializeOwned {
+pub trait RecordedBinaries: Clone + PartialEq + Serialize + DeserializeOwned {
     /// Chooses between the recorded binaries and the requested ones when a plant is resumed.
-    fn or(self, wished: &Self) -> Self {
-        wished.clone()
+    fn merge_on_resume(self, requested: &Self) -> Self {
+        requested.clone()
     }
 
     /// Discards unsafe file names, because every node can write the record.
-    fn sound(self) -> Self {
+    fn sanitize(self) -> Self {
         self
     }
 
     /// Returns the binaries that are stored on the share.
-    fn files(&self) -> Vec<Shelved> {
+    fn artifacts(&self) -> Vec<Artifact> {
         Vec::new()
     }
 
     /// Returns the kind of engine, if it is known.
-    fn engine(&self) -> Option<EngineKind>;
+    fn engine_kind(&self) -> Option<EngineKind>;
 }
 
 /// The desired state of a forest: the part of its record that morpheus owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Plan<P> {
+pub struct ForestRecord<P> {
     #[serde(skip_serializing)]
     pub id: ForestId,
     #[serde(default)]
     pub provider: String,
-    pub status: Status,
+    pub status: ForestStatus,
     /// A unique ID of this forest instance, because another registry may have a forest with the same name.
     #[serde(default, rename = "provisioning", skip_serializing_if = "String::is_empty")]
-    pub planting: String,
+    pub provisioning_id: String,
     /// The number of the next node. It never decreases.
     pub next_node: u64,
     /// The loopback network of a local forest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub network: Option<Network>,
+    pub network: Option<LoopbackNetwork>,
     pub members: Vec<NodeId>,
     /// Members that have not been seen healthy yet.
     #[serde(default)]
-    pub pending: Vec<Pending>,
-    pub programs: P,
+    pub pending: Vec<PendingNode>,
+    pub binaries: P,
     /// The node that is currently being upgraded. It is `None` when no upgrade is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrading: Option<NodeId>,
     /// Previous binaries that some nodes may still run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub older: Vec<Shelved>,
+    pub previous: Vec<Artifact>,
     /// The access policy for the engines' monitoring port.
     #[serde(default, skip_serializing_if = "is_default_monitoring")]
-    pub monitoring: Monitoring,
+    pub monitoring: MonitoringAccess,
     /// The launch options of the engines.
     #[serde(default, skip_serializing_if = "LaunchOptions::is_empty")]
-    pub gifts: Gifts,
+    pub launch_options: LaunchOptions,
     /// The time at which nodes were last added.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grown_at: Option<Timestamp>,
 }
 
 /// Returns whether `monitoring` is the default, which the record omits.
-fn is_open(monitoring: &Monitoring) -> bool {
-    *monitoring == Monitoring::Open
+fn is_default_monitoring(monitoring: &MonitoringAccess) -> bool {
+    *monitoring == MonitoringAccess::Open
 }
 
 /// The lifecycle status of a forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Status {
+pub enum ForestStatus {
     /// The forest has not been seen healthy yet.
-    Planting,
+    Provisioning,
     /// The forest is planted.
     Active,
     /// The forest is being torn down.
@@ -118,72 +118,72 @@ pub enum Status {
 /// A node that is being created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub enum Pending {
+pub enum PendingNode {
     /// A local node. It needs no owner, because only one command at a time works on a local forest.
-    Here(NodeId),
+    Local(NodeId),
     /// A remote node, which any operator's machine may be creating.
-    By {
+    Remote {
         id: NodeId,
         /// The time at which the work began, in RFC 3339.
         since: String,
         /// The process that is creating the node.
-        by: Owner,
+        owner: ProcessIdentity,
     },
 }
 
-impl Pending {
+impl PendingNode {
     pub fn id(&self) -> &NodeId {
         match self {
-            Self::Here(id) | Self::By { id, .. } => id,
+            Self::Local(id) | Self::Remote { id, .. } => id,
         }
     }
 
     /// Returns whether the node's creation has been abandoned, as far as `writer` can determine.
-    fn is_left(&self, worker: &Worker) -> bool {
-        let Self::By { since, by, .. } = self else { return true };
+    fn is_abandoned(&self, writer: &RecordWriter) -> bool {
+        let Self::Remote { since, owner, .. } = self else { return true };
         let since: Option<Timestamp> = since.parse().ok();
-        let old = since.is_none_or(|since| worker.now.duration_since(since) > LONGEST);
-        old || by.is_gone(&worker.owner)
+        let is_expired = since.is_none_or(|since| writer.now.duration_since(since) > PENDING_NODE_TTL);
+        is_expired || owner.has_exited(&writer.owner)
     }
 }
 
 /// The process that changes a record, and the time of the change.
 #[derive(Debug, Clone)]
-pub struct Worker {
-    pub owner: Owner,
+pub struct RecordWriter {
+    pub owner: ProcessIdentity,
     pub now: Timestamp,
 }
 
-impl Worker {
+impl RecordWriter {
     /// Returns this process with the current time.
     pub fn current() -> Self {
-        Self { owner: Owner::current("morpheus"), now: Timestamp::now() }
+        Self { owner: ProcessIdentity::current("morpheus"), now: Timestamp::now() }
     }
 }
 
-impl<P: Programs> Plan<P> {
+impl<P: RecordedBinaries> ForestRecord<P> {
     /// Returns the forest's record, if it exists and has this provider's format. Nodes with a tombstone are removed
     /// from the members, because a node can leave through its own agent without updating the record.
     pub fn find(registry: &Registry, forest: &ForestId) -> Option<Self> {
-        let mut plan = Self::recorded(registry, forest)?;
+        let mut record = Self::parse_stored(registry, forest)?;
         // During a teardown every member has a tombstone, but the members are still needed for the report.
-        if plan.status != Status::Removing {
-            let is_in = |node: &NodeId| registry.tombstone(forest, node).is_none();
-            plan.members.retain(is_in);
-            plan.pending.retain(|pending| is_in(pending.id()));
+        if record.status != ForestStatus::Removing {
+            let is_member = |node: &NodeId| registry.tombstone(forest, node).is_none();
+            record.members.retain(is_member);
+            record.pending.retain(|pending| is_member(pending.id()));
         }
-        Some(plan)
+        Some(record)
     }
 
     /// Returns the record of a forest that is not being torn down.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the forest does not exist or is partly torn down.
-    pub fn live(registry: &Registry, forest: &ForestId) -> Result<Self, Failure> {
+    /// Returns a [`CliError`] if the forest does not exist or is partly torn down.
+    pub fn require_live(registry: &Registry, forest: &ForestId) -> Result<Self, CliError> {
         match Self::find(registry, forest) {
-            Some(plan) if plan.status != Status::Removing => Ok(plan),
-            Some(plan) => Err(taken(forest, Some(&plan))),
-            None => Err(Failure::new(Reason::ForestUnknown, format!("forest {forest} no longer exists"))),
+            Some(record) if record.status != ForestStatus::Removing => Ok(record),
+            Some(record) => Err(name_taken_error(forest, Some(&record))),
+            None => Err(CliError::new(Reason::ForestUnknown, format!("forest {forest} no longer exists"))),
         }
     }
 
@@ -194,35 +194,35 @@ impl<P: Programs> Plan<P> {
     }
 
     /// Like [`Self::find`], but keeps the members that have left.
-    fn recorded(registry: &Registry, forest: &ForestId) -> Option<Self> {
-        let mut record = registry.forest(forest)?.clone();
-        record.insert("id".to_owned(), forest.as_str().into());
+    fn parse_stored(registry: &Registry, forest: &ForestId) -> Option<Self> {
+        let mut stored = registry.forest(forest)?.clone();
+        stored.insert("id".to_owned(), forest.as_str().into());
         // Local members are stored as objects with an address. Only the ID is needed, because the address follows from
         // it.
-        for member in record.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten() {
+        for member in stored.get_mut("members").and_then(Value::as_array_mut).into_iter().flatten() {
             if let Some(id) = member.get("id").cloned() {
                 *member = id;
             }
         }
-        let mut plan = Self::deserialize(Value::Object(record)).ok()?;
+        let mut record = Self::deserialize(Value::Object(stored)).ok()?;
         // Every node can write the record, so reject names that are unsafe in a path or a command.
-        if plan.network.is_none() && !is_name(&plan.planting) {
+        if record.network.is_none() && !is_safe_file_name(&record.provisioning_id) {
             return None;
         }
-        plan.older.retain(Shelved::is_sound);
-        plan.gifts.files.retain(|gift| gift.shelved.is_sound());
-        plan.programs = plan.programs.sound();
-        Some(plan)
+        record.previous.retain(Artifact::is_valid);
+        record.launch_options.files.retain(|engine_file| engine_file.artifact.is_valid());
+        record.binaries = record.binaries.sanitize();
+        Some(record)
     }
 
     /// Returns the forest's artifacts on the share, without duplicates.
-    pub fn files(&self) -> Vec<Shelved> {
+    pub fn artifacts(&self) -> Vec<Artifact> {
         if self.network.is_some() {
             return Vec::new();
         }
-        let mut files: Vec<Shelved> = self.older.clone();
-        files.extend(self.programs.files());
-        files.extend(self.gifts.files.iter().map(|gift| gift.shelved.clone()));
+        let mut files: Vec<Artifact> = self.previous.clone();
+        files.extend(self.binaries.artifacts());
+        files.extend(self.launch_options.files.iter().map(|engine_file| engine_file.artifact.clone()));
         files.sort_by(|one, other| one.file.cmp(&other.file));
         files.dedup();
         files
@@ -230,73 +230,73 @@ impl<P: Programs> Plan<P> {
 
     /// Returns the loopback address of a node in a local forest.
     pub fn address(&self, node: &NodeId) -> Option<Ipv4Addr> {
-        self.network?.address(number(node.as_str())?)
+        self.network?.address(node_number(node.as_str())?)
     }
 
     /// Returns whether a command is still creating this node.
-    pub fn in_work(&self, node: &NodeId, worker: &Worker) -> bool {
-        self.pending.iter().any(|pending| pending.id() == node && !pending.is_left(worker))
+    pub fn is_being_created(&self, node: &NodeId, writer: &RecordWriter) -> bool {
+        self.pending.iter().any(|pending| pending.id() == node && !pending.is_abandoned(writer))
     }
 
     /// Returns the pending entry that assigns this node to `writer`.
-    fn takes(&self, id: NodeId, worker: &Worker) -> Pending {
+    fn pending_entry(&self, id: NodeId, writer: &RecordWriter) -> PendingNode {
         match self.network {
-            Some(_) => Pending::Here(id),
-            None => Pending::By { id, since: rfc3339(worker.now), by: worker.owner.clone() },
+            Some(_) => PendingNode::Local(id),
+            None => PendingNode::Remote { id, since: rfc3339(writer.now), owner: writer.owner.clone() },
         }
     }
 
     /// Adds `count` pending members that are assigned to `writer`, and returns their IDs.
-    fn add(&mut self, count: usize, worker: &Worker) -> Result<Vec<NodeId>, Failure> {
+    fn add_members(&mut self, count: usize, writer: &RecordWriter) -> Result<Vec<NodeId>, CliError> {
         let mut added = Vec::new();
         for _ in 0..count {
-            let id = node_name(&self.id, self.next_node);
+            let id = nth_node_id(&self.id, self.next_node);
             let id =
                 id.filter(|id| self.network.is_none() || self.address(id).is_some()).ok_or_else(|| {
-                    let room = self.network.map_or_else(
+                    let resource = self.network.map_or_else(
                         || "node names (they would be too long)".to_owned(),
                         |network| format!("addresses in its network {network}"),
                     );
                     let message =
-                        format!("forest {} has run out of {room}; plant a new forest", self.id);
-                    Failure::new(Reason::NotSupported, message)
+                        format!("forest {} has run out of {resource}; plant a new forest", self.id);
+                    CliError::new(Reason::NotSupported, message)
                 })?;
             self.next_node += 1;
             self.members.push(id.clone());
-            self.pending.push(self.takes(id.clone(), worker));
+            self.pending.push(self.pending_entry(id.clone(), writer));
             added.push(id);
         }
         Ok(added)
     }
 
-    fn write(&self, record: &mut Map<String, Value>) {
-        let Ok(Value::Object(mut own)) = serde_json::to_value(self) else { return };
+    fn write_into(&self, stored: &mut Map<String, Value>) {
+        let Ok(Value::Object(mut fields)) = serde_json::to_value(self) else { return };
         if self.network.is_some() {
             let member = |id: &NodeId| json!({"id": id, "ip": self.address(id)});
-            own.insert("members".to_owned(), self.members.iter().map(member).collect());
+            fields.insert("members".to_owned(), self.members.iter().map(member).collect());
         }
         // These keys are omitted when empty, so their old values must be removed.
-        for key in ["upgrading", "previous"].into_iter().filter(|key| !own.contains_key(*key)) {
-            record.shift_remove(key);
+        for key in ["upgrading", "previous"].into_iter().filter(|key| !fields.contains_key(*key)) {
+            stored.shift_remove(key);
         }
-        record.extend(own);
+        stored.extend(fields);
     }
 }
 
 /// Returns the nodes that have left a forest. Their machines may still exist.
-pub fn left(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
-    let removed = registry.forest(forest).and_then(|record| record.get("removed")?.as_object());
+pub fn removed_nodes(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
+    let removed = registry.forest(forest).and_then(|stored| stored.get("removed")?.as_object());
     let ids = removed.into_iter().flatten().filter_map(|(id, _)| id.parse().ok());
     ids.filter(|id| registry.tombstone(forest, id).is_some()).collect()
 }
 
 /// Returns the number at the end of a node's name. Numbers are never reused.
-pub fn number(node: &str) -> Option<u64> {
+pub fn node_number(node: &str) -> Option<u64> {
     node.rsplit('-').next()?.parse().ok()
 }
 
 /// Returns the size name for a number of nodes.
-pub fn size(count: u8) -> &'static str {
+pub fn size_name(count: u8) -> &'static str {
     match count {
         1 => "small",
         3 => "medium",
@@ -305,17 +305,17 @@ pub fn size(count: u8) -> &'static str {
     }
 }
 
-fn taken<P>(forest: &ForestId, found: Option<&Plan<P>>) -> Failure {
-    let how = match found {
-        Some(plan) if plan.status == Status::Planting => format!(
+fn name_taken_error<P>(forest: &ForestId, existing: Option<&ForestRecord<P>>) -> CliError {
+    let detail = match existing {
+        Some(record) if record.status == ForestStatus::Provisioning => format!(
             "has an unfinished plant with {} nodes; run the same plant command again to finish it, or tear \
              the forest down",
-            plan.members.len()
+            record.members.len()
         ),
-        Some(plan) if plan.status == Status::Removing => {
+        Some(record) if record.status == ForestStatus::Removing => {
             format!("is partly torn down; run `morpheus teardown {forest}` to finish")
         }
         _ => format!("already exists; see `morpheus status {forest}`, or choose another --name"),
     };
-    Failure::new(Reason::NameTaken, format!("forest {forest} {how}"))
+    CliError::new(Reason::NameTaken, format!("forest {forest} {detail}"))
 }

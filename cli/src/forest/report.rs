@@ -1,23 +1,23 @@
 //! The JSON reports of the commands, and the pure functions that build them from probe results. The formats are a
 //! public contract, described in `docs/schemas`.
 
-use forest_core::health::{Status, verdict};
+use forest_core::health::{HealthStatus, forest_status};
 use forest_core::id::ForestId;
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::bill::Bill;
-use super::diagnosis::cause;
-use super::probe::Look;
-use super::record::number;
-use super::teardown::Fate;
-use crate::failure::Failure;
-use crate::ui::table::table;
+use super::bill::MonthlyCost;
+use super::diagnosis::describe_root_cause;
+use super::probe::NodeProbe;
+use super::record::node_number;
+use super::teardown::NodeOutcome;
+use crate::failure::CliError;
+use crate::ui::table::render_table;
 
 /// One forest in the output of `list`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Listed {
+pub struct ForestListing {
     pub forest_id: String,
     /// The provider of its machines.
     pub provider: Option<String>,
@@ -36,15 +36,15 @@ pub struct Listed {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct StatusReport {
     pub forest_id: String,
-    /// The overall health, as computed by [`verdict`].
-    pub status: Status,
+    /// The overall health, as computed by [`forest_status`].
+    pub status: HealthStatus,
     /// The provider of its machines.
     pub provider: String,
     /// The client URLs of the engines that are reachable from this machine.
     pub client_urls: Vec<String>,
     pub nodes: Vec<NodeStatus>,
     /// Leftover resources that belong to no node.
-    pub orphans: Vec<Orphan>,
+    pub orphans: Vec<OrphanedResource>,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize)]
@@ -60,7 +60,7 @@ pub struct NodeStatus {
 
 /// A leftover resource that belongs to no node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Orphan {
+pub struct OrphanedResource {
     /// The kind of resource: `entry`, `directory` or `server`.
     pub kind: &'static str,
     pub id: String,
@@ -92,7 +92,7 @@ pub struct GrowReport {
     pub error: Option<Value>,
     /// Descriptions of the unhealthy nodes, which are included in the reasons.
     #[serde(skip)]
-    ill: Vec<String>,
+    unhealthy_nodes: Vec<String>,
 }
 
 /// One node in the output of `grow`.
@@ -109,12 +109,12 @@ pub struct NodeLoad {
     /// Number of client connections.
     pub connections: Option<u64>,
     /// The health status that the agent reports.
-    pub health: Option<Status>,
+    pub health: Option<HealthStatus>,
     pub error: Option<String>,
 }
 
 /// Returns the suggested commands for an unreachable node.
-pub fn revival(forest: &str, node: &str) -> String {
+pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
     format!(
         "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink {forest} \
          {node} --force`"
@@ -138,7 +138,7 @@ pub struct ActionReport {
     pub lost: Vec<String>,
     /// The current cost of the resources at the provider.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub bill: Option<Bill>,
+    pub cost: Option<MonthlyCost>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -155,99 +155,99 @@ impl ActionReport {
         forest: &ForestId,
         action: &'static str,
         nodes: Vec<NodeAction>,
-        problem: Option<&Failure>,
+        problem: Option<&CliError>,
     ) -> Self {
-        let error = problem.map(Failure::json);
-        Self { forest_id: forest.to_string(), action, nodes, error, plan: None, lost: Vec::new(), bill: None }
+        let error = problem.map(CliError::to_json);
+        Self { forest_id: forest.to_string(), action, nodes, error, plan: None, lost: Vec::new(), cost: None }
     }
 
     /// Adds the current cost to the report, and appends its summary to `text`.
-    pub fn billed(mut self, bill: Option<Bill>, text: &mut String) -> Self {
-        if let Some(line) = bill.as_ref().and_then(Bill::in_words) {
+    pub fn with_cost(mut self, cost: Option<MonthlyCost>, text: &mut String) -> Self {
+        if let Some(line) = cost.as_ref().and_then(MonthlyCost::summary) {
             text.push('\n');
             text.push_str(&line);
         }
-        self.bill = bill;
+        self.cost = cost;
         self
     }
 
     /// Renders the nodes as a text table.
-    pub fn table(&self) -> String {
+    pub fn render_table(&self) -> String {
         let rows =
             self.nodes.iter().map(|node| vec![node.node_id.clone(), node.ip.clone(), node.status.clone()]);
-        table(&["node", "address", "status"], rows)
+        render_table(&["node", "address", "status"], rows)
     }
 }
 
 /// Converts per-node results to report entries. A success gets the status `success_status`, and an error gets "failed".
-pub fn actions(fates: &[Fate], well: &str) -> Vec<NodeAction> {
-    let action = |(node, ip, end): &Fate| NodeAction {
+pub fn node_actions(outcomes: &[NodeOutcome], success_status: &str) -> Vec<NodeAction> {
+    let action = |(node, ip, result): &NodeOutcome| NodeAction {
         node_id: node.to_string(),
         ip: ip.clone(),
-        status: if end.is_ok() { well } else { "failed" }.to_owned(),
+        status: if result.is_ok() { success_status } else { "failed" }.to_owned(),
     };
-    fates.iter().map(action).collect()
+    outcomes.iter().map(action).collect()
 }
 
-/// Returns the status of each agent in the form that [`verdict`] takes. An unreachable agent is `None`.
-pub fn statuses(looks: &[Look]) -> Vec<Option<Status>> {
-    looks.iter().map(|look| look.health.as_ref().ok().map(|health| health.report.status)).collect()
+/// Returns the status of each agent in the form that [`forest_status`] takes. An unreachable agent is `None`.
+pub fn agent_statuses(probes: &[NodeProbe]) -> Vec<Option<HealthStatus>> {
+    probes.iter().map(|probe| probe.health.as_ref().ok().map(|health| health.report.status)).collect()
 }
 
 /// Builds the `status` report from probe results.
-pub fn status(forest: &str, provider: &str, looks: &[Look], orphans: Vec<Orphan>) -> StatusReport {
-    let node = |look: &Look| NodeStatus {
-        node_id: look.target.node.to_string(),
-        ip: look.target.ip.to_string(),
-        reachable: look.health.is_ok(),
-        health: look.health.as_ref().ok().map(|health| health.body.clone()),
-        error: look.health.as_ref().err().cloned(),
+pub fn status_report(forest: &str, provider: &str, probes: &[NodeProbe], orphans: Vec<OrphanedResource>) -> StatusReport {
+    let node = |probe: &NodeProbe| NodeStatus {
+        node_id: probe.target.node.to_string(),
+        ip: probe.target.ip.to_string(),
+        reachable: probe.health.is_ok(),
+        health: probe.health.as_ref().ok().map(|health| health.body.clone()),
+        error: probe.health.as_ref().err().cloned(),
     };
     StatusReport {
         forest_id: forest.to_owned(),
-        status: verdict(&statuses(looks)),
+        status: forest_status(&agent_statuses(probes)),
         provider: provider.to_owned(),
-        client_urls: client_urls(looks),
-        nodes: looks.iter().map(node).collect(),
+        client_urls: client_urls(probes),
+        nodes: probes.iter().map(node).collect(),
         orphans,
     }
 }
 
 /// Returns the client URLs of the engines that respond and accept clients from this machine.
-pub fn client_urls(looks: &[Look]) -> Vec<String> {
-    looks.iter().filter_map(Look::client).map(|address| format!("nats://{address}")).collect()
+pub fn client_urls(probes: &[NodeProbe]) -> Vec<String> {
+    probes.iter().filter_map(NodeProbe::client_address).map(|address| format!("nats://{address}")).collect()
 }
 
 /// Builds the `grow` report from probe results, with no added nodes.
-pub fn grow(forest: &str, looks: &[Look], threshold: f64) -> GrowReport {
-    let loads: Vec<_> = looks.iter().map(Look::load).collect();
+pub fn grow_report(forest: &str, probes: &[NodeProbe], threshold: f64) -> GrowReport {
+    let loads: Vec<_> = probes.iter().map(NodeProbe::load).collect();
     let average = |values: Vec<f64>| match values.len() {
         0 => 0.0,
         #[expect(clippy::cast_precision_loss, reason = "node counts are small")]
-        count => tenths(values.iter().sum::<f64>() / count as f64),
+        count => round_to_tenths(values.iter().sum::<f64>() / count as f64),
     };
     let cpu = average(loads.iter().filter_map(|load| load.cpu_percent).collect());
     GrowReport {
         forest_id: forest.to_owned(),
-        total_nodes: looks.len(),
-        reachable_nodes: looks.iter().filter(|look| look.health.is_ok()).count(),
+        total_nodes: probes.len(),
+        reachable_nodes: probes.iter().filter(|probe| probe.health.is_ok()).count(),
         total_connections: loads.iter().filter_map(|load| load.connections).sum(),
         avg_cpu_percent: cpu,
         avg_mem_mb: average(loads.iter().filter_map(|load| load.mem_mb).collect()),
         cpu_high: cpu > threshold,
         threshold,
-        nodes: looks.iter().map(load).collect(),
+        nodes: probes.iter().map(node_load).collect(),
         added: Vec::new(),
         reasons: Vec::new(),
         error: None,
-        ill: looks.iter().filter_map(ill).collect(),
+        unhealthy_nodes: probes.iter().filter_map(describe_unhealthy_node).collect(),
     }
-    .reasoned()
+    .with_reasons()
 }
 
 impl GrowReport {
     /// Adds the nodes without a known address as unreachable.
-    pub fn with_absent(mut self, absent: Vec<Absent>) -> Self {
+    pub fn with_absent(mut self, absent: Vec<AbsentNode>) -> Self {
         self.total_nodes += absent.len();
         self.nodes.extend(absent.into_iter().map(|node| NodeLoad {
             node_id: node.node_id,
@@ -259,43 +259,43 @@ impl GrowReport {
             health: None,
             error: Some(node.error),
         }));
-        self.nodes.sort_by_key(|node| number(&node.node_id).unwrap_or(u64::MAX));
-        self.reasoned()
+        self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
+        self.with_reasons()
     }
 
-    fn reasoned(mut self) -> Self {
-        let load = if self.cpu_high { "above" } else { "not above" };
+    fn with_reasons(mut self) -> Self {
+        let comparison = if self.cpu_high { "above" } else { "not above" };
         let mut reasons = vec![match self.nodes.iter().any(|node| node.cpu_percent.is_some()) {
             true => {
-                format!("the average CPU load of {} % is {load} the threshold of {} %", self.avg_cpu_percent, self.threshold)
+                format!("the average CPU load of {} % is {comparison} the threshold of {} %", self.avg_cpu_percent, self.threshold)
             }
             false => "the load is unknown because no NATS server is reachable".to_owned(),
         }];
-        let silent: Vec<&str> =
+        let unreachable: Vec<&str> =
             self.nodes.iter().filter(|node| !node.reachable).map(|node| node.node_id.as_str()).collect();
-        if !silent.is_empty() {
-            reasons.push(format!("unreachable nodes: {}", silent.join(", ")));
+        if !unreachable.is_empty() {
+            reasons.push(format!("unreachable nodes: {}", unreachable.join(", ")));
         }
-        reasons.extend(self.ill.iter().cloned());
+        reasons.extend(self.unhealthy_nodes.iter().cloned());
         self.reasons = reasons;
         self
     }
 }
 
 /// Describes a node that responds but is unhealthy, including the cause.
-fn ill(look: &Look) -> Option<String> {
-    let report = &look.health.as_ref().ok()?.report;
-    let word = match report.status {
-        Status::Pass => return None,
-        Status::Warn => "has a warning",
-        Status::Fail => "is unhealthy",
+fn describe_unhealthy_node(probe: &NodeProbe) -> Option<String> {
+    let report = &probe.health.as_ref().ok()?.report;
+    let label = match report.status {
+        HealthStatus::Pass => return None,
+        HealthStatus::Warn => "has a warning",
+        HealthStatus::Fail => "is unhealthy",
     };
-    Some(format!("{} {word}: {}", look.target.node, cause(report)))
+    Some(format!("{} {label}: {}", probe.target.node, describe_root_cause(report)))
 }
 
 /// A node without a known address.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Absent {
+pub struct AbsentNode {
     pub node_id: String,
     /// The reason that it cannot be probed.
     pub error: String,
@@ -303,7 +303,7 @@ pub struct Absent {
 
 impl StatusReport {
     /// Adds the nodes without a known address as unreachable, and recomputes the overall status.
-    pub fn with_absent(mut self, absent: Vec<Absent>) -> Self {
+    pub fn with_absent(mut self, absent: Vec<AbsentNode>) -> Self {
         self.nodes.extend(absent.into_iter().map(|node| NodeStatus {
             node_id: node.node_id,
             ip: String::new(),
@@ -311,48 +311,48 @@ impl StatusReport {
             health: None,
             error: Some(node.error),
         }));
-        self.nodes.sort_by_key(|node| number(&node.node_id).unwrap_or(u64::MAX));
+        self.nodes.sort_by_key(|node| node_number(&node.node_id).unwrap_or(u64::MAX));
         let status = |node: &NodeStatus| {
             let status = node.health.as_ref().and_then(|health| health.get("status"));
             status.and_then(|status| serde_json::from_value(status.clone()).ok())
         };
-        self.status = verdict(&self.nodes.iter().map(status).collect::<Vec<_>>());
+        self.status = forest_status(&self.nodes.iter().map(status).collect::<Vec<_>>());
         self
     }
 }
 
-fn load(look: &Look) -> NodeLoad {
-    let load = look.load();
-    let health = look.health.as_ref().ok();
+fn node_load(probe: &NodeProbe) -> NodeLoad {
+    let load = probe.load();
+    let health = probe.health.as_ref().ok();
     // A failed `/varz` request is not an error if the agent reported the load instead.
-    let silent = look.varz.as_ref().err().filter(|_| load.cpu_percent.is_none());
+    let varz_error = probe.varz.as_ref().err().filter(|_| load.cpu_percent.is_none());
     NodeLoad {
-        node_id: look.target.node.to_string(),
-        ip: look.target.ip.to_string(),
+        node_id: probe.target.node.to_string(),
+        ip: probe.target.ip.to_string(),
         reachable: health.is_some(),
         cpu_percent: load.cpu_percent,
-        mem_mb: load.mem_mb.map(tenths),
+        mem_mb: load.mem_mb.map(round_to_tenths),
         connections: load.connections,
         health: health.map(|health| health.report.status),
-        error: look.health.as_ref().err().or(silent).cloned(),
+        error: probe.health.as_ref().err().or(varz_error).cloned(),
     }
 }
 
 /// Returns whether the load is high and the forest is below its maximum size.
-pub fn wants_another(report: &GrowReport, max_nodes: u8) -> bool {
+pub fn should_add_node(report: &GrowReport, max_nodes: u8) -> bool {
     report.cpu_high && report.total_nodes < usize::from(max_nodes)
 }
 
 /// Returns the seconds that remain of the `cooldown` after the last added node, or `None` if it has passed.
-pub fn cooling(grown_at: Option<Timestamp>, cooldown: u32, now: Timestamp) -> Option<i64> {
-    let until = grown_at?.checked_add(SignedDuration::from_secs(i64::from(cooldown))).ok()?;
+pub fn cooldown_remaining(grown_at: Option<Timestamp>, cooldown: u32, now: Timestamp) -> Option<i64> {
+    let deadline = grown_at?.checked_add(SignedDuration::from_secs(i64::from(cooldown))).ok()?;
     // Cap the wait, so that a clock that was set back does not extend it.
-    let left = until.duration_since(now).as_secs_f64().ceil().min(f64::from(cooldown));
+    let remaining = deadline.duration_since(now).as_secs_f64().ceil().min(f64::from(cooldown));
     #[expect(clippy::cast_possible_truncation, reason = "the value is capped at a u32")]
-    (left > 0.0).then_some(left as i64)
+    (remaining > 0.0).then_some(remaining as i64)
 }
 
-fn tenths(value: f64) -> f64 {
+fn round_to_tenths(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
@@ -362,14 +362,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::forest::probe::{Health, Target, Varz};
+    use crate::forest::probe::{HealthResponse, ProbeTarget, VarzResponse};
 
-    fn look(n: u8, cpu: Option<f64>) -> Look {
-        Look {
-            target: Target::at(format!("n{n}").parse().unwrap(), [127, 1, 1, n].into()),
+    fn fake_probe(n: u8, cpu: Option<f64>) -> NodeProbe {
+        NodeProbe {
+            target: ProbeTarget::with_default_ports(format!("n{n}").parse().unwrap(), [127, 1, 1, n].into()),
             health: Err("connection refused".to_owned()),
             varz: cpu
-                .map(|cpu| Varz {
+                .map(|cpu| VarzResponse {
                     in_msgs: 0,
                     version: "2.15.1".to_owned(),
                     host: "127.0.0.1".to_owned(),
@@ -384,13 +384,13 @@ mod tests {
 
     #[test]
     fn averages_include_only_engines_that_respond() {
-        let report = grow("grove", &[look(1, Some(90.0)), look(2, Some(80.0)), look(3, None)], 80.0);
+        let report = grow_report("grove", &[fake_probe(1, Some(90.0)), fake_probe(2, Some(80.0)), fake_probe(3, None)], 80.0);
         assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
-        assert!(wants_another(&report, 4) && !wants_another(&report, 3));
+        assert!(should_add_node(&report, 4) && !should_add_node(&report, 3));
         assert_eq!(report.nodes[2].error.as_deref(), Some("connection refused"));
-        let silent = grow("grove", &[look(1, None)], 0.0);
-        assert_eq!((silent.avg_cpu_percent, silent.cpu_high), (0.0, false));
+        let unreachable = grow_report("grove", &[fake_probe(1, None)], 0.0);
+        assert_eq!((unreachable.avg_cpu_percent, unreachable.cpu_high), (0.0, false));
     }
 
     #[test]
@@ -411,8 +411,8 @@ mod tests {
             "checks": checks,
         });
         let report = serde_json::from_value(body.clone()).unwrap();
-        let closed = Look { health: Ok(Health { report, body }), ..look(1, None) };
-        let report = grow("grove", &[closed, look(2, Some(81.0))], 80.0);
+        let closed = NodeProbe { health: Ok(HealthResponse { report, body }), ..fake_probe(1, None) };
+        let report = grow_report("grove", &[closed, fake_probe(2, Some(81.0))], 80.0);
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.total_connections), (86.0, 11.0, 7));
         let node = &report.nodes[0];
         assert_eq!((node.cpu_percent, node.mem_mb, node.connections), (Some(91.0), Some(20.5), Some(4)));
@@ -423,30 +423,30 @@ mod tests {
     fn cooldown_counts_down_from_the_last_added_node() {
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
         let ago = |seconds| now.checked_sub(SignedDuration::from_secs(seconds)).ok();
-        assert_eq!(cooling(None, 300, now), None);
-        assert_eq!(cooling(ago(0), 0, now), None);
-        assert_eq!(cooling(ago(299), 300, now), Some(1));
-        assert_eq!(cooling(ago(300), 300, now), None);
-        assert_eq!(cooling(ago(-10_000), 300, now), Some(300));
+        assert_eq!(cooldown_remaining(None, 300, now), None);
+        assert_eq!(cooldown_remaining(ago(0), 0, now), None);
+        assert_eq!(cooldown_remaining(ago(299), 300, now), Some(1));
+        assert_eq!(cooldown_remaining(ago(300), 300, now), None);
+        assert_eq!(cooldown_remaining(ago(-10_000), 300, now), Some(300));
     }
 
     #[test]
     fn client_urls_include_only_engines_reachable_from_this_machine() {
-        assert_eq!(client_urls(&[look(1, None), look(2, Some(0.0))]), ["nats://127.1.1.2:4222"]);
+        assert_eq!(client_urls(&[fake_probe(1, None), fake_probe(2, Some(0.0))]), ["nats://127.1.1.2:4222"]);
         // A remote engine that listens on loopback accepts only clients on its own machine.
-        let mut away = look(3, Some(0.0));
-        away.target.ip = "fd00::3".parse().unwrap();
-        assert_eq!(client_urls(&[away]), [""; 0]);
+        let mut remote = fake_probe(3, Some(0.0));
+        remote.target.ip = "fd00::3".parse().unwrap();
+        assert_eq!(client_urls(&[remote]), [""; 0]);
     }
 
     proptest! {
         #[test]
-        fn overall_status_follows_the_majority_of_nodes(passing in 0usize..6, warning in 0usize..6, failing in 0usize..6, silent in 0usize..6) {
-            let nodes: Vec<_> = [(Some(Status::Pass), passing), (Some(Status::Warn), warning), (Some(Status::Fail), failing), (None, silent)]
+        fn overall_status_follows_the_majority_of_nodes(passing in 0usize..6, warning in 0usize..6, failing in 0usize..6, unreachable in 0usize..6) {
+            let nodes: Vec<_> = [(Some(HealthStatus::Pass), passing), (Some(HealthStatus::Warn), warning), (Some(HealthStatus::Fail), failing), (None, unreachable)]
                 .into_iter().flat_map(|(status, count)| vec![status; count]).collect();
-            let expected = if passing + warning <= failing + silent { Status::Fail }
-                else if passing == nodes.len() { Status::Pass } else { Status::Warn };
-            prop_assert_eq!(verdict(&nodes), expected);
+            let expected = if passing + warning <= failing + unreachable { HealthStatus::Fail }
+                else if passing == nodes.len() { HealthStatus::Pass } else { HealthStatus::Warn };
+            prop_assert_eq!(forest_status(&nodes), expected);
         }
     }
 }

@@ -4,15 +4,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::reason::Reason;
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 use url::Url;
 
 use crate::elf;
 use crate::environment::Environment;
-use crate::failure::{Failure, chain};
+use crate::failure::{CliError, format_error_chain};
 use crate::files;
 use crate::forest::engines;
-use crate::nats_release::{self, BASE_URL_VARIABLE, Release, ReleaseError};
+use crate::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, ReleaseError};
 use crate::ui::Ui;
 
 /// Maximum wait for a connection, and for each read.
@@ -44,54 +44,54 @@ impl ServerDownloader<'_> {
     /// file counts as absent, and the download replaces it.
     ///
     /// # Errors
-    /// [`Failure`] without consent, or if the release cannot be downloaded, verified or stored.
+    /// [`CliError`] without consent, or if the release cannot be downloaded, verified or stored.
     pub(crate) async fn obtain(
         &self,
-        version: Version,
+        version: NatsVersion,
         architecture: &str,
-        not_found: Failure,
-    ) -> Result<ObtainedServer, Failure> {
-        let Some(cache) = self.env.xdg("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("morpheus")) else {
+        not_found: CliError,
+    ) -> Result<ObtainedServer, CliError> {
+        let Some(cache) = self.env.xdg_dir("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("morpheus")) else {
             return Err(not_found);
         };
         let path = cache.join(format!("nats-server-{version}-{architecture}"));
         if path.is_file() {
             match require_usable(&path, &path.display().to_string(), architecture).await {
                 Ok(()) => return Ok(ObtainedServer::Cached(path)),
-                Err(unusable) => self.ui.tell(&format!("note: ignoring the cached download: {unusable}")),
+                Err(error) => self.ui.print_info(&format!("note: ignoring the cached download: {error}")),
             }
         }
-        let release = Release::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
+        let release = NatsRelease::new(self.env.get(BASE_URL_VARIABLE), version, architecture)
             .map_err(|err| download_failure(&err, &not_found))?;
         let url = release.url();
         if self.dry_run {
-            self.ui.tell(&format!("note: {not_found}. Without --dry-run, morpheus offers to download {url}"));
+            self.ui.print_info(&format!("note: {not_found}. Without --dry-run, morpheus offers to download {url}"));
             return Ok(ObtainedServer::Planned(url.clone()));
         }
-        if !self.ui.agrees(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {
+        if !self.ui.ask_unless_assume_yes(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {
             let message = format!("{not_found}. To download {url} instead, run the command again with --yes");
-            return Err(Failure::new(not_found.reason, message));
+            return Err(CliError::new(not_found.reason, message));
         }
 
         let label = format!("downloading nats-server {version}");
         let mut progress = self.ui.progress();
-        let downloaded =
-            release.download(NETWORK_TIMEOUT, |done, total| progress.part(&label, done, total)).await;
-        progress.end(&label, if downloaded.is_ok() { "checksum verified" } else { "failed" });
-        let binary = downloaded.map_err(|err| download_failure(&err, &not_found))?;
-        files::make_dir(&cache)?;
+        let result =
+            release.download(NETWORK_TIMEOUT, |received, total| progress.set_transfer_progress(&label, received, total)).await;
+        progress.finish(&label, if result.is_ok() { "checksum verified" } else { "failed" });
+        let binary = result.map_err(|err| download_failure(&err, &not_found))?;
+        files::create_private_dir(&cache)?;
         // The check may execute the binary, so it needs a file, but not yet under the name that later runs look for.
-        let staging = tempfile::tempdir_in(&cache).map_err(|err| Failure::state("write", &cache, &err))?;
+        let staging = tempfile::tempdir_in(&cache).map_err(|err| CliError::local_io("write", &cache, &err))?;
         let staged = staging.path().join("nats-server");
         nats_release::write_executable(&staged, &binary)
-            .map_err(|err| Failure::state("write", &staged, &err))?;
-        require_usable(&staged, url.as_str(), architecture).await.map_err(|unusable| {
+            .map_err(|err| CliError::local_io("write", &staged, &err))?;
+        require_usable(&staged, url.as_str(), architecture).await.map_err(|error| {
             let message = format!(
-                "{unusable}. Nothing was installed. Check the mirror in {BASE_URL_VARIABLE}, if you set one"
+                "{error}. Nothing was installed. Check the mirror in {BASE_URL_VARIABLE}, if you set one"
             );
-            Failure::new(unusable.reason, message)
+            CliError::new(error.reason, message)
         })?;
-        std::fs::rename(&staged, &path).map_err(|err| Failure::state("write", &path, &err))?;
+        std::fs::rename(&staged, &path).map_err(|err| CliError::local_io("write", &path, &err))?;
         Ok(ObtainedServer::Cached(path))
     }
 }
@@ -99,25 +99,25 @@ impl ServerDownloader<'_> {
 /// Checks that the file at `path` is a supported nats-server for `architecture`. The error calls it `source`.
 ///
 /// A binary that does not run on this machine may still run on the nodes, so it is judged by its contents.
-async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result<(), Failure> {
+async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result<(), CliError> {
     if architecture == std::env::consts::ARCH
-        && let Some(version) = engines::version(path).await
+        && let Some(version) = engines::query_binary_version(path).await
     {
         return Ok(version.require_supported(source)?);
     }
-    let contents = std::fs::read(path).map_err(|err| Failure::state("read", path, &err))?;
+    let contents = std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?;
     let matches_architecture =
-        elf::needs(&contents).is_ok_and(|needs| needs.architecture.name() == architecture);
+        elf::parse_requirements(&contents).is_ok_and(|requirements| requirements.architecture.name() == architecture);
     if !matches_architecture || !elf::is_complete(&contents) {
         let message = format!("{source} is truncated or is not a nats-server for Linux on {architecture}");
-        return Err(Failure::new(Reason::DownloadFailed, message));
+        return Err(CliError::new(Reason::DownloadFailed, message));
     }
     engines::require_supported_contents(source, &contents)
 }
 
-fn download_failure(err: &ReleaseError, not_found: &Failure) -> Failure {
+fn download_failure(err: &ReleaseError, not_found: &CliError) -> CliError {
     let reason = match err {
-        ReleaseError::InvalidBaseUrl => return Failure::new(Reason::ConfigInvalid, err.to_string()),
+        ReleaseError::InvalidBaseUrl => return CliError::new(Reason::ConfigInvalid, err.to_string()),
         ReleaseError::UnsupportedArchitecture(_) => return not_found.clone(),
         ReleaseError::MissingChecksum { .. } | ReleaseError::ChecksumMismatch { .. } => {
             Reason::DownloadSha256
@@ -126,7 +126,7 @@ fn download_failure(err: &ReleaseError, not_found: &Failure) -> Failure {
     };
     let message = format!(
         "{}. Nothing was installed. Try again, set {BASE_URL_VARIABLE} to a mirror, or put a nats-server in PATH",
-        chain(err)
+        format_error_chain(err)
     );
-    Failure::new(reason, message)
+    CliError::new(reason, message)
 }

@@ -7,58 +7,58 @@ use forest_core::reason::Reason;
 use forest_core::registry::{Registry, remove_forest};
 use jiff::Timestamp;
 
-use super::provider::Ledger;
-use super::record::{self, Plan, Programs};
-use crate::failure::Failure;
+use super::provider::RegistryAccess;
+use super::record::{self, ForestRecord, RecordedBinaries};
+use crate::failure::CliError;
 
 /// A node, its address, and the result of the operation on it.
-pub type Fate = (NodeId, String, Result<(), Failure>);
+pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
 
 /// Tears down a forest, using the callback to destroy its machines, and returns the result for each node. If any node
 /// fails, the record is kept.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the forest does not exist or a step fails. The record is kept, so the command can be run
+/// Returns a [`CliError`] if the forest does not exist or a step fails. The record is kept, so the command can be run
 /// again.
-pub async fn teardown<P: Programs>(
-    ledger: &impl Ledger,
+pub async fn teardown<P: RecordedBinaries>(
+    access: &impl RegistryAccess,
     forest: &ForestId,
-    fell: impl AsyncFnOnce(&Registry, &Plan<P>) -> Result<Vec<Fate>, Failure>,
-) -> Result<Vec<Fate>, Failure> {
-    let gone = || {
+    destroy_all: impl AsyncFnOnce(&Registry, &ForestRecord<P>) -> Result<Vec<NodeOutcome>, CliError>,
+) -> Result<Vec<NodeOutcome>, CliError> {
+    let not_found = || {
         let message =
             format!("forest {forest} no longer exists; run `morpheus list` to see the existing forests");
-        Failure::new(Reason::ForestUnknown, message)
+        CliError::new(Reason::ForestUnknown, message)
     };
-    let plan = Plan::<P>::find(&ledger.read()?, forest).ok_or_else(gone)?;
-    let buried = ledger.update(&mut |registry| Ok(record::bury::<P>(registry, forest, Timestamp::now())));
+    let record = ForestRecord::<P>::find(&access.read()?, forest).ok_or_else(not_found)?;
+    let marked = access.update(&mut |registry| Ok(record::mark_removing::<P>(registry, forest, Timestamp::now())));
     // Machines cost money, so destroy them even if the share is too full to record the teardown.
-    let is_full = buried.as_ref().is_err_and(|failure| failure.reason == Reason::RegistryFull);
+    let is_full = marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull);
     if !is_full {
-        buried?;
+        marked?;
     }
-    let fates = fell(&ledger.read()?, &plan).await?;
-    if fates.iter().any(|(_, _, end)| end.is_err()) {
-        return Ok(fates);
+    let outcomes = destroy_all(&access.read()?, &record).await?;
+    if outcomes.iter().any(|(_, _, result)| result.is_err()) {
+        return Ok(outcomes);
     }
     if is_full {
-        ledger.forget_secrets(forest)?;
+        access.delete_secrets(forest)?;
     }
-    ledger.update(&mut |registry| Ok(record::clear(registry, forest, Timestamp::now())))?;
-    ledger.forget_secrets(forest)?;
-    let files = plan.files();
-    ledger.update(&mut |registry| {
+    access.update(&mut |registry| Ok(record::clear_entries(registry, forest, Timestamp::now())))?;
+    access.delete_secrets(forest)?;
+    let files = record.artifacts();
+    access.update(&mut |registry| {
         let next = remove_forest(registry, forest, Timestamp::now());
-        ledger.sweep(next.as_ref().unwrap_or(registry), forest, &files);
+        access.delete_unused_artifacts(next.as_ref().unwrap_or(registry), forest, &files);
         Ok(next)
     })?;
-    Ok(fates)
+    Ok(outcomes)
 }
 
 /// Returns every node that is a member or has a registry entry, with its address or an empty string.
-pub fn traces<P: Programs>(registry: &Registry, plan: &Plan<P>) -> Vec<(NodeId, String)> {
-    let entries = registry.entries(&plan.id);
-    let address = |node: &NodeId| match plan.address(node) {
+pub fn known_nodes<P: RecordedBinaries>(registry: &Registry, record: &ForestRecord<P>) -> Vec<(NodeId, String)> {
+    let entries = registry.entries(&record.id);
+    let address = |node: &NodeId| match record.address(node) {
         Some(ip) => ip.to_string(),
         None => entries
             .iter()
@@ -66,8 +66,8 @@ pub fn traces<P: Programs>(registry: &Registry, plan: &Plan<P>) -> Vec<(NodeId, 
             .map(|entry| entry.ip.clone())
             .unwrap_or_default(),
     };
-    let strangers = entries.iter().filter_map(|entry| entry.id.parse().ok());
-    let mut nodes = plan.members.clone();
-    nodes.extend(strangers.filter(|node| !plan.members.contains(node)));
+    let registered = entries.iter().filter_map(|entry| entry.id.parse().ok());
+    let mut nodes = record.members.clone();
+    nodes.extend(registered.filter(|node| !record.members.contains(node)));
     nodes.into_iter().map(|node| (node.clone(), address(&node))).collect()
 }

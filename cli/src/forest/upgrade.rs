@@ -7,165 +7,165 @@
 use std::time::Duration;
 
 use forest_core::id::NodeId;
-use forest_core::program::Download;
+use forest_core::program::DownloadSource;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
-use super::probe::Target;
-use super::provider::{Forest, Provider, Restart};
+use super::probe::ProbeTarget;
+use super::provider::{LocatedForest, Provider, RestartOptions};
 use super::record;
-use super::teardown::Fate;
-use crate::failure::Failure;
-use crate::ui::progress::Progress;
+use super::teardown::NodeOutcome;
+use crate::failure::CliError;
+use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for a killed server to come back before it counts as down.
-const RETURN: Duration = Duration::from_secs(20);
+const SERVER_RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
-impl<P: Provider> Forest<'_, P> {
+impl<P: Provider> LocatedForest<'_, P> {
     /// Upgrades every node, and returns the result for each one processed. Stops at the first node that does not
     /// recover.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the upgrade cannot be started or recorded.
+    /// Returns a [`CliError`] if the upgrade cannot be started or recorded.
     pub(crate) async fn upgrade(
         &mut self,
-        newer: &P::Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<Vec<Fate>, Failure> {
-        let (targets, stopped) = (self.all()?.to_vec(), self.plan.upgrading.clone());
-        let away = match stopped {
+        new_binaries: &P::UpgradeBinaries,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let (targets, interrupted_at) = (self.all_targets()?.to_vec(), self.record.upgrading.clone());
+        let down_nodes = match interrupted_at {
             // Start only from a healthy forest. An existing fault would be blamed on the new binary, and a second node
             // down could cost the quorum.
             None => {
-                self.patience(restart.limit).healthy(&self.plan.id, &targets, progress).await?;
+                self.health_waiter(restart.timeout).wait_until_healthy(&self.record.id, &targets, progress).await?;
                 Vec::new()
             }
-            Some(_) => self.patience(restart.limit.min(RETURN)).serving(&targets).await,
+            Some(_) => self.health_waiter(restart.timeout.min(SERVER_RECOVERY_TIMEOUT)).wait_until_serving(&targets).await,
         };
-        let (turns, older) = (Turns { stopped, away }, self.plan.files());
-        let order = turns.order(&targets, |target| &target.node);
-        let checked = turns.to_check(order.iter().map(|target| &target.node));
-        self.plan.programs = self.provider.supply(self, &checked, newer, restart, progress).await?;
-        let mut fates = Vec::new();
+        let (upgrade_order, previous) = (UpgradeOrder { interrupted_at, down_nodes }, self.record.artifacts());
+        let order = upgrade_order.sort(&targets, |target| &target.node);
+        let nodes_to_check = upgrade_order.nodes_to_check(order.iter().map(|target| &target.node));
+        self.record.binaries = self.provider.upload(self, &nodes_to_check, new_binaries, restart, progress).await?;
+        let mut outcomes = Vec::new();
         for target in order {
             self.provider.update(&mut |registry| {
-                let (plan, node) = (&self.plan, Some(&target.node));
-                Ok(record::equip(registry, &plan.id, &plan.programs, node, Timestamp::now()))
+                let (record, node) = (&self.record, Some(&target.node));
+                Ok(record::set_binaries(registry, &record.id, &record.binaries, node, Timestamp::now()))
             })?;
-            let end = match self.provider.go_over(self, &target.node, newer, restart, progress).await {
-                Ok(()) if turns.is_away(&target.node) => self.serves(target, restart.limit).await,
-                Ok(()) => self.patience(restart.limit).healthy(&self.plan.id, &targets, progress).await,
+            let result = match self.provider.upgrade_node(self, &target.node, new_binaries, restart, progress).await {
+                Ok(()) if upgrade_order.is_down(&target.node) => self.wait_for_server(target, restart.timeout).await,
+                Ok(()) => self.health_waiter(restart.timeout).wait_until_healthy(&self.record.id, &targets, progress).await,
                 err => err,
             };
-            progress.end(target.node.as_str(), if end.is_ok() { "upgraded" } else { "unhealthy" });
-            let failed = end.is_err();
-            fates.push((target.node.clone(), target.ip.to_string(), end));
+            progress.finish(target.node.as_str(), if result.is_ok() { "upgraded" } else { "unhealthy" });
+            let failed = result.is_err();
+            outcomes.push((target.node.clone(), target.ip.to_string(), result));
             if failed {
-                return Ok(fates);
+                return Ok(outcomes);
             }
         }
         // Delete the previous binaries unless another forest uses them.
         self.provider.update(&mut |registry| {
-            let plan = &self.plan;
-            let next = record::equip(registry, &plan.id, &plan.programs, None, Timestamp::now());
-            self.provider.sweep(next.as_ref().unwrap_or(registry), &plan.id, &older);
+            let record = &self.record;
+            let next = record::set_binaries(registry, &record.id, &record.binaries, None, Timestamp::now());
+            self.provider.delete_unused_artifacts(next.as_ref().unwrap_or(registry), &record.id, &previous);
             Ok(next)
         })?;
-        Ok(fates)
+        Ok(outcomes)
     }
 
-    /// Asks a node's agent whether it would accept the arguments of [`Forest::go_over`]. The node is not changed.
+    /// Asks a node's agent whether it would accept the arguments of [`Forest::run_agent_upgrade`]. The node is not changed.
     ///
     /// # Errors
     /// The agent's reason for refusing, or the reason that it is unreachable.
     pub(crate) async fn check_upgrade(
         &self,
         node: &NodeId,
-        programs: &[(&str, Download)],
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        let arguments = upgrade_arguments(programs, restart);
+        binaries: &[(&str, DownloadSource)],
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let arguments = upgrade_arguments(binaries, restart);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).chain(["--dry-run"]).collect();
         match self.exec(node, &arguments, node, progress).await {
             Ok(_) => Ok(()),
-            Err(failure) => {
-                Err(Failure::new(failure.reason, format!("{}; nothing was changed", failure.message)))
+            Err(error) => {
+                Err(CliError::new(error.reason, format!("{}; nothing was changed", error.message)))
             }
         }
     }
 
     /// Asks a node's agent to fetch and switch to these binaries, which are named `agent` or `engine`.
-    pub(crate) async fn go_over(
+    pub(crate) async fn run_agent_upgrade(
         &self,
         node: &NodeId,
-        programs: &[(&str, Download)],
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        let words = upgrade_arguments(programs, restart);
-        let words: Vec<&str> = words.iter().map(String::as_str).collect();
-        self.exec(node, &words, node, progress).await?;
-        if programs.iter().any(|(name, _)| *name == "agent")
-            && let Err(failure) = self.exec(node, &["install"], node, progress).await
+        binaries: &[(&str, DownloadSource)],
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let args = upgrade_arguments(binaries, restart);
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.exec(node, &args, node, progress).await?;
+        if binaries.iter().any(|(name, _)| *name == "agent")
+            && let Err(error) = self.exec(node, &["install"], node, progress).await
         {
             // This is not fatal: the agent keeps running under its previous systemd unit, with that unit's permissions.
-            progress.at(node.as_str(), &failure.message);
+            progress.set_status(node.as_str(), &error.message);
         }
         Ok(())
     }
 
     /// Waits until the server of a node that was down responds.
-    async fn serves(&self, target: &Target, limit: Duration) -> Result<(), Failure> {
-        match self.patience(limit).serving(std::slice::from_ref(target)).await.pop() {
+    async fn wait_for_server(&self, target: &ProbeTarget, timeout: Duration) -> Result<(), CliError> {
+        match self.health_waiter(timeout).wait_until_serving(std::slice::from_ref(target)).await.pop() {
             None => Ok(()),
-            Some((_, why)) => Err(Failure::new(Reason::NotHealthy, why)),
+            Some((_, cause)) => Err(CliError::new(Reason::NotHealthy, cause)),
         }
     }
 }
 
 /// Returns the arguments of `forest-agent` that upgrade a node to `binaries`.
-fn upgrade_arguments(programs: &[(&str, Download)], restart: Restart) -> Vec<String> {
-    let mut words = vec!["upgrade".to_owned()];
-    for (name, download) in programs {
-        words.extend([format!("--{name}"), download.url.to_string()]);
-        words.extend([format!("--{name}-sha256"), download.sha256.to_string()]);
+fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: RestartOptions) -> Vec<String> {
+    let mut args = vec!["upgrade".to_owned()];
+    for (name, download) in binaries {
+        args.extend([format!("--{name}"), download.url.to_string()]);
+        args.extend([format!("--{name}-sha256"), download.sha256.to_string()]);
     }
-    words.extend(["--wait".to_owned(), format!("{}s", restart.limit.as_secs())]);
-    words.extend(restart.downgrade.then(|| "--downgrade".to_owned()));
-    words
+    args.extend(["--wait".to_owned(), format!("{}s", restart.timeout.as_secs())]);
+    args.extend(restart.allow_downgrade.then(|| "--downgrade".to_owned()));
+    args
 }
 
 /// The state that determines the order of nodes when an upgrade is resumed.
 #[derive(Debug, Default)]
-struct Turns {
+struct UpgradeOrder {
     /// The node at which the previous run stopped.
-    stopped: Option<NodeId>,
+    interrupted_at: Option<NodeId>,
     /// Nodes whose servers are down, with the reasons.
-    away: Vec<(NodeId, String)>,
+    down_nodes: Vec<(NodeId, String)>,
 }
 
-impl Turns {
-    fn is_away(&self, node: &NodeId) -> bool {
-        self.away.iter().any(|(away, _)| away == node)
+impl UpgradeOrder {
+    fn is_down(&self, node: &NodeId) -> bool {
+        self.down_nodes.iter().any(|(down_nodes, _)| down_nodes == node)
     }
 
     /// Returns the nodes that must accept the new binaries before they are recorded, given the upgrade's `order`.
     ///
     /// A node that is down is skipped unless it is first, so that it cannot block the recovery of the nodes before it.
-    fn to_check<'a>(&self, order: impl Iterator<Item = &'a NodeId>) -> Vec<&'a NodeId> {
-        let required = order.enumerate().filter(|(position, node)| *position == 0 || !self.is_away(node));
+    fn nodes_to_check<'a>(&self, order: impl Iterator<Item = &'a NodeId>) -> Vec<&'a NodeId> {
+        let required = order.enumerate().filter(|(position, node)| *position == 0 || !self.is_down(node));
         required.map(|(_, node)| node).collect()
     }
 
     /// Sorts nodes into upgrade order. Nodes that are down come first, because they must be back before a working
     /// server is restarted. Next is the node at which the previous run stopped, which may be unhealthy. The rest keep
     /// their order.
-    fn order<'a, T>(&self, nodes: &'a [T], id: impl Fn(&T) -> &NodeId) -> Vec<&'a T> {
+    fn sort<'a, T>(&self, nodes: &'a [T], id: impl Fn(&T) -> &NodeId) -> Vec<&'a T> {
         let rank = |node: &&T| {
-            let is_stopped = self.stopped.as_ref() == Some(id(node));
-            (!self.is_away(id(node)), !is_stopped)
+            let was_interrupted = self.interrupted_at.as_ref() == Some(id(node));
+            (!self.is_down(id(node)), !was_interrupted)
         };
         let mut order: Vec<&T> = nodes.iter().collect();
         order.sort_by_key(rank);
@@ -180,12 +180,12 @@ mod tests {
     #[test]
     fn upgrade_order_starts_with_down_nodes_then_the_interrupted_node() {
         let ids: Vec<NodeId> = ["n-1", "n-2", "n-3", "n-4"].map(|id| id.parse().unwrap()).into();
-        let order = |stopped: Option<usize>, away: &[usize]| {
-            let turns = Turns {
-                stopped: stopped.map(|at| ids[at].clone()),
-                away: away.iter().map(|at| (ids[*at].clone(), "unreachable".to_owned())).collect(),
+        let order = |interrupted_at: Option<usize>, down_nodes: &[usize]| {
+            let upgrade_order = UpgradeOrder {
+                interrupted_at: interrupted_at.map(|index| ids[index].clone()),
+                down_nodes: down_nodes.iter().map(|index| (ids[*index].clone(), "unreachable".to_owned())).collect(),
             };
-            turns.order(&ids, |id| id).into_iter().map(ToString::to_string).collect::<Vec<_>>()
+            upgrade_order.sort(&ids, |id| id).into_iter().map(ToString::to_string).collect::<Vec<_>>()
         };
         assert_eq!(order(None, &[]), ["n-1", "n-2", "n-3", "n-4"]);
         assert_eq!(order(Some(1), &[]), ["n-2", "n-1", "n-3", "n-4"]);
@@ -196,8 +196,8 @@ mod tests {
     #[test]
     fn node_that_is_down_is_checked_only_if_it_is_first() {
         let ids: [NodeId; 3] = ["n-1", "n-2", "n-3"].map(|id| id.parse().unwrap());
-        assert_eq!(Turns::default().to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
-        let away = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();
-        assert_eq!(Turns { stopped: None, away }.to_check(ids.iter()), [&ids[0], &ids[2]]);
+        assert_eq!(UpgradeOrder::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
+        let down_nodes = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();
+        assert_eq!(UpgradeOrder { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()), [&ids[0], &ids[2]]);
     }
 }

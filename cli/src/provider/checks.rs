@@ -7,15 +7,15 @@ use forest_core::reason::Reason;
 use serde::Serialize;
 use serde_json::json;
 
-use crate::config::find;
+use crate::config::locate_config;
 use crate::environment::Environment;
-use crate::failure::Failure;
-use crate::ui::table::table;
-use crate::ui::{Done, counted};
+use crate::failure::CliError;
+use crate::ui::table::render_table;
+use crate::ui::{CommandOutput, pluralize};
 
 /// The area that `morpheus check` examines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Part {
+pub enum CheckArea {
     /// The configuration file
     Config,
     /// IPv6 connectivity, the provider's API and the API token
@@ -28,7 +28,7 @@ pub enum Part {
 
 /// Result of one check.
 #[derive(Debug, Serialize)]
-struct Item {
+struct SetupCheckResult {
     part: &'static str,
     name: &'static str,
     status: &'static str,
@@ -37,40 +37,40 @@ struct Item {
 }
 
 /// Collector of check results.
-pub(super) struct Checks<'a> {
-    items: Vec<Item>,
-    pub(super) named: Option<&'a Path>,
+pub(super) struct SetupChecks<'a> {
+    results: Vec<SetupCheckResult>,
+    pub(super) config_path: Option<&'a Path>,
     pub(super) env: &'a Environment,
 }
 
-impl<'a> Checks<'a> {
+impl<'a> SetupChecks<'a> {
     /// Creates an empty collector. `config_path` is the configuration file given on the command line.
-    pub(super) fn new(named: Option<&'a Path>, env: &'a Environment) -> Self {
-        Self { items: Vec::new(), named, env }
+    pub(super) fn new(config_path: Option<&'a Path>, env: &'a Environment) -> Self {
+        Self { results: Vec::new(), config_path, env }
     }
 
-    pub(super) fn note(&mut self, part: &'static str, name: &'static str, found: Result<String, Failure>) {
-        self.items.push(match found {
-            Ok(detail) => Item { part, name, status: "pass", detail, reason: None },
+    pub(super) fn record(&mut self, part: &'static str, name: &'static str, result: Result<String, CliError>) {
+        self.results.push(match result {
+            Ok(detail) => SetupCheckResult { part, name, status: "pass", detail, reason: None },
             Err(err) => {
-                Item { part, name, status: "fail", detail: err.message, reason: Some(err.reason.code()) }
+                SetupCheckResult { part, name, status: "fail", detail: err.message, reason: Some(err.reason.code()) }
             }
         });
     }
 
     pub(super) fn warn(&mut self, part: &'static str, name: &'static str, detail: String) {
-        self.items.push(Item { part, name, status: "warn", detail, reason: None });
+        self.results.push(SetupCheckResult { part, name, status: "warn", detail, reason: None });
     }
 
-    pub(super) fn path(&self) -> Result<PathBuf, Failure> {
-        find(self.named, self.env).file()
+    pub(super) fn find_config_file(&self) -> Result<PathBuf, CliError> {
+        locate_config(self.config_path, self.env).require_path()
     }
 
     /// Warns if other users can access the file, because it may contain secrets.
-    pub(super) fn private(&mut self, path: &Path) {
+    pub(super) fn check_file_permissions(&mut self, path: &Path) {
         use std::os::unix::fs::PermissionsExt as _;
-        let open = path.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o077 != 0);
-        if open {
+        let is_exposed = path.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o077 != 0);
+        if is_exposed {
             let path = path.display();
             self.warn(
                 "config",
@@ -80,28 +80,28 @@ impl<'a> Checks<'a> {
         }
     }
 
-    pub(super) fn done(self) -> Done {
-        let failed = self.items.iter().find(|item| item.status == "fail");
-        let warned = self.items.iter().any(|item| item.status == "warn");
-        let status = if failed.is_some() {
+    pub(super) fn into_output(self) -> CommandOutput {
+        let first_failure = self.results.iter().find(|result| result.status == "fail");
+        let has_warning = self.results.iter().any(|result| result.status == "warn");
+        let status = if first_failure.is_some() {
             "fail"
-        } else if warned {
+        } else if has_warning {
             "warn"
         } else {
             "pass"
         };
-        let problem = failed.map(|item| {
-            let count = self.items.iter().filter(|item| item.status == "fail").count();
-            let first = format!("{} {}", item.part, item.name);
-            Failure::new(
+        let problem = first_failure.map(|result| {
+            let count = self.results.iter().filter(|result| result.status == "fail").count();
+            let first_name = format!("{} {}", result.part, result.name);
+            CliError::new(
                 Reason::CheckFailed,
-                format!("{} failed, starting with: {first}", counted(count, "check")),
+                format!("{} failed, starting with: {first_name}", pluralize(count, "check")),
             )
         });
-        let rows = self.items.iter().map(|item| {
-            vec![item.part.to_owned(), item.name.to_owned(), item.status.to_owned(), item.detail.clone()]
+        let rows = self.results.iter().map(|result| {
+            vec![result.part.to_owned(), result.name.to_owned(), result.status.to_owned(), result.detail.clone()]
         });
-        let text = table(&["part", "check", "status", ""], rows);
-        Done::new(json!({"status": status, "checks": self.items}), text).with_problem(problem)
+        let text = render_table(&["part", "check", "status", ""], rows);
+        CommandOutput::new(json!({"status": status, "checks": self.results}), text).with_error(problem)
     }
 }

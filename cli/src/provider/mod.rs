@@ -15,54 +15,54 @@ use forest_core::registry::Registry;
 use forest_core::secret::Secret;
 use serde_json::Value;
 
-use crate::config::{self, Engine, find, registry};
+use crate::config::{self, EngineConfig, locate_config, registry};
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::forest::provider::Provider;
-use crate::forest::record::Plan;
-use crate::forest::report::Listed;
-use crate::store::Store;
-use crate::ui::{Done, Ui};
-use checks::{Checks, Part};
-use hetzner::accounts::{Account, Accounts};
-use hetzner::api::storage::Storage;
-use hetzner::api::{Access, Hetzner, access};
-use hetzner::site::Site;
-use hetzner::storage_box::{self, Wish};
-use local::Local;
-use ssh::Machines;
+use crate::forest::record::ForestRecord;
+use crate::forest::report::ForestListing;
+use crate::store::RegistryClient;
+use crate::ui::{CommandOutput, Ui};
+use checks::{SetupChecks, CheckArea};
+use hetzner::accounts::{ShareAccount, SubaccountManager};
+use hetzner::api::storage::StorageBoxClient;
+use hetzner::api::{ApiCredentials, HetznerClient, access};
+use hetzner::site::HetznerProvider;
+use hetzner::storage_box::{self, DesiredStorageBox};
+use local::LocalProvider;
+use ssh::SshProvider;
 
 /// The context in which a command runs.
-pub(crate) struct Context<'a> {
+pub(crate) struct CommandContext<'a> {
     /// Value of `--config`.
-    pub(crate) named: Option<&'a Path>,
+    pub(crate) config_path: Option<&'a Path>,
     pub(crate) env: &'a Environment,
     pub(crate) ui: &'a Ui,
 }
 
 /// A command that operates on an existing forest.
-pub(crate) trait OnForest {
+pub(crate) trait ForestCommand {
     async fn run<P: Provider>(
         &self,
         provider: &P,
         registry: Registry,
-        plan: Plan<P::Programs>,
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure>;
+        plan: ForestRecord<P::Binaries>,
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError>;
 
     /// Runs the command on an unmanaged forest, whose nodes registered themselves. By default this is unsupported.
-    async fn run_on_strangers(
+    async fn run_on_unmanaged(
         &self,
         _: &Registry,
         forest: &ForestId,
-        _: &Context<'_>,
-    ) -> Result<Done, Failure> {
-        Err(others(forest))
+        _: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError> {
+        Err(unmanaged_forest_error(forest))
     }
 }
 
 /// Location and credentials of a provisioned registry share.
-pub(crate) struct Shared {
+pub(crate) struct ProvisionedShare {
     /// Display name of the Storage Box.
     pub(crate) name: String,
     /// WebDAV URL of the registry.
@@ -72,140 +72,140 @@ pub(crate) struct Shared {
 }
 
 /// Directory of the forests on a Storage Box.
-const HOME: &str = "morpheus";
+const SHARE_HOME_DIR: &str = "morpheus";
 
 /// Provisions the share on the Storage Box `box_name`, or else on one that morpheus manages, and an account on it for
 /// this CLI host. `saved_password` is the account's password from an interrupted attempt. The password is passed to
 /// `save_password` before anything is created.
-pub(crate) async fn share(
+pub(crate) async fn provision_share(
     token: &Secret,
     location: &str,
-    named: Option<&str>,
-    kept: Option<Secret>,
-    cx: &Context<'_>,
-    keep: impl Fn(&Secret) -> Result<(), Failure>,
-) -> Result<Shared, Failure> {
-    let (timing, wish) = (access::timing(cx.env)?, Wish { named, location });
-    let currency = Hetzner::new(Access::find(cx.env, Some(token.clone()))?, timing)?.currency().await?;
-    let storage = Storage::new(Access::storage(cx.env, Some(token.clone()))?, timing)?;
-    let password = kept.filter(storage_box::is_random).unwrap_or_else(storage_box::new_password);
-    let found = storage_box::ready(&storage, &currency, wish, cx.ui, || keep(&password)).await?;
-    keep(&password)?;
-    let name = found.name.clone();
-    let Account { share, place, .. } =
-        Accounts::of(storage, found, HOME.to_owned()).laptop(&password).await?;
-    let url = place.url(place.file()).to_string();
-    Ok(Shared { name, url, username: share.username, password })
+    box_name: Option<&str>,
+    saved_password: Option<Secret>,
+    cx: &CommandContext<'_>,
+    save_password: impl Fn(&Secret) -> Result<(), CliError>,
+) -> Result<ProvisionedShare, CliError> {
+    let (timing, desired_box) = (access::timing_from_env(cx.env)?, DesiredStorageBox { existing_name: box_name, location });
+    let currency = HetznerClient::new(ApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?.currency().await?;
+    let storage = StorageBoxClient::new(ApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
+    let password = saved_password.filter(storage_box::is_generated_password).unwrap_or_else(storage_box::generate_password);
+    let ready_box = storage_box::ensure_storage_box(&storage, &currency, desired_box, cx.ui, || save_password(&password)).await?;
+    save_password(&password)?;
+    let name = ready_box.name.clone();
+    let ShareAccount { share, location: registry_location, .. } =
+        SubaccountManager::new(storage, ready_box, SHARE_HOME_DIR.to_owned()).ensure_cli_account(&password).await?;
+    let url = registry_location.url(registry_location.file()).to_string();
+    Ok(ProvisionedShare { name, url, username: share.username, password })
 }
 
 /// Checks the operator's setup for the configured provider.
-pub(crate) async fn check(part: Option<Part>, fix: bool, named: Option<&Path>, env: &Environment) -> Done {
-    let mut checks = Checks::new(named, env);
-    let wants = |one| part.is_none_or(|part| part == one);
-    let config = find(named, env).path.and_then(|path| config::Config::load(&path, env).ok());
+pub(crate) async fn check_setup(selected_area: Option<CheckArea>, fix: bool, config_path: Option<&Path>, env: &Environment) -> CommandOutput {
+    let mut checks = SetupChecks::new(config_path, env);
+    let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
+    let config = locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
     let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
-    if let Some(binary) = engine.and_then(|engine| engine.binary.as_deref()).filter(|_| wants(Part::Config)) {
+    if let Some(binary) = engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(CheckArea::Config)) {
         let supported = crate::forest::engines::require_supported_file(binary);
-        checks.note("config", "engine.binary", supported.map(|()| binary.display().to_string()));
+        checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
     }
     match config.and_then(|config| config.provider) {
-        Some(config::Provider::Ssh) => ssh::check::check(&mut checks, wants).await,
+        Some(config::ProviderKind::Ssh) => ssh::check::check_setup(&mut checks, is_selected).await,
         // Without a remote provider, report what planting in the cloud would require.
-        Some(config::Provider::Hetzner | config::Provider::Local) | None => {
-            hetzner::check::check(&mut checks, wants, fix).await;
+        Some(config::ProviderKind::Hetzner | config::ProviderKind::Local) | None => {
+            hetzner::check::check_setup(&mut checks, is_selected, fix).await;
         }
     }
-    checks.done()
+    checks.into_output()
 }
 
 /// Maximum wait for a newly created host name to propagate through DNS.
-const COMING: Duration = Duration::from_secs(300);
-const PAUSE: Duration = Duration::from_secs(1);
+const DNS_PROPAGATION_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Waits until the configured share responds.
 ///
 /// # Errors
 /// Returns the last error if the share is still unavailable after the timeout.
-pub(crate) async fn answers(cx: &Context<'_>) -> Result<(), Failure> {
-    let (site, begun) = (Site::open(cx.named, cx.env)?, Instant::now());
+pub(crate) async fn wait_for_share(cx: &CommandContext<'_>) -> Result<(), CliError> {
+    let (provider, started_at) = (HetznerProvider::open(cx.config_path, cx.env)?, Instant::now());
     let mut progress = cx.ui.progress();
     loop {
-        match site.has_directory() {
+        match provider.share_directory_exists() {
             Ok(_) => return Ok(()),
-            Err(err) if begun.elapsed() >= COMING => return Err(err),
-            Err(err) => progress.at("registry", &err.message),
+            Err(err) if started_at.elapsed() >= DNS_PROPAGATION_TIMEOUT => return Err(err),
+            Err(err) => progress.set_status("registry", &err.message),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the error for an operation on a forest that morpheus did not plant.
-pub(crate) fn others(forest: &ForestId) -> Failure {
+pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
     let message = format!("forest {forest} was not planted by morpheus, so morpheus cannot manage its nodes");
-    Failure::new(Reason::NotSupported, message)
+    CliError::new(Reason::NotSupported, message)
 }
 
 /// Runs a command on the forest `name`. The configured registry is consulted only if there is no local forest of that
 /// name.
 ///
 /// # Errors
-/// Returns the command's error, or a [`Failure`] that lists the known forests if none has that name.
-pub(crate) async fn on(name: &str, command: &impl OnForest, cx: &Context<'_>) -> Result<Done, Failure> {
-    let (mut known, id) = (Vec::new(), name.parse::<ForestId>().ok());
-    if let Some(local) = here(cx.env)? {
+/// Returns the command's error, or a [`CliError`] that lists the known forests if none has that name.
+pub(crate) async fn run_on_forest(name: &str, command: &impl ForestCommand, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+    let (mut known_names, id) = (Vec::new(), name.parse::<ForestId>().ok());
+    if let Some(local) = open_local_provider(cx.env)? {
         let registry = local.store.read()?;
-        if let Some(plan) = id.as_ref().and_then(|id| local::Plan::find(&registry, id)) {
+        if let Some(plan) = id.as_ref().and_then(|id| local::LocalForestPlan::find(&registry, id)) {
             return command.run(&local, registry, plan, cx).await;
         }
-        known.extend(registry.forest_names());
+        known_names.extend(registry.forest_names());
     }
-    if let Some(store) = configured(cx)? {
+    if let Some(store) = open_configured_registry(cx)? {
         let registry = store.read()?;
         if let Some(id) = id.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty()) {
             if let Some(plan) = ssh::find_plan(&registry, &id) {
-                return command.run(&Machines::open(cx.named, cx.env)?, registry, plan, cx).await;
+                return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await;
             }
-            return match hetzner::record::find(&registry, &id) {
-                Some(plan) => command.run(&Site::open(cx.named, cx.env)?, registry, plan, cx).await,
-                None => command.run_on_strangers(&registry, &id, cx).await,
+            return match hetzner::record::find_plan(&registry, &id) {
+                Some(plan) => command.run(&HetznerProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await,
+                None => command.run_on_unmanaged(&registry, &id, cx).await,
             };
         }
-        known.extend(registry.forest_names());
+        known_names.extend(registry.forest_names());
     }
-    Err(Failure::unknown(Reason::ForestUnknown, name, &known))
+    Err(CliError::not_found(Reason::ForestUnknown, name, &known_names))
 }
 
 /// A command that creates a forest.
-pub(crate) trait Anywhere {
+pub(crate) trait PlantCommand {
     /// Runs the command. `taken_names` holds the names of forests outside this provider's registry.
     async fn run<P: Provider>(
         &self,
         provider: &P,
-        taken: &[String],
-        cx: &Context<'_>,
-    ) -> Result<Done, Failure>;
+        taken_names: &[String],
+        cx: &CommandContext<'_>,
+    ) -> Result<CommandOutput, CliError>;
 }
 
 /// Runs a command that creates a forest at the provider `provider_kind`. `engine` is the default engine for a local
 /// forest.
 ///
 /// # Errors
-/// Returns the command's error, or a [`Failure`] if the provider is not configured.
-pub(crate) async fn at(
-    place: config::Provider,
-    engine: Engine,
-    command: &impl Anywhere,
-    cx: &Context<'_>,
-) -> Result<Done, Failure> {
-    match place {
-        config::Provider::Local => command.run(&Local::open(cx.env)?.with_engine(engine), &[], cx).await,
-        config::Provider::Hetzner => {
-            let site = Site::open(cx.named, cx.env)?;
-            site.api()?;
-            command.run(&site, &names_here(cx.env)?, cx).await
+/// Returns the command's error, or a [`CliError`] if the provider is not configured.
+pub(crate) async fn run_with_provider(
+    provider_kind: config::ProviderKind,
+    engine: EngineConfig,
+    command: &impl PlantCommand,
+    cx: &CommandContext<'_>,
+) -> Result<CommandOutput, CliError> {
+    match provider_kind {
+        config::ProviderKind::Local => command.run(&LocalProvider::open(cx.env)?.with_engine(engine), &[], cx).await,
+        config::ProviderKind::Hetzner => {
+            let provider = HetznerProvider::open(cx.config_path, cx.env)?;
+            provider.api()?;
+            command.run(&provider, &local_forest_names(cx.env)?, cx).await
         }
-        config::Provider::Ssh => {
-            command.run(&Machines::open(cx.named, cx.env)?, &names_here(cx.env)?, cx).await
+        config::ProviderKind::Ssh => {
+            command.run(&SshProvider::open(cx.config_path, cx.env)?, &local_forest_names(cx.env)?, cx).await
         }
     }
 }
@@ -214,12 +214,12 @@ pub(crate) async fn at(
 /// forests together with the error.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the local registry cannot be read, or if local forests are unsupported and the configured
+/// Returns a [`CliError`] if the local registry cannot be read, or if local forests are unsupported and the configured
 /// registry cannot be read.
-pub(crate) fn list(cx: &Context<'_>) -> Result<(Vec<Listed>, Option<Failure>), Failure> {
-    let local = here(cx.env)?;
+pub(crate) fn list_forests(cx: &CommandContext<'_>) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
+    let local = open_local_provider(cx.env)?;
     let mut forests = match &local {
-        Some(local) => listed_in(&local.store.read()?),
+        Some(local) => summarize_forests(&local.store.read()?),
         None => Vec::new(),
     };
     for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
@@ -227,62 +227,62 @@ pub(crate) fn list(cx: &Context<'_>) -> Result<(Vec<Listed>, Option<Failure>), F
             .forest_id
             .parse()
             .ok()
-            .map(|id| local.directories(&id).iter().filter(|node| local.runs(&id, node)).count());
+            .map(|id| local.nodes_with_directory(&id).iter().filter(|node| local.is_agent_running(&id, node)).count());
     }
-    match configured(cx).and_then(|store| store.map(|store| store.read()).transpose()) {
-        Ok(registry) => forests.extend(registry.iter().flat_map(listed_in)),
+    match open_configured_registry(cx).and_then(|store| store.map(|store| store.read()).transpose()) {
+        Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
         Err(failure) if local.is_none() => return Err(failure),
         Err(failure) => return Ok((forests, Some(failure))),
     }
     Ok((forests, None))
 }
 
-fn listed_in(registry: &Registry) -> Vec<Listed> {
+fn summarize_forests(registry: &Registry) -> Vec<ForestListing> {
     let ids = registry.forest_names().into_iter().filter_map(|name| name.parse().ok());
-    ids.map(|id| listed(registry, &id)).collect()
+    ids.map(|id| summarize_forest(registry, &id)).collect()
 }
 
-fn listed(registry: &Registry, id: &ForestId) -> Listed {
+fn summarize_forest(registry: &Registry, id: &ForestId) -> ForestListing {
     let record = registry.forest(id);
     let text =
         |key: &str| record.and_then(|record| record.get(key)).and_then(Value::as_str).map(str::to_owned);
-    Listed {
+    ForestListing {
         forest_id: id.to_string(),
         provider: text("provider"),
         location: text("location"),
         size: text("size"),
         status: text("status"),
         created_at: text("created_at"),
-        nodes: members(registry, id).map_or_else(|| registry.entries(id).len(), |nodes| nodes.len()),
+        nodes: forest_members(registry, id).map_or_else(|| registry.entries(id).len(), |nodes| nodes.len()),
         running: None,
     }
 }
 
 /// Returns the members of a forest, or `None` if morpheus did not plant it.
-pub(crate) fn members(registry: &Registry, id: &ForestId) -> Option<Vec<NodeId>> {
-    let here = local::Plan::find(registry, id).map(|plan| plan.members);
-    let there = || hetzner::record::find(registry, id).or_else(|| ssh::find_plan(registry, id));
-    here.or_else(|| there().map(|plan| plan.members))
+pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<NodeId>> {
+    let local_members = local::LocalForestPlan::find(registry, id).map(|plan| plan.members);
+    let remote_plan = || hetzner::record::find_plan(registry, id).or_else(|| ssh::find_plan(registry, id));
+    local_members.or_else(|| remote_plan().map(|plan| plan.members))
 }
 
 /// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
-pub(crate) fn only_one(env: &Environment) -> Option<String> {
+pub(crate) fn sole_local_forest(env: &Environment) -> Option<String> {
     // Opening the local provider creates an HTTP client, which needs the TLS provider.
     crate::install_tls();
-    let others = find(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
-    let mut names = names_here(env).ok()?;
-    (matches!(others, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
+    let configured_registry = locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
+    let mut names = local_forest_names(env).ok()?;
+    (matches!(configured_registry, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
 }
 
 /// Returns the names of the local forests.
-fn names_here(env: &Environment) -> Result<Vec<String>, Failure> {
-    let registry = here(env)?.map(|local| local.store.read()).transpose()?;
+fn local_forest_names(env: &Environment) -> Result<Vec<String>, CliError> {
+    let registry = open_local_provider(env)?.map(|local| local.store.read()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }
 
 /// Opens the local provider. Returns `None` if this host does not support local forests.
-fn here(env: &Environment) -> Result<Option<Local>, Failure> {
-    match Local::open(env) {
+fn open_local_provider(env: &Environment) -> Result<Option<LocalProvider>, CliError> {
+    match LocalProvider::open(env) {
         Ok(local) => Ok(Some(local)),
         Err(err) if err.reason == Reason::NotSupported => Ok(None),
         Err(err) => Err(err),
@@ -290,9 +290,9 @@ fn here(env: &Environment) -> Result<Option<Local>, Failure> {
 }
 
 /// Opens the configured registry. Returns `None` if only the local registry exists.
-fn configured(cx: &Context<'_>) -> Result<Option<Store>, Failure> {
-    let Some(path) = find(cx.named, cx.env).path else {
+fn open_configured_registry(cx: &CommandContext<'_>) -> Result<Option<RegistryClient>, CliError> {
+    let Some(path) = locate_config(cx.config_path, cx.env).path else {
         return Ok(None);
     };
-    registry::load(&path, cx.env)?.map(Store::configured).transpose()
+    registry::load(&path, cx.env)?.map(RegistryClient::open_configured).transpose()
 }

@@ -9,13 +9,13 @@ const GREEN: &str = "32";
 const YELLOW: &str = "33";
 
 /// Returns whether `stream` supports colour and the user has not disabled it (<https://no-color.org>).
-pub(crate) fn is_wanted(stream: &impl IsTerminal, env: &Environment) -> bool {
+pub(crate) fn is_enabled(stream: &impl IsTerminal, env: &Environment) -> bool {
     stream.is_terminal()
         && env.get("NO_COLOR").is_none()
         && env.get("TERM").is_some_and(|term| term != "dumb")
 }
 
-fn of(word: &str) -> Option<&'static str> {
+fn status_colour(word: &str) -> Option<&'static str> {
     match word {
         "pass" => Some(GREEN),
         "warn" => Some(YELLOW),
@@ -24,26 +24,26 @@ fn of(word: &str) -> Option<&'static str> {
     }
 }
 
-pub(crate) fn laid_on(text: &str, colour: &str) -> String {
+pub(crate) fn colourize(text: &str, colour: &str) -> String {
     format!("\u{1b}[{colour}m{text}\u{1b}[0m")
 }
 
 /// Returns `error:` in red.
-pub(crate) fn error() -> String {
-    laid_on("error:", "1;31")
+pub(crate) fn error_prefix() -> String {
+    colourize("error:", "1;31")
 }
 
 /// Colours each status word that fills a table cell or is the whole value after a name and a colon.
-pub(crate) fn painted(text: &str) -> String {
+pub(crate) fn colourize_statuses(text: &str) -> String {
     let lines = text.split('\n').map(|line| {
         let cells = line.split("  ").map(|cell| {
             let word = cell.trim();
-            let word = word.split_once(": ").map_or(word, |(_, behind)| behind);
-            match of(word) {
+            let word = word.split_once(": ").map_or(word, |(_, value)| value);
+            match status_colour(word) {
                 // Use the last match, because the name may be a status word too.
                 Some(colour) => {
-                    let at = cell.rfind(word).unwrap_or_default();
-                    format!("{}{}{}", &cell[..at], laid_on(word, colour), &cell[at + word.len()..])
+                    let start = cell.rfind(word).unwrap_or_default();
+                    format!("{}{}{}", &cell[..start], colourize(word, colour), &cell[start + word.len()..])
                 }
                 None => cell.to_owned(),
             }
@@ -61,10 +61,10 @@ mod tests {
     fn only_standalone_status_words_are_coloured() {
         let table =
             "grove: pass\nnode          status       reason\ngrove-node-1  unreachable  its peers pass all checks";
-        let painted = painted(table);
-        assert!(painted.starts_with("grove: \u{1b}[32mpass\u{1b}[0m\n"), "{painted:?}");
-        assert!(painted.contains("  \u{1b}[31munreachable\u{1b}[0m  "), "{painted:?}");
-        assert_eq!(painted.matches('\u{1b}').count(), 4, "{painted:?}");
-        assert_eq!(crate::plain::text(&painted), table);
+        let coloured = colourize_statuses(table);
+        assert!(coloured.starts_with("grove: \u{1b}[32mpass\u{1b}[0m\n"), "{coloured:?}");
+        assert!(coloured.contains("  \u{1b}[31munreachable\u{1b}[0m  "), "{coloured:?}");
+        assert_eq!(coloured.matches('\u{1b}').count(), 4, "{coloured:?}");
+        assert_eq!(crate::plain::text(&coloured), table);
     }
 }

@@ -9,124 +9,124 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::plain;
-use crate::shell::quoted;
+use crate::shell::quote;
 
 /// Maximum wait for a running registry update, because an aborted update would block the next writer.
-const CHANGE: Duration = Duration::from_secs(3);
-const LOOK: Duration = Duration::from_millis(20);
+const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Number of registry updates in progress.
-static CHANGES: AtomicUsize = AtomicUsize::new(0);
+static UPDATES_IN_PROGRESS: AtomicUsize = AtomicUsize::new(0);
 
 /// A resume hint: what an interruption leaves behind, and how to continue or undo it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Halfway {
+pub struct ResumeHint {
     /// A description of what keeps running without the command.
-    pub rest: String,
+    pub notice: String,
     /// The command that resumes the work.
-    pub next: String,
+    pub resume_command: String,
     /// The command that undoes the work, if there is one.
-    pub undo: Option<String>,
+    pub undo_command: Option<String>,
 }
 
-impl fmt::Display for Halfway {
+impl fmt::Display for ResumeHint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "interrupted: {}\nto resume: {}", self.rest, self.next)?;
-        self.undo.iter().try_for_each(|undo| write!(f, "\nto undo:   {undo}"))
+        write!(f, "interrupted: {}\nto resume: {}", self.notice, self.resume_command)?;
+        self.undo_command.iter().try_for_each(|undo| write!(f, "\nto undo:   {undo}"))
     }
 }
 
 /// The current effect of an interruption.
 #[derive(Debug, Clone, Default)]
-enum Means {
+enum InterruptEffect {
     /// Nothing would be left behind.
     #[default]
-    Nothing,
-    Left(Halfway),
+    NoHint,
+    Hint(ResumeHint),
     /// The command handles signals itself.
-    Heard,
+    HandledByCommand,
 }
 
 /// The interruption state that the command shares with the signal listener, and the command line of the process.
 #[derive(Debug, Clone, Default)]
-pub struct Interruption {
-    means: Arc<Mutex<Means>>,
-    words: Arc<[String]>,
+pub struct InterruptState {
+    effect: Arc<Mutex<InterruptEffect>>,
+    args: Arc<[String]>,
 }
 
-impl Interruption {
+impl InterruptState {
     /// Creates the state for a process with this command line.
-    pub fn new(words: Vec<String>) -> Self {
-        Self { means: Arc::default(), words: words.into() }
+    pub fn new(args: Vec<String>) -> Self {
+        Self { effect: Arc::default(), args: args.into() }
     }
 
     /// Sets the hint to print if the command is interrupted from now on.
-    pub fn leaves(&self, halfway: Halfway) {
-        self.set(Means::Left(halfway));
+    pub fn set_resume_hint(&self, hint: ResumeHint) {
+        self.set_effect(InterruptEffect::Hint(hint));
     }
 
     /// Records that the command handles signals itself from now on.
-    pub fn is_heard(&self) {
-        self.set(Means::Heard);
+    pub fn mark_handled_by_command(&self) {
+        self.set_effect(InterruptEffect::HandledByCommand);
     }
 
-    fn set(&self, means: Means) {
-        *self.means.lock().unwrap_or_else(PoisonError::into_inner) = means;
+    fn set_effect(&self, effect: InterruptEffect) {
+        *self.effect.lock().unwrap_or_else(PoisonError::into_inner) = effect;
     }
 
     /// Returns the text to print on interruption, which may be empty. Returns `None` if the command handles signals
     /// itself.
-    pub(crate) fn said(&self) -> Option<String> {
-        match &*self.means.lock().unwrap_or_else(PoisonError::into_inner) {
-            Means::Nothing => Some(String::new()),
-            Means::Left(halfway) => Some(halfway.to_string()),
-            Means::Heard => None,
+    pub(crate) fn message(&self) -> Option<String> {
+        match &*self.effect.lock().unwrap_or_else(PoisonError::into_inner) {
+            InterruptEffect::NoHint => Some(String::new()),
+            InterruptEffect::Hint(hint) => Some(hint.to_string()),
+            InterruptEffect::HandledByCommand => None,
         }
     }
 
     /// Returns this process's command line for the operator to run again. Each option in `extra_options` is appended
     /// with its value, unless it is already present.
-    pub fn again(&self, more: &[(&str, &str)]) -> String {
-        let mut words: Vec<String> = self.words.iter().skip(1).map(|word| typed(word)).collect();
-        let has = |option: &str| self.words.iter().any(|word| word.split('=').next() == Some(option));
-        for (option, value) in more.iter().filter(|(option, _)| !has(option)) {
-            words.extend([(*option).to_owned(), typed(value)]);
+    pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
+        let mut args: Vec<String> = self.args.iter().skip(1).map(|arg| quote_if_needed(arg)).collect();
+        let has_option = |option: &str| self.args.iter().any(|arg| arg.split('=').next() == Some(option));
+        for (option, value) in extra_options.iter().filter(|(option, _)| !has_option(option)) {
+            args.extend([(*option).to_owned(), quote_if_needed(value)]);
         }
-        format!("morpheus {}", words.join(" "))
+        format!("morpheus {}", args.join(" "))
     }
 }
 
 /// Formats an argument for a shell, quoting it only if necessary.
-fn typed(word: &str) -> String {
+fn quote_if_needed(arg: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
-    match !word.is_empty() && word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => plain::line(&quoted(word)),
+    match !arg.is_empty() && arg.chars().all(is_plain) {
+        true => arg.to_owned(),
+        false => plain::line(&quote(arg)),
     }
 }
 
 /// A guard that marks a registry update as in progress until it is dropped.
-pub(crate) struct Change(());
+pub(crate) struct RegistryUpdateGuard(());
 
-impl Change {
-    pub(crate) fn begin() -> Self {
-        CHANGES.fetch_add(1, Ordering::SeqCst);
+impl RegistryUpdateGuard {
+    pub(crate) fn new() -> Self {
+        UPDATES_IN_PROGRESS.fetch_add(1, Ordering::SeqCst);
         Self(())
     }
 }
 
-impl Drop for Change {
+impl Drop for RegistryUpdateGuard {
     fn drop(&mut self) {
-        CHANGES.fetch_sub(1, Ordering::SeqCst);
+        UPDATES_IN_PROGRESS.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
 /// Waits for running registry updates to finish. The wait is short, because an update may itself be blocked on the
 /// lease.
-pub(crate) async fn changes_end() {
-    let until = Instant::now() + CHANGE;
-    while CHANGES.load(Ordering::SeqCst) > 0 && Instant::now() < until {
-        tokio::time::sleep(LOOK).await;
+pub(crate) async fn wait_for_registry_updates() {
+    let deadline = Instant::now() + REGISTRY_UPDATE_TIMEOUT;
+    while UPDATES_IN_PROGRESS.load(Ordering::SeqCst) > 0 && Instant::now() < deadline {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -136,26 +136,26 @@ mod tests {
 
     #[test]
     fn resume_command_adds_the_generated_name_unless_one_was_given() {
-        let of = |words: &[&str]| Interruption::new(words.iter().map(|word| (*word).to_owned()).collect());
-        let plant = of(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
+        let state_for = |args: &[&str]| InterruptState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
+        let plant = state_for(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
         assert_eq!(
-            plant.again(&[("--name", "grove")]),
+            plant.resume_command(&[("--name", "grove")]),
             "morpheus plant local --engine-binary '/a b/nats' --name grove"
         );
-        for named in [&["m", "plant", "--name", "elm"][..], &["m", "plant", "--name=elm"]] {
-            assert_eq!(of(named).again(&[("--name", "grove")]), format!("morpheus {}", named[1..].join(" ")));
+        for args_with_name in [&["m", "plant", "--name", "elm"][..], &["m", "plant", "--name=elm"]] {
+            assert_eq!(state_for(args_with_name).resume_command(&[("--name", "grove")]), format!("morpheus {}", args_with_name[1..].join(" ")));
         }
     }
 
     #[test]
     fn resume_hint_is_returned_once_set_unless_the_command_handles_signals() {
-        let interruption = Interruption::default();
-        assert_eq!(interruption.said().as_deref(), Some(""));
-        let (rest, next) = ("grove keeps running".to_owned(), "morpheus a".to_owned());
-        interruption.clone().leaves(Halfway { rest, next, undo: Some("morpheus b".to_owned()) });
-        let said = interruption.said().unwrap();
-        assert_eq!(said, "interrupted: grove keeps running\nto resume: morpheus a\nto undo:   morpheus b");
-        interruption.is_heard();
-        assert_eq!(interruption.said(), None);
+        let state = InterruptState::default();
+        assert_eq!(state.message().as_deref(), Some(""));
+        let (notice, resume_command) = ("grove keeps running".to_owned(), "morpheus a".to_owned());
+        state.clone().set_resume_hint(ResumeHint { notice, resume_command, undo_command: Some("morpheus b".to_owned()) });
+        let message = state.message().unwrap();
+        assert_eq!(message, "interrupted: grove keeps running\nto resume: morpheus a\nto undo:   morpheus b");
+        state.mark_handled_by_command();
+        assert_eq!(state.message(), None);
     }
 }

@@ -17,63 +17,63 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{Form, Global};
+use crate::args::{OutputFormat, GlobalArgs};
 use crate::environment::Environment;
-use crate::failure::{Exit, Failure};
+use crate::failure::{ExitKind, CliError};
 use crate::plain;
 use forest_core::reason::Reason;
-use interrupt::{Halfway, Interruption};
-use progress::{Progress, Screen};
+use interrupt::{ResumeHint, InterruptState};
+use progress::{ProgressReporter, SharedSpinners};
 
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
-const CLEAR: &str = "\u{1b}[H\u{1b}[2J";
+const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 
 /// The output of a command.
 #[derive(Debug, Clone)]
-pub struct Done {
+pub struct CommandOutput {
     /// The result for `--json`. Null means that the output has already been streamed.
     pub json: Value,
     /// The result as text, which may be empty.
     pub text: String,
     /// An error that accompanies the result and determines the exit code. The JSON includes it only if its format has a
     /// field for it.
-    pub problem: Option<Failure>,
+    pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
     pub always_json: bool,
 }
 
-impl Done {
+impl CommandOutput {
     /// Creates a successful output.
     pub fn new(json: impl Into<Value>, text: impl Into<String>) -> Self {
-        Self { json: json.into(), text: text.into(), problem: None, always_json: false }
+        Self { json: json.into(), text: text.into(), error: None, always_json: false }
     }
 
-    pub fn with_problem(self, problem: Option<Failure>) -> Self {
-        Self { problem, ..self }
+    pub fn with_error(self, error: Option<CliError>) -> Self {
+        Self { error, ..self }
     }
 }
 
 /// The user interface: output format, prompts, progress and interruption handling.
 #[derive(Debug, Clone)]
 pub struct Ui {
-    form: Form,
-    yes: bool,
+    format: OutputFormat,
+    assume_yes: bool,
     quiet: bool,
     /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
-    terminal: bool,
+    stderr_is_terminal: bool,
     /// Whether full-screen drawing is allowed.
-    draws: bool,
-    colours: Colours,
-    spinners: Screen,
-    interruption: Interruption,
+    allows_full_screen: bool,
+    colours: ColourSupport,
+    spinners: SharedSpinners,
+    interrupt_state: InterruptState,
     /// The terminal settings at startup.
-    keyboard: Option<Termios>,
+    initial_termios: Option<Termios>,
 }
 
 /// Colour support of each output stream.
 #[derive(Debug, Clone, Copy)]
-struct Colours {
+struct ColourSupport {
     stdout: bool,
     stderr: bool,
 }
@@ -81,86 +81,86 @@ struct Colours {
 impl Ui {
     /// Configures the interface from the global options, the environment and the terminal. `args` is the full command
     /// line.
-    pub fn new(global: &Global, env: &Environment, words: impl IntoIterator<Item = OsString>) -> Self {
-        let words = words.into_iter().map(|word| word.to_string_lossy().into_owned());
-        let form = global.form();
+    pub fn new(global: &GlobalArgs, env: &Environment, args: impl IntoIterator<Item = OsString>) -> Self {
+        let args = args.into_iter().map(|arg| arg.to_string_lossy().into_owned());
+        let format = global.output_format();
         if global.verbose {
-            log::begin();
+            log::init();
         }
         Self {
-            form,
-            yes: global.yes,
+            format,
+            assume_yes: global.yes,
             quiet: global.quiet,
             verbose: global.verbose,
-            terminal: io::stderr().is_terminal(),
-            draws: !matches!(form, Form::Json | Form::Yaml)
+            stderr_is_terminal: io::stderr().is_terminal(),
+            allows_full_screen: !matches!(format, OutputFormat::Json | OutputFormat::Yaml)
                 && env.get("TERM").is_some_and(|term| term != "dumb"),
-            colours: Colours {
-                stdout: colour::is_wanted(&io::stdout(), env),
-                stderr: colour::is_wanted(&io::stderr(), env),
+            colours: ColourSupport {
+                stdout: colour::is_enabled(&io::stdout(), env),
+                stderr: colour::is_enabled(&io::stderr(), env),
             },
-            spinners: Screen::default(),
-            interruption: Interruption::new(words.collect()),
-            keyboard: tcgetattr(io::stdin()).ok(),
+            spinners: SharedSpinners::default(),
+            interrupt_state: InterruptState::new(args.collect()),
+            initial_termios: tcgetattr(io::stdin()).ok(),
         }
     }
 
     /// Returns a UI that never asks a question, even if the tests run at a terminal.
     #[cfg(test)]
     pub(crate) fn non_interactive() -> Self {
-        Self::new(&Global { json: true, ..Global::default() }, &Environment::default(), [])
+        Self::new(&GlobalArgs { json: true, ..GlobalArgs::default() }, &Environment::default(), [])
     }
 
     /// Returns whether the output is machine-readable (JSON or YAML).
-    pub fn json(&self) -> bool {
-        matches!(self.form, Form::Json | Form::Yaml)
+    pub fn is_machine_readable(&self) -> bool {
+        matches!(self.format, OutputFormat::Json | OutputFormat::Yaml)
     }
 
     /// Returns whether wide output was requested.
-    pub fn wide(&self) -> bool {
-        self.form == Form::Wide
+    pub fn is_wide(&self) -> bool {
+        self.format == OutputFormat::Wide
     }
 
     /// Serializes a value as YAML if that was requested, and otherwise as indented JSON.
-    fn data(&self, value: &Value) -> String {
-        match self.form {
-            Form::Yaml => plain::text(&yaml::text(value)).into_owned(),
+    fn serialize(&self, value: &Value) -> String {
+        match self.format {
+            OutputFormat::Yaml => plain::text(&yaml::to_yaml(value)).into_owned(),
             _ => plain::json(&format!("{value:#}")).into_owned(),
         }
     }
 
     /// Serializes one item of a stream, as a YAML document or as a line of JSON.
-    fn piece(&self, value: &Value) -> String {
-        match self.form {
-            Form::Yaml => format!("---\n{}", self.data(value)),
+    fn serialize_stream_item(&self, value: &Value) -> String {
+        match self.format {
+            OutputFormat::Yaml => format!("---\n{}", self.serialize(value)),
             _ => plain::json(&value.to_string()).into_owned(),
         }
     }
 
     /// Returns a progress reporter. It shows spinners on a terminal, lines elsewhere, and nothing with `--quiet` or
     /// machine-readable output.
-    pub fn progress(&self) -> Progress {
-        let screen = (self.terminal && !self.verbose).then(|| self.spinners.clone());
-        Progress::new(screen, self.json() || self.quiet, self.interruption.clone())
+    pub fn progress(&self) -> ProgressReporter {
+        let spinners = (self.stderr_is_terminal && !self.verbose).then(|| self.spinners.clone());
+        ProgressReporter::new(spinners, self.is_machine_readable() || self.quiet, self.interrupt_state.clone())
     }
 
     /// Returns the resume hint for an interrupted upgrade.
-    pub(crate) fn upgrade_leaves(&self) -> Halfway {
-        Halfway {
-            rest: "all nodes keep running, each with either the new or the previous binaries".to_owned(),
-            next: self.interruption.again(&[]),
-            undo: None,
+    pub(crate) fn upgrade_resume_hint(&self) -> ResumeHint {
+        ResumeHint {
+            notice: "all nodes keep running, each with either the new or the previous binaries".to_owned(),
+            resume_command: self.interrupt_state.resume_command(&[]),
+            undo_command: None,
         }
     }
 
     /// Lets the command handle Ctrl-C and SIGTERM itself. The returned future completes on the first of these signals.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the signal handlers cannot be installed.
-    pub fn hears_interruptions(&self) -> Result<impl Future<Output = ()> + use<>, Failure> {
-        let mut interrupts = signal(SignalKind::interrupt()).map_err(Failure::no_runtime)?;
-        let mut terminations = signal(SignalKind::terminate()).map_err(Failure::no_runtime)?;
-        self.interruption.is_heard();
+    /// Returns a [`CliError`] if the signal handlers cannot be installed.
+    pub fn interrupt_signal(&self) -> Result<impl Future<Output = ()> + use<>, CliError> {
+        let mut interrupts = signal(SignalKind::interrupt()).map_err(CliError::runtime_setup)?;
+        let mut terminations = signal(SignalKind::terminate()).map_err(CliError::runtime_setup)?;
+        self.interrupt_state.mark_handled_by_command();
         Ok(async move {
             tokio::select! {
                 _ = interrupts.recv() => {}
@@ -173,184 +173,184 @@ impl Ui {
     /// the output is machine-readable.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the terminal cannot be initialized.
-    pub(crate) fn screen(&self) -> Result<Option<(screen::Screen, screen::Keys)>, Failure> {
-        if self.draws { screen::Screen::open() } else { Ok(None) }
+    /// Returns a [`CliError`] if the terminal cannot be initialized.
+    pub(crate) fn open_full_screen(&self) -> Result<Option<(screen::FullScreen, screen::KeyStream)>, CliError> {
+        if self.allows_full_screen { screen::FullScreen::open() } else { Ok(None) }
     }
 
     /// Prints the resume hint of an interrupted command, and returns a guard that suppresses spinners until it is
     /// dropped. Returns `None` if the command handles signals itself.
-    pub fn interrupted(&self) -> Option<impl Drop + use<'_>> {
-        let said = self.interruption.said()?;
-        let quiet = self.spinners.quiet();
-        self.show_typing();
-        if self.json() {
-            let message = if said.is_empty() { "interrupted" } else { &said };
-            let error = json!({"error": Failure::new(Reason::Interrupted, message).json()});
+    pub fn report_interruption(&self) -> Option<impl Drop + use<'_>> {
+        let hint = self.interrupt_state.message()?;
+        let spinner_guard = self.spinners.clear_and_lock();
+        self.restore_echo();
+        if self.is_machine_readable() {
+            let message = if hint.is_empty() { "interrupted" } else { &hint };
+            let error = json!({"error": CliError::new(Reason::Interrupted, message).to_json()});
             // The process is about to exit, so a write error is ignored.
-            let _ = print(&self.data(&error));
-        } else if self.terminal || !said.is_empty() {
+            let _ = print_stdout(&self.serialize(&error));
+        } else if self.stderr_is_terminal || !hint.is_empty() {
             // Start a new line after the `^C` that the terminal echoed.
-            note(if self.terminal { "\n" } else { "" }, "");
-            note(&said, if said.is_empty() { "" } else { "\n" });
+            print_stderr(if self.stderr_is_terminal { "\n" } else { "" }, "");
+            print_stderr(&hint, if hint.is_empty() { "" } else { "\n" });
         }
-        Some(quiet)
+        Some(spinner_guard)
     }
 
     /// Restores terminal echo, which is still off if the interruption came during a prompt for a secret.
-    fn show_typing(&self) {
-        let shows = |keyboard: &Termios| keyboard.local_modes.contains(LocalModes::ECHO);
-        let found = self.keyboard.as_ref().filter(|found| shows(found));
-        if let (Some(found), Ok(now)) = (found, tcgetattr(io::stdin()))
-            && !shows(&now)
+    fn restore_echo(&self) {
+        let has_echo = |termios: &Termios| termios.local_modes.contains(LocalModes::ECHO);
+        let initial = self.initial_termios.as_ref().filter(|initial| has_echo(initial));
+        if let (Some(initial), Ok(current)) = (initial, tcgetattr(io::stdin()))
+            && !has_echo(&current)
         {
             // A failure to restore the terminal is left to the shell.
-            let _ = tcsetattr(io::stdin(), OptionalActions::Now, found);
+            let _ = tcsetattr(io::stdin(), OptionalActions::Now, initial);
         }
     }
 
     /// Asks the operator to confirm by typing `expected`, unless `--yes` was given.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the session is not interactive or the answer does not match.
-    pub fn confirm(&self, what: &str, word: &str) -> Result<(), Failure> {
-        if self.yes {
+    /// Returns a [`CliError`] if the session is not interactive or the answer does not match.
+    pub fn confirm(&self, prompt: &str, expected: &str) -> Result<(), CliError> {
+        if self.assume_yes {
             return Ok(());
         }
-        if self.json() || !self.terminal || !io::stdin().is_terminal() {
-            let message = format!("{what}; cannot ask for confirmation without a terminal: rerun the command with --yes");
-            return Err(Failure::new(Reason::ConfirmationNeeded, message));
+        if self.is_machine_readable() || !self.stderr_is_terminal || !io::stdin().is_terminal() {
+            let message = format!("{prompt}; cannot ask for confirmation without a terminal: rerun the command with --yes");
+            return Err(CliError::new(Reason::ConfirmationNeeded, message));
         }
-        note(&format!("{what}\ntype {word} to confirm: "), "");
+        print_stderr(&format!("{prompt}\ntype {expected} to confirm: "), "");
         let mut answer = String::new();
-        let read = io::stdin().read_line(&mut answer);
-        if read.is_ok() && answer.trim() == word {
+        let read_result = io::stdin().read_line(&mut answer);
+        if read_result.is_ok() && answer.trim() == expected {
             return Ok(());
         }
-        Err(Failure::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed"))
+        Err(CliError::new(Reason::ConfirmationNeeded, "not confirmed: nothing was changed"))
     }
 
     /// Returns whether prompts are allowed: the session is interactive and `--yes` was not given.
-    pub fn may_ask(&self) -> bool {
-        !self.yes && !self.json() && self.terminal && io::stdin().is_terminal()
+    pub fn can_prompt(&self) -> bool {
+        !self.assume_yes && !self.is_machine_readable() && self.stderr_is_terminal && io::stdin().is_terminal()
     }
 
     /// Asks a yes/no question. Returns `false` without asking if the session is not interactive or `--yes` was given.
-    pub fn ask(&self, question: &str) -> bool {
-        if !self.may_ask() {
+    pub fn ask_yes_no(&self, question: &str) -> bool {
+        if !self.can_prompt() {
             return false;
         }
-        note(&format!("{question} [y/N] "), "");
+        print_stderr(&format!("{question} [y/N] "), "");
         let mut answer = String::new();
-        let read = io::stdin().read_line(&mut answer);
-        read.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
+        let read_result = io::stdin().read_line(&mut answer);
+        read_result.is_ok() && matches!(answer.trim(), "y" | "Y" | "yes")
     }
 
     /// Asks a yes/no question, and treats `--yes` as consent.
-    pub fn agrees(&self, question: &str) -> bool {
-        self.yes || self.ask(question)
+    pub fn ask_unless_assume_yes(&self, question: &str) -> bool {
+        self.assume_yes || self.ask_yes_no(question)
     }
 
     /// Prints an informational message to stderr, unless the output is quiet or machine-readable.
-    pub fn tell(&self, what: &str) {
-        if !self.json() && !self.quiet {
-            note(what, "\n");
+    pub fn print_info(&self, message: &str) {
+        if !self.is_machine_readable() && !self.quiet {
+            print_stderr(message, "\n");
         }
     }
 
     /// Prints one line of a stream, such as a log. Returns `false` if the reader has closed the pipe.
-    pub fn stream(&self, json: &Value, text: &str) -> Result<bool, Failure> {
-        match self.json() {
-            true => print(&self.piece(json)),
-            false => print(&plain::text(text)),
+    pub fn print_stream_item(&self, json: &Value, text: &str) -> Result<bool, CliError> {
+        match self.is_machine_readable() {
+            true => print_stdout(&self.serialize_stream_item(json)),
+            false => print_stdout(&plain::text(text)),
         }
     }
 
     /// Prints a result in place of the previous one, or below it if stdout is not a terminal. Returns `false` if the
     /// reader has closed the pipe.
-    pub fn replaces(&self, done: &Done) -> Result<bool, Failure> {
-        if self.json() {
-            return print(&self.piece(&done.json));
+    pub fn redraw_result(&self, output: &CommandOutput) -> Result<bool, CliError> {
+        if self.is_machine_readable() {
+            return print_stdout(&self.serialize_stream_item(&output.json));
         }
-        let text = plain::text(&done.text);
-        let text = if self.colours.stdout { colour::painted(&text) } else { text.into_owned() };
-        let problem = done.problem.as_ref().map(|problem| format!("\n{}", plain::text(&problem.message)));
-        let clear = if io::stdout().is_terminal() { CLEAR } else { "" };
-        print(&format!("{clear}{text}{}", problem.unwrap_or_default()))
+        let text = plain::text(&output.text);
+        let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text.into_owned() };
+        let error = output.error.as_ref().map(|error| format!("\n{}", plain::text(&error.message)));
+        let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
+        print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
     }
 
     /// Prints a result and returns the exit code. A write error is a failure, even if the command succeeded.
-    pub fn done(&self, done: &Done) -> ExitCode {
-        let printed = if done.json.is_null() {
+    pub fn print_result(&self, output: &CommandOutput) -> ExitCode {
+        let write_result = if output.json.is_null() {
             // The output has already been streamed.
             Ok(true)
-        } else if self.json() || done.always_json {
-            print(&self.data(&done.json))
+        } else if self.is_machine_readable() || output.always_json {
+            print_stdout(&self.serialize(&output.json))
         } else {
-            let text = plain::text(&done.text);
-            let printed = match (text.is_empty(), self.colours.stdout) {
+            let text = plain::text(&output.text);
+            let write_result = match (text.is_empty(), self.colours.stdout) {
                 (true, _) => Ok(true),
-                (false, true) => print(&colour::painted(&text)),
-                (false, false) => print(&text),
+                (false, true) => print_stdout(&colour::colourize_statuses(&text)),
+                (false, false) => print_stdout(&text),
             };
-            done.problem.iter().for_each(|problem| self.complain(problem));
-            printed
+            output.error.iter().for_each(|error| self.print_error(error));
+            write_result
         };
-        if let Err(unwritten) = printed {
-            self.complain(&unwritten);
-            return ExitCode::from(unwritten.exit() as u8);
+        if let Err(write_error) = write_result {
+            self.print_error(&write_error);
+            return ExitCode::from(write_error.exit_kind() as u8);
         }
-        let exit = done.problem.as_ref().map_or(Exit::Done, Failure::exit);
+        let exit = output.error.as_ref().map_or(ExitKind::Success, CliError::exit_kind);
         ExitCode::from(exit as u8)
     }
 
     /// Prints an error and returns its exit code.
-    pub fn failed(&self, failure: &Failure) -> ExitCode {
-        let error = json!({"error": failure.json()});
-        if !self.json() || print(&self.data(&error)).is_err() {
-            self.complain(failure);
+    pub fn report_failure(&self, failure: &CliError) -> ExitCode {
+        let error = json!({"error": failure.to_json()});
+        if !self.is_machine_readable() || print_stdout(&self.serialize(&error)).is_err() {
+            self.print_error(failure);
         }
-        ExitCode::from(failure.exit() as u8)
+        ExitCode::from(failure.exit_kind() as u8)
     }
 
-    fn complain(&self, failure: &Failure) {
-        let head = if self.colours.stderr { colour::error() } else { "error:".to_owned() };
-        let mut err = io::stderr().lock();
+    fn print_error(&self, failure: &CliError) {
+        let prefix = if self.colours.stderr { colour::error_prefix() } else { "error:".to_owned() };
+        let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(err, "{head} {}", plain::text(&failure.message));
+        let _ = writeln!(stderr, "{prefix} {}", plain::text(&failure.message));
     }
 }
 
 /// Formats a count with its noun, such as `1 node` or `2 nodes`.
-pub(crate) fn counted(count: usize, what: &str) -> String {
-    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
+pub(crate) fn pluralize(count: usize, noun: &str) -> String {
+    if count == 1 { format!("1 {noun}") } else { format!("{count} {noun}s") }
 }
 
 /// Formats a list of nodes, such as `the node a` or `3 nodes (a, b, c)`.
-pub(crate) fn by_name<T: ToString>(nodes: &[T]) -> String {
+pub(crate) fn format_node_list<T: ToString>(nodes: &[T]) -> String {
     let names: Vec<String> = nodes.iter().map(ToString::to_string).collect();
     match names.as_slice() {
         [name] => format!("the node {name}"),
-        _ => format!("{} ({})", counted(names.len(), "node"), names.join(", ")),
+        _ => format!("{} ({})", pluralize(names.len(), "node"), names.join(", ")),
     }
 }
 
 /// Prints a line to stdout. Returns `false` if the reader has closed the pipe, which is not an error.
 ///
 /// # Errors
-/// Returns a [`Failure`] for any other write error, such as a full disk.
-pub(crate) fn print(text: &str) -> Result<bool, Failure> {
-    let mut out = io::stdout().lock();
-    match writeln!(out, "{text}").and_then(|()| out.flush()) {
+/// Returns a [`CliError`] for any other write error, such as a full disk.
+pub(crate) fn print_stdout(text: &str) -> Result<bool, CliError> {
+    let mut stdout = io::stdout().lock();
+    match writeln!(stdout, "{text}").and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
         Err(err) if err.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(err) => Err(Failure::new(Reason::LocalState, format!("failed to write to standard output: {err}"))),
+        Err(err) => Err(CliError::new(Reason::LocalState, format!("failed to write to standard output: {err}"))),
     }
 }
 
 /// Prints sanitized text to stderr. Write errors are ignored, because they cannot be reported anywhere.
-pub(crate) fn note(text: &str, end: &str) {
-    let mut err = io::stderr().lock();
-    let _ = write!(err, "{}{end}", plain::text(text));
-    let _ = err.flush();
+pub(crate) fn print_stderr(text: &str, terminator: &str) {
+    let mut stderr = io::stderr().lock();
+    let _ = write!(stderr, "{}{terminator}", plain::text(text));
+    let _ = stderr.flush();
 }

@@ -8,148 +8,148 @@ use forest_core::size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
 use crate::plain;
-use crate::ui::interrupt::{Halfway, Interruption};
-use crate::ui::note;
+use crate::ui::interrupt::{ResumeHint, InterruptState};
+use crate::ui::print_stderr;
 
 /// The label of the line that counts the ready nodes.
-const ALL: &str = "nodes";
+const SUMMARY_LABEL: &str = "nodes";
 
 /// A progress reporter with one line per node.
-pub struct Progress {
-    kind: Kind,
-    said: BTreeMap<String, String>,
-    interruption: Interruption,
+pub struct ProgressReporter {
+    mode: ProgressMode,
+    last_messages: BTreeMap<String, String>,
+    interrupt_state: InterruptState,
 }
 
-enum Kind {
+enum ProgressMode {
     Silent,
     Lines,
-    Spinners(Screen),
+    Spinners(SharedSpinners),
 }
 
 /// The spinners on a terminal. They are shared with the signal listener, which clears them on an interruption.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Screen(Arc<Mutex<Bars>>);
+pub(crate) struct SharedSpinners(Arc<Mutex<ProgressBars>>);
 
 #[derive(Debug, Default)]
-pub(crate) struct Bars {
-    all: MultiProgress,
-    lines: BTreeMap<String, ProgressBar>,
+pub(crate) struct ProgressBars {
+    multi_progress: MultiProgress,
+    bars: BTreeMap<String, ProgressBar>,
 }
 
-impl Progress {
+impl ProgressReporter {
     /// Returns a reporter that prints nothing.
     pub fn silent() -> Self {
-        Self::of(Kind::Silent, Interruption::default())
+        Self::with_mode(ProgressMode::Silent, InterruptState::default())
     }
 
-    pub(crate) fn new(screen: Option<Screen>, is_silent: bool, interruption: Interruption) -> Self {
-        let kind = match (is_silent, screen) {
-            (true, _) => Kind::Silent,
-            (false, Some(screen)) => Kind::Spinners(screen),
-            (false, None) => Kind::Lines,
+    pub(crate) fn new(spinners: Option<SharedSpinners>, is_silent: bool, interruption: InterruptState) -> Self {
+        let kind = match (is_silent, spinners) {
+            (true, _) => ProgressMode::Silent,
+            (false, Some(spinners)) => ProgressMode::Spinners(spinners),
+            (false, None) => ProgressMode::Lines,
         };
-        Self::of(kind, interruption)
+        Self::with_mode(kind, interruption)
     }
 
-    fn of(kind: Kind, interruption: Interruption) -> Self {
-        Self { kind, said: BTreeMap::new(), interruption }
+    fn with_mode(mode: ProgressMode, interrupt_state: InterruptState) -> Self {
+        Self { mode, last_messages: BTreeMap::new(), interrupt_state }
     }
 
     /// Sets the resume hint to print if the command is interrupted from now on.
-    pub fn leaves(&self, halfway: Halfway) {
-        self.interruption.leaves(halfway);
+    pub fn set_resume_hint(&self, hint: ResumeHint) {
+        self.interrupt_state.set_resume_hint(hint);
     }
 
     /// Sets the resume hint and returns the reporter, for use at construction.
-    pub fn leaving(self, halfway: Halfway) -> Self {
-        self.leaves(halfway);
+    pub fn with_resume_hint(self, hint: ResumeHint) -> Self {
+        self.set_resume_hint(hint);
         self
     }
 
-    /// Returns the command line that resumes the work. See [`Interruption::again`].
-    pub fn again(&self, more: &[(&str, &str)]) -> String {
-        self.interruption.again(more)
+    /// Returns the command line that resumes the work. See [`Interruption::resume_command`].
+    pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
+        self.interrupt_state.resume_command(extra_options)
     }
 
     /// Shows the current activity of `node`. An unchanged message is not repeated.
-    pub fn at(&mut self, node: &str, what: &str) {
-        let what = &plain::line(what);
-        if self.said.get(node).is_some_and(|said| said == what) {
+    pub fn set_status(&mut self, node: &str, message: &str) {
+        let message = &plain::line(message);
+        if self.last_messages.get(node).is_some_and(|previous| previous == message) {
             return;
         }
-        self.said.insert(node.to_owned(), what.to_owned());
-        match &self.kind {
-            Kind::Silent => {}
-            Kind::Lines => note(&format!("{node}  {what}"), "\n"),
-            Kind::Spinners(screen) => {
-                screen.lock().line(node, SPINNER).set_message(plain::text(what).into_owned());
+        self.last_messages.insert(node.to_owned(), message.to_owned());
+        match &self.mode {
+            ProgressMode::Silent => {}
+            ProgressMode::Lines => print_stderr(&format!("{node}  {message}"), "\n"),
+            ProgressMode::Spinners(spinners) => {
+                spinners.lock().get_or_create(node, SPINNER_TEMPLATE).set_message(plain::text(message).into_owned());
             }
         }
     }
 
     /// Shows how many nodes are ready, while some but not all of them are.
-    pub fn count(&mut self, ready: usize, all: usize) {
-        if (1..all).contains(&ready) {
-            return self.at(ALL, &format!("{ready} of {all} are ready"));
+    pub fn set_ready_count(&mut self, ready: usize, total: usize) {
+        if (1..total).contains(&ready) {
+            return self.set_status(SUMMARY_LABEL, &format!("{ready} of {total} are ready"));
         }
-        if let Kind::Spinners(screen) = &self.kind {
-            screen.lock().drop_line(ALL);
-            self.said.remove(ALL);
+        if let ProgressMode::Spinners(spinners) = &self.mode {
+            spinners.lock().remove(SUMMARY_LABEL);
+            self.last_messages.remove(SUMMARY_LABEL);
         }
     }
 
     /// Shows the progress of a transfer, in bytes. A `total` of 0 means that the size is unknown.
-    pub fn part(&mut self, what: &str, done: u64, total: u64) {
-        match &self.kind {
-            Kind::Silent => {}
-            Kind::Lines => {
+    pub fn set_transfer_progress(&mut self, label: &str, transferred: u64, total: u64) {
+        match &self.mode {
+            ProgressMode::Silent => {}
+            ProgressMode::Lines => {
                 // Without a progress bar, one line per 20 % is enough.
-                let fifths = (done * 5).checked_div(total).unwrap_or_default() * 20;
-                self.at(what, &format!("{fifths} % of {}", size::human(total.max(done))));
+                let percent = (transferred * 5).checked_div(total).unwrap_or_default() * 20;
+                self.set_status(label, &format!("{percent} % of {}", size::format_bytes(total.max(transferred))));
             }
-            Kind::Spinners(screen) => {
-                let mut bars = screen.lock();
-                let bar = bars.line(what, BYTES);
-                bar.set_length(total.max(done));
-                bar.set_position(done);
+            ProgressMode::Spinners(spinners) => {
+                let mut bars = spinners.lock();
+                let bar = bars.get_or_create(label, TRANSFER_TEMPLATE);
+                bar.set_length(total.max(transferred));
+                bar.set_position(transferred);
             }
         }
     }
 
     /// Shows the final result for `node`. On a terminal, a permanent line replaces the spinner.
-    pub fn end(&mut self, node: &str, what: &str) {
-        let Kind::Spinners(screen) = &self.kind else {
-            return self.at(node, what);
+    pub fn finish(&mut self, node: &str, message: &str) {
+        let ProgressMode::Spinners(spinners) = &self.mode else {
+            return self.set_status(node, message);
         };
-        let mut bars = screen.lock();
-        bars.drop_line(node);
-        bars.all.suspend(|| note(&format!("{node}  {}", plain::line(what)), "\n"));
+        let mut bars = spinners.lock();
+        bars.remove(node);
+        bars.multi_progress.suspend(|| print_stderr(&format!("{node}  {}", plain::line(message)), "\n"));
     }
 }
 
-impl Screen {
-    fn lock(&self) -> MutexGuard<'_, Bars> {
+impl SharedSpinners {
+    fn lock(&self) -> MutexGuard<'_, ProgressBars> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Clears all spinners. No new one can start until the guard is dropped.
-    pub(crate) fn quiet(&self) -> MutexGuard<'_, Bars> {
+    pub(crate) fn clear_and_lock(&self) -> MutexGuard<'_, ProgressBars> {
         let mut bars = self.lock();
-        let names: Vec<String> = bars.lines.keys().cloned().collect();
-        names.iter().for_each(|name| bars.drop_line(name));
+        let names: Vec<String> = bars.bars.keys().cloned().collect();
+        names.iter().for_each(|name| bars.remove(name));
         // If the terminal is closed, there is nothing to clear.
-        let _ = bars.all.clear();
+        let _ = bars.multi_progress.clear();
         bars
     }
 }
 
-impl Bars {
+impl ProgressBars {
     /// Returns the progress bar for `name`, creating it with this style if needed.
-    fn line(&mut self, name: &str, style: &str) -> &ProgressBar {
-        let Self { all, lines } = self;
-        lines.entry(name.to_owned()).or_insert_with(|| {
-            let bar = all.add(ProgressBar::new(0).with_prefix(name.to_owned()));
+    fn get_or_create(&mut self, name: &str, style: &str) -> &ProgressBar {
+        let Self { multi_progress, bars } = self;
+        bars.entry(name.to_owned()).or_insert_with(|| {
+            let bar = multi_progress.add(ProgressBar::new(0).with_prefix(name.to_owned()));
             if let Ok(style) = ProgressStyle::with_template(style) {
                 bar.set_style(style);
             }
@@ -159,13 +159,13 @@ impl Bars {
         })
     }
 
-    fn drop_line(&mut self, name: &str) {
-        if let Some(bar) = self.lines.remove(name) {
+    fn remove(&mut self, name: &str) {
+        if let Some(bar) = self.bars.remove(name) {
             bar.finish_and_clear();
-            self.all.remove(&bar);
+            self.multi_progress.remove(&bar);
         }
     }
 }
 
-const SPINNER: &str = "{spinner:.green} {prefix}  {wide_msg} {elapsed:>4.dim}";
-const BYTES: &str = "{prefix}  {bar:30.green} {bytes} of {total_bytes}, {eta} left";
+const SPINNER_TEMPLATE: &str = "{spinner:.green} {prefix}  {wide_msg} {elapsed:>4.dim}";
+const TRANSFER_TEMPLATE: &str = "{prefix}  {bar:30.green} {bytes} of {total_bytes}, {eta} left";

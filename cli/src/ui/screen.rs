@@ -7,52 +7,52 @@ use forest_core::reason::Reason;
 use futures::StreamExt as _;
 use ratatui::{DefaultTerminal, Frame};
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 
 /// A terminal in full-screen mode. Dropping it restores the terminal.
-pub(crate) struct Screen(DefaultTerminal);
+pub(crate) struct FullScreen(DefaultTerminal);
 
-impl Screen {
+impl FullScreen {
     /// Enters full-screen mode. Returns `None` unless both stdin and stdout are terminals.
-    pub(super) fn open() -> Result<Option<(Self, Keys)>, Failure> {
+    pub(super) fn open() -> Result<Option<(Self, KeyStream)>, CliError> {
         if !io::stdin().is_terminal() || !io::stdout().is_terminal() {
             return Ok(None);
         }
         let screen = ratatui::try_init().map(Self).map_err(|err| {
             // Initialization may have partly succeeded.
             let _ = ratatui::try_restore();
-            failed(&err)
+            draw_error(&err)
         })?;
-        Ok(Some((screen, Keys(EventStream::new()))))
+        Ok(Some((screen, KeyStream(EventStream::new()))))
     }
 
     /// Draws a frame. Only the cells that have changed are written.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if writing to the terminal fails.
-    pub(crate) fn draw(&mut self, picture: impl FnOnce(&mut Frame<'_>)) -> Result<(), Failure> {
-        self.0.draw(picture).map(|_| ()).map_err(|err| failed(&err))
+    /// Returns a [`CliError`] if writing to the terminal fails.
+    pub(crate) fn draw(&mut self, render: impl FnOnce(&mut Frame<'_>)) -> Result<(), CliError> {
+        self.0.draw(render).map(|_| ()).map_err(|err| draw_error(&err))
     }
 }
 
-impl Drop for Screen {
+impl Drop for FullScreen {
     fn drop(&mut self) {
         // If the terminal is closed, there is nothing to restore.
         let _ = ratatui::try_restore();
     }
 }
 
-fn failed(err: &io::Error) -> Failure {
-    Failure::new(
+fn draw_error(err: &io::Error) -> CliError {
+    CliError::new(
         Reason::LocalState,
         format!("failed to draw on the terminal: {err}; run `morpheus status` for plain text output"),
     )
 }
 
 /// The stream of key presses.
-pub(crate) struct Keys(EventStream);
+pub(crate) struct KeyStream(EventStream);
 
-impl Keys {
+impl KeyStream {
     /// Returns the next key, `Null` if the terminal was resized, or `None` if it was closed.
     pub(crate) async fn next(&mut self) -> Option<KeyCode> {
         loop {

@@ -6,10 +6,10 @@ use crate::plain;
 
 /// Renders rows under a header, with the same column widths for a pipe as for a terminal. Each cell is sanitized and
 /// joined into one line.
-pub(crate) fn table(head: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
+pub(crate) fn render_table(header: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
-    table.set_header(head.iter().map(|name| name.to_uppercase()));
+    table.set_header(header.iter().map(|name| name.to_uppercase()));
     let cell = |text: &String| plain::text(&plain::line(text)).into_owned();
     table.add_rows(rows.into_iter().map(|row| row.iter().map(cell).collect::<Vec<_>>()));
     for column in table.column_iter_mut() {

@@ -11,31 +11,31 @@ use tokio::sync::oneshot;
 
 /// Handle to the runtime thread, which exits when this is dropped.
 #[derive(Debug)]
-pub(super) struct Bridge {
+pub(super) struct BlockingRuntime {
     handle: Handle,
-    _ends: oneshot::Sender<()>,
+    _shutdown: oneshot::Sender<()>,
 }
 
-impl Bridge {
+impl BlockingRuntime {
     pub(super) fn start() -> io::Result<Self> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
         let handle = runtime.handle().clone();
-        let (ends, ended) = oneshot::channel::<()>();
+        let (shutdown_tx, shutdown_rx) = oneshot::channel::<()>();
         thread::Builder::new().name("webdav".to_owned()).spawn(move || {
             // The sender never sends. Dropping it is the shutdown signal.
-            let _ = runtime.block_on(ended);
+            let _ = runtime.block_on(shutdown_rx);
         })?;
-        Ok(Self { handle, _ends: ends })
+        Ok(Self { handle, _shutdown: shutdown_tx })
     }
 
     /// Runs `future` to completion. Returns `None` if it panicked or the thread has exited.
-    pub(super) fn run<T: Send + 'static>(
+    pub(super) fn block_on<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,
     ) -> Option<T> {
-        let (done, outcome) = mpsc::sync_channel(1);
-        self.handle.spawn(async move { done.send(future.await) });
-        outcome.recv().ok()
+        let (result_tx, result_rx) = mpsc::sync_channel(1);
+        self.handle.spawn(async move { result_tx.send(future.await) });
+        result_rx.recv().ok()
     }
 }
 
@@ -45,20 +45,20 @@ mod tests {
 
     #[tokio::test]
     async fn bridge_can_be_called_from_a_runtime_thread() {
-        let bridge = Bridge::start().unwrap();
-        assert_eq!(bridge.run(async { tokio::task::yield_now().await }), Some(()));
-        assert_eq!(bridge.run(async { 7 }), Some(7));
+        let runtime = BlockingRuntime::start().unwrap();
+        assert_eq!(runtime.block_on(async { tokio::task::yield_now().await }), Some(()));
+        assert_eq!(runtime.block_on(async { 7 }), Some(7));
     }
 
     #[test]
     fn runtime_stops_when_the_bridge_is_dropped() {
-        let bridge = Bridge::start().unwrap();
-        let (alive, gone) = mpsc::channel::<()>();
-        bridge.handle.spawn(async move {
-            let _alive = alive;
+        let runtime = BlockingRuntime::start().unwrap();
+        let (sender, receiver) = mpsc::channel::<()>();
+        runtime.handle.spawn(async move {
+            let _sender = sender;
             std::future::pending::<()>().await;
         });
-        drop(bridge);
-        assert!(gone.recv().is_err(), "the runtime must drop its tasks");
+        drop(runtime);
+        assert!(receiver.recv().is_err(), "the runtime must drop its tasks");
     }
 }

@@ -1,41 +1,41 @@
 //! Creates the registry's directory on a new share.
 
-use forest_core::registry::{Door as _, DoorError, Kind};
+use forest_core::registry::{Backend as _, BackendError, BackendErrorKind};
 use url::Url;
 
-use super::door::WebDav;
+use super::door::WebDavBackend;
 
 /// Creates the backend's directory and any missing parents. Existing directories are left unchanged.
 ///
 /// # Errors
-/// Returns a [`DoorError`] if the server rejects a request or a file occupies the path.
-pub fn make(door: &WebDav) -> Result<(), DoorError> {
-    make_at(door, door.place().dir())?;
+/// Returns a [`BackendError`] if the server rejects a request or a file occupies the path.
+pub fn create_dir_all(backend: &WebDavBackend) -> Result<(), BackendError> {
+    create_with_parents(backend, backend.location().dir())?;
     // A server may also respond with "already exists" for a file, so verify that this is a directory.
-    door.list("").map(drop)
+    backend.list("").map(drop)
 }
 
-fn make_at(door: &WebDav, dir: &Url) -> Result<(), DoorError> {
-    let made = door.mkcol(dir);
-    match (made, above(dir)) {
-        (Err(err), Some(above)) if err.kind == Kind::NotFound => {
-            make_at(door, &above)?;
-            or_there(door.mkcol(dir))
+fn create_with_parents(backend: &WebDavBackend, dir: &Url) -> Result<(), BackendError> {
+    let result = backend.mkcol(dir);
+    match (result, parent_url(dir)) {
+        (Err(err), Some(parent)) if err.kind == BackendErrorKind::NotFound => {
+            create_with_parents(backend, &parent)?;
+            ignore_already_exists(backend.mkcol(dir))
         }
-        (made, _) => or_there(made),
+        (result, _) => ignore_already_exists(result),
     }
 }
 
-fn or_there(made: Result<(), DoorError>) -> Result<(), DoorError> {
-    match made {
-        Err(err) if err.kind == Kind::Exists => Ok(()),
-        made => made,
+fn ignore_already_exists(result: Result<(), BackendError>) -> Result<(), BackendError> {
+    match result {
+        Err(err) if err.kind == BackendErrorKind::Exists => Ok(()),
+        result => result,
     }
 }
 
-fn above(dir: &Url) -> Option<Url> {
-    let above = dir.join("..").ok()?;
-    (above != *dir).then_some(above)
+fn parent_url(dir: &Url) -> Option<Url> {
+    let parent = dir.join("..").ok()?;
+    (parent != *dir).then_some(parent)
 }
 
 #[cfg(test)]
@@ -45,8 +45,8 @@ mod tests {
     #[test]
     fn parent_lookup_stops_at_the_root() {
         let url = |text: &str| Url::parse(text).unwrap();
-        assert_eq!(above(&url("https://h/a/b/")), Some(url("https://h/a/")));
-        assert_eq!(above(&url("https://h/a/")), Some(url("https://h/")));
-        assert_eq!(above(&url("https://h/")), None);
+        assert_eq!(parent_url(&url("https://h/a/b/")), Some(url("https://h/a/")));
+        assert_eq!(parent_url(&url("https://h/a/")), Some(url("https://h/")));
+        assert_eq!(parent_url(&url("https://h/")), None);
     }
 }

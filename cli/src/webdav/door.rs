@@ -30,84 +30,84 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use forest_core::registry::{Base, Door, DoorError, Kind, Op, Publish, Tag};
+use forest_core::registry::{CommitBase, Backend, BackendError, BackendErrorKind, BackendOp, PublishRequest, VersionTag};
 use jiff::Timestamp;
 use url::Url;
 
-use super::answer::{Refused, is_done, kind};
-use super::http::{Answer, Http, HttpError, Request};
-use super::place::Place;
+use super::answer::{HttpStatusError, is_success, error_kind};
+use super::http::{HttpResponse, HttpTransport, HttpError, HttpRequest};
+use super::place::WebDavLocation;
 use super::proof;
 use super::propfind::{self, ListingError};
-use super::state::State;
+use super::state::HttpValidators;
 
 /// Name prefix of directories that were moved away for deletion. Later lease holders clean up any leftovers.
-pub(super) const GONE: &str = ".registry.gone.";
+pub(super) const TRASH_PREFIX: &str = ".registry.gone.";
 /// Name of the lease directory. Its contents are deleted with it.
-const LEASE: &str = ".registry.lease";
+const LEASE_DIR: &str = ".registry.lease";
 /// An ETag that matches no file.
-const NOBODYS: &str = "\"of-no-file\"";
+const UNMATCHABLE_ETAG: &str = "\"of-no-file\"";
 
-type Header = (&'static str, String);
+type HttpHeader = (&'static str, String);
 
 /// Registry backend for a directory on a WebDAV server.
-pub struct WebDav {
-    place: Place,
-    http: Box<dyn Http>,
+pub struct WebDavBackend {
+    location: WebDavLocation,
+    http: Box<dyn HttpTransport>,
     /// Whether the server has ever responded.
-    met: AtomicBool,
+    has_responded: AtomicBool,
     /// Whether the server honours `If-Match`, once that has been tested.
-    honours: OnceLock<bool>,
+    if_match_support: OnceLock<bool>,
     /// Whether the server has passed the conformance check.
-    pub(super) proven: AtomicBool,
+    pub(super) passed_conformance: AtomicBool,
     /// Whether MKCOL succeeds on an existing directory. This indicates rclone, which may serve stale listings for
     /// minutes.
-    pub(super) lax: AtomicBool,
+    pub(super) may_serve_stale_listings: AtomicBool,
     /// Number of consecutive conformance checks in which the server rejected a step.
-    pub(super) refusals: AtomicU32,
+    pub(super) conformance_failures: AtomicU32,
 }
 
-impl WebDav {
+impl WebDavBackend {
     /// Creates the backend for the directory of `location`, without sending any request.
-    pub fn new(place: Place, http: Box<dyn Http>) -> Self {
-        let [met, proven, lax] = [const { AtomicBool::new(false) }; 3];
-        Self { place, http, met, honours: OnceLock::new(), proven, lax, refusals: AtomicU32::new(0) }
+    pub fn new(location: WebDavLocation, http: Box<dyn HttpTransport>) -> Self {
+        let [has_responded, passed_conformance, may_serve_stale_listings] = [const { AtomicBool::new(false) }; 3];
+        Self { location, http, has_responded, if_match_support: OnceLock::new(), passed_conformance, may_serve_stale_listings, conformance_failures: AtomicU32::new(0) }
     }
 
     /// Returns the backend's location.
-    pub fn place(&self) -> &Place {
-        &self.place
+    pub fn location(&self) -> &WebDavLocation {
+        &self.location
     }
 
     /// Creates the directory at `url`.
-    pub(super) fn mkcol(&self, url: &Url) -> Result<(), DoorError> {
-        self.done(Op::Mkdir, "MKCOL", url, &[], &[]).map(drop)
+    pub(super) fn mkcol(&self, url: &Url) -> Result<(), BackendError> {
+        self.send_checked(BackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
     }
 
     /// Sends one request and returns the response, whatever its status.
-    fn ask(
+    fn send(
         &self,
-        op: Op,
+        op: BackendOp,
         method: &'static str,
         url: Url,
-        headers: Vec<Header>,
+        headers: Vec<HttpHeader>,
         body: &[u8],
-    ) -> Result<Answer, DoorError> {
+    ) -> Result<HttpResponse, BackendError> {
         let path = url.to_string();
-        let sent = self.http.send(Request { method, url, headers, body: body.to_vec() });
-        match sent {
-            Ok(answer) => {
-                self.met.store(true, Ordering::Relaxed);
-                Ok(answer)
+        let result = self.http.send(HttpRequest { method, url, headers, body: body.to_vec() });
+        match result {
+            Ok(response) => {
+                self.has_responded.store(true, Ordering::Relaxed);
+                Ok(response)
             }
             Err(err) => {
-                let kind = err.kind(self.met.load(Ordering::Relaxed));
+                let kind = err.kind(self.has_responded.load(Ordering::Relaxed));
                 let source = match err {
                     // The size message is complete without further context.
-                    HttpError::TooBig(..) => err.to_string().into(),
+                    HttpError::ResponseTooLarge(..) => err.to_string().into(),
                     err => err.into(),
                 };
-                Err(DoorError { op, path, kind, source })
+                Err(BackendError { op, path, kind, source })
             }
         }
     }
@@ -115,67 +115,67 @@ impl WebDav {
     /// Retries a 403 up to three times. Some servers check first and act afterwards, and respond with 403 if another
     /// client got in between: Apache for a directory that was just created, and dufs for one that was just deleted. A
     /// retry returns the real status.
-    fn insist(answer: &mut Answer, ask: impl Fn() -> Result<Answer, DoorError>) -> Result<(), DoorError> {
+    fn retry_forbidden(response: &mut HttpResponse, send_request: impl Fn() -> Result<HttpResponse, BackendError>) -> Result<(), BackendError> {
         for _ in 0..3 {
-            if answer.status == 403 {
-                *answer = ask()?;
+            if response.status == 403 {
+                *response = send_request()?;
             }
         }
         Ok(())
     }
 
     /// Sends a request and turns an unsuccessful status into an error.
-    fn done(
+    fn send_checked(
         &self,
-        op: Op,
+        op: BackendOp,
         method: &'static str,
         url: &Url,
-        headers: &[Header],
+        headers: &[HttpHeader],
         body: &[u8],
-    ) -> Result<Answer, DoorError> {
+    ) -> Result<HttpResponse, BackendError> {
         let path = url.to_string();
-        let ask = || self.ask(op, method, url.clone(), headers.to_vec(), body);
-        let mut answer = ask()?;
+        let send_request = || self.send(op, method, url.clone(), headers.to_vec(), body);
+        let mut response = send_request()?;
         if matches!(method, "GET" | "HEAD" | "MKCOL" | "DELETE") {
-            Self::insist(&mut answer, ask)?;
+            Self::retry_forbidden(&mut response, send_request)?;
         }
-        if is_done(answer.status) {
-            return Ok(answer);
+        if is_success(response.status) {
+            return Ok(response);
         }
-        let source = Refused::new(method, &answer).into();
-        Err(DoorError { op, path, kind: kind(op, answer.status), source })
+        let source = HttpStatusError::new(method, &response).into();
+        Err(BackendError { op, path, kind: error_kind(op, response.status), source })
     }
 
     pub(super) fn put(
         &self,
-        op: Op,
+        op: BackendOp,
         path: &str,
-        condition: Option<Header>,
+        condition: Option<HttpHeader>,
         bytes: &[u8],
-    ) -> Result<(), DoorError> {
+    ) -> Result<(), BackendError> {
         let mut headers = vec![("Content-Type", "application/json".to_owned())];
         headers.extend(condition);
-        self.done(op, "PUT", &self.place.url(path), &headers, bytes).map(drop)
+        self.send_checked(op, "PUT", &self.location.url(path), &headers, bytes).map(drop)
     }
 
     /// Moves a file. rclone responds with 403 if the source is missing, which is mapped to "not found".
-    fn shift(&self, op: Op, from: &str, to: &str, overwrite: &'static str) -> Result<(), DoorError> {
-        let moved = self.relocate(op, &self.place.url(from), &self.place.url(to), overwrite);
-        match moved {
-            Err(err) if err.kind == Kind::Denied && self.is_gone(from) => {
-                Err(DoorError { kind: Kind::NotFound, ..err })
+    fn move_file(&self, op: BackendOp, from: &str, to: &str, overwrite: &'static str) -> Result<(), BackendError> {
+        let move_result = self.send_move(op, &self.location.url(from), &self.location.url(to), overwrite);
+        match move_result {
+            Err(err) if err.kind == BackendErrorKind::Denied && self.is_missing(from) => {
+                Err(BackendError { kind: BackendErrorKind::NotFound, ..err })
             }
-            moved => moved,
+            move_result => move_result,
         }
     }
 
     /// Moves a directory to an unused name. If a server that passed the conformance check rejects the move, the outcome
     /// is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone: 403).
-    pub(super) fn shift_dir(&self, op: Op, from: &str, to: &str) -> Result<(), DoorError> {
-        let moved = self.relocate(op, &self.place.url_of_dir(from), &self.place.url_of_dir(to), "F");
-        moved.map_err(|err| match err.kind {
-            Kind::Denied | Kind::Other if self.proven.load(Ordering::Relaxed) => {
-                DoorError { kind: Kind::Ambiguous, ..err }
+    pub(super) fn rename_dir(&self, op: BackendOp, from: &str, to: &str) -> Result<(), BackendError> {
+        let move_result = self.send_move(op, &self.location.dir_url(from), &self.location.dir_url(to), "F");
+        move_result.map_err(|err| match err.kind {
+            BackendErrorKind::Denied | BackendErrorKind::Other if self.passed_conformance.load(Ordering::Relaxed) => {
+                BackendError { kind: BackendErrorKind::Ambiguous, ..err }
             }
             _ => err,
         })
@@ -183,256 +183,256 @@ impl WebDav {
 
     /// Confirms that a file reported as missing is really absent, on a server with a stale cache. It briefly creates a
     /// directory at `path`, which fails if a file is there.
-    fn is_absent(&self, path: &str) -> Result<(), DoorError> {
-        if !self.lax.load(Ordering::Relaxed) {
+    fn confirm_absent(&self, path: &str) -> Result<(), BackendError> {
+        if !self.may_serve_stale_listings.load(Ordering::Relaxed) {
             return Ok(());
         }
         match self.mkdir(path) {
             Ok(()) => {
-                self.clear(path);
+                self.delete_private_dir(path);
                 Ok(())
             }
             // The parent directory is missing too.
-            Err(err) if err.kind == Kind::NotFound => Ok(()),
-            Err(err) if err.kind == Kind::Ambiguous && !err.source.is::<Refused>() => Err(err),
-            Err(_) => Err(proof::unfit(self, proof::LATE)),
+            Err(err) if err.kind == BackendErrorKind::NotFound => Ok(()),
+            Err(err) if err.kind == BackendErrorKind::Ambiguous && !err.source.is::<HttpStatusError>() => Err(err),
+            Err(_) => Err(proof::nonconformance_error(self, proof::STALE_CACHE_MESSAGE)),
         }
     }
 
-    fn relocate(&self, op: Op, from: &Url, to: &Url, overwrite: &'static str) -> Result<(), DoorError> {
+    fn send_move(&self, op: BackendOp, from: &Url, to: &Url, overwrite: &'static str) -> Result<(), BackendError> {
         let headers = vec![("Destination", to.to_string()), ("Overwrite", overwrite.to_owned())];
-        self.done(op, "MOVE", from, &headers, &[]).map(drop)
+        self.send_checked(op, "MOVE", from, &headers, &[]).map(drop)
     }
 
-    fn is_gone(&self, path: &str) -> bool {
-        let there = self.done(Op::Read, "HEAD", &self.place.url(path), &fresh(), &[]);
-        there.is_err_and(|err| err.kind == Kind::NotFound)
+    fn is_missing(&self, path: &str) -> bool {
+        let response = self.send_checked(BackendOp::Read, "HEAD", &self.location.url(path), &no_cache_headers(), &[]);
+        response.is_err_and(|err| err.kind == BackendErrorKind::NotFound)
     }
 
-    fn propfind(&self, op: Op, url: &Url, depth: &str) -> Result<Vec<u8>, DoorError> {
+    fn propfind(&self, op: BackendOp, url: &Url, depth: &str) -> Result<Vec<u8>, BackendError> {
         let headers =
             vec![("Depth", depth.to_owned()), ("Content-Type", "application/xml; charset=utf-8".to_owned())];
-        let ask = || self.ask(op, "PROPFIND", url.clone(), headers.clone(), propfind::QUERY.as_bytes());
-        let mut answer = ask()?;
-        Self::insist(&mut answer, ask)?;
-        if answer.status == 207 {
-            return Ok(answer.body);
+        let send_request = || self.send(op, "PROPFIND", url.clone(), headers.clone(), propfind::PROPFIND_BODY.as_bytes());
+        let mut response = send_request()?;
+        Self::retry_forbidden(&mut response, send_request)?;
+        if response.status == 207 {
+            return Ok(response.body);
         }
-        let source = Refused::new("PROPFIND", &answer).into();
-        Err(DoorError { op, path: url.to_string(), kind: kind(op, answer.status), source })
+        let source = HttpStatusError::new("PROPFIND", &response).into();
+        Err(BackendError { op, path: url.to_string(), kind: error_kind(op, response.status), source })
     }
 
-    fn garbled(&self, op: Op, url: &Url, err: ListingError) -> DoorError {
+    fn listing_error(&self, op: BackendOp, url: &Url, err: ListingError) -> BackendError {
         let kind = match err {
             // The listing may be torn by a concurrent change.
-            ListingError::Xml(_) => Kind::Ambiguous,
-            _ => Kind::Other,
+            ListingError::Xml(_) => BackendErrorKind::Ambiguous,
+            _ => BackendErrorKind::Other,
         };
-        DoorError { op, path: url.to_string(), kind, source: err.into() }
+        BackendError { op, path: url.to_string(), kind, source: err.into() }
     }
 
     /// Returns whether the server honours `If-Match`. The result is `false` until the first update has tested it.
-    pub fn heeds_conditions(&self) -> bool {
-        self.honours.get().copied().unwrap_or_default()
+    pub fn supports_if_match(&self) -> bool {
+        self.if_match_support.get().copied().unwrap_or_default()
     }
 
     /// Returns whether the server honours `If-Match`. The first call tests this on the file at `path`, which is
     /// overwritten with `bytes` if the server ignores the header.
-    pub(super) fn honours(&self, path: &str, bytes: &[u8]) -> Result<bool, DoorError> {
-        if let Some(honours) = self.honours.get() {
-            return Ok(*honours);
+    pub(super) fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, BackendError> {
+        if let Some(is_supported) = self.if_match_support.get() {
+            return Ok(*is_supported);
         }
-        let tried = self.put(Op::Publish, path, Some(("If-Match", NOBODYS.to_owned())), bytes);
-        let honours = match tried {
+        let result = self.put(BackendOp::Publish, path, Some(("If-Match", UNMATCHABLE_ETAG.to_owned())), bytes);
+        let is_supported = match result {
             Ok(()) => {
-                tracing::warn!(server = %self.place.dir(),
+                tracing::warn!(server = %self.location.dir(),
                     "WebDAV server ignores If-Match; only the lease prevents concurrent updates");
                 false
             }
-            Err(err) if err.kind == Kind::Changed => true,
-            Err(err) => return Err(DoorError { op: Op::Stage, ..err }),
+            Err(err) if err.kind == BackendErrorKind::Changed => true,
+            Err(err) => return Err(BackendError { op: BackendOp::Stage, ..err }),
         };
-        Ok(*self.honours.get_or_init(|| honours))
+        Ok(*self.if_match_support.get_or_init(|| is_supported))
     }
 
     /// Returns the precondition header under which `publish` may replace its target.
-    fn condition(&self, publish: &Publish<'_>) -> Result<Option<Header>, DoorError> {
-        let state = match publish.base {
-            Base::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
-            Base::Any => return Ok(None),
-            Base::Tag(tag) => State::of_tag(tag),
+    fn publish_precondition(&self, publish: &PublishRequest<'_>) -> Result<Option<HttpHeader>, BackendError> {
+        let base = match publish.base {
+            CommitBase::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
+            CommitBase::Any => return Ok(None),
+            CommitBase::Tag(tag) => HttpValidators::from_tag(tag),
         };
-        let (condition, looks) = (state.condition(), self.honours.get() != Some(&false));
-        if state == State::default() || (looks && matches!(condition, Some(("If-Match", _)))) {
+        let (condition, may_check_conditions) = (base.precondition(), self.if_match_support.get() != Some(&false));
+        if base == HttpValidators::default() || (may_check_conditions && matches!(condition, Some(("If-Match", _)))) {
             return Ok(condition);
         }
         // The server may not check the condition itself, and some support only `If-Match` (Apache 2.4.72). The next
         // best option is to compare the state immediately before the write.
-        let look = || self.done(Op::Publish, "HEAD", &self.place.url(publish.target), &fresh(), &[]);
+        let head = || self.send_checked(BackendOp::Publish, "HEAD", &self.location.url(publish.target), &no_cache_headers(), &[]);
         // HEAD has no side effects, so a transient failure can be retried.
-        let now = State::of_answer(&look().or_else(|_| look())?);
-        if now.is(&state) {
-            return Ok(condition.filter(|_| looks));
+        let current = HttpValidators::from_response(&head().or_else(|_| head())?);
+        if current.is_same_version(&base) {
+            return Ok(condition.filter(|_| may_check_conditions));
         }
-        let (path, source) = (self.shown(publish.target), "the file has changed since it was read".into());
-        Err(DoorError { op: Op::Publish, path, kind: Kind::Changed, source })
+        let (path, source) = (self.display_path(publish.target), "the file has changed since it was read".into());
+        Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Changed, source })
     }
 
     /// Removes a directory recursively if `should_remove` accepts its listing. The listing is checked before the
     /// directory is moved to a private name, and again afterwards.
-    fn remove_if(&self, path: &str, due: impl Fn(&Vec<String>) -> bool) -> Result<(), DoorError> {
-        let look = |path: &str| self.list(path).map_err(|err| DoorError { op: Op::Rmdir, ..err });
-        let other = || {
+    fn remove_dir_if(&self, path: &str, should_remove: impl Fn(&Vec<String>) -> bool) -> Result<(), BackendError> {
+        let list = |path: &str| self.list(path).map_err(|err| BackendError { op: BackendOp::Rmdir, ..err });
+        let not_empty_error = || {
             let source = "the directory contains another client's files".into();
-            Err(DoorError { op: Op::Rmdir, path: self.shown(path), kind: Kind::NotEmpty, source })
+            Err(BackendError { op: BackendOp::Rmdir, path: self.display_path(path), kind: BackendErrorKind::NotEmpty, source })
         };
-        if !due(&look(path)?) {
-            return other();
+        if !should_remove(&list(path)?) {
+            return not_empty_error();
         }
-        let away = format!("{GONE}{:032x}", rand::random::<u128>());
-        let moved = self.shift_dir(Op::Rmdir, path, &away);
+        let private_name = format!("{TRASH_PREFIX}{:032x}", rand::random::<u128>());
+        let move_result = self.rename_dir(BackendOp::Rmdir, path, &private_name);
         // List the private name regardless of the response, because the move may have succeeded anyway.
-        let names = match (look(&away).or_else(|_| look(&away)), moved) {
+        let names = match (list(&private_name).or_else(|_| list(&private_name)), move_result) {
             (Ok(names), _) => names,
             (Err(_), Err(err)) | (Err(err), Ok(())) => return Err(err),
         };
-        if !due(&names) {
-            if let Err(err) = self.shift_dir(Op::Rmdir, &away, path) {
+        if !should_remove(&names) {
+            if let Err(err) = self.rename_dir(BackendOp::Rmdir, &private_name, path) {
                 // A third client has taken the name. The displaced owner will find its directory gone and start over,
                 // so it can be deleted.
                 tracing::info!(%err, "failed to restore a directory that another client had written to");
-                self.clear(&away);
+                self.delete_private_dir(&private_name);
             }
-            return other();
+            return not_empty_error();
         }
-        self.clear(&away);
+        self.delete_private_dir(&private_name);
         Ok(())
     }
 
     /// Deletes a directory that already has a private name. A failure only leaves it for a later cleanup.
-    pub(super) fn clear(&self, away: &str) {
-        let url = self.place.url_of_dir(away);
-        match self.done(Op::Rmdir, "DELETE", &url, &[], &[]) {
-            Err(err) if err.kind != Kind::NotFound => tracing::debug!(%err,
+    pub(super) fn delete_private_dir(&self, private_name: &str) {
+        let url = self.location.dir_url(private_name);
+        match self.send_checked(BackendOp::Rmdir, "DELETE", &url, &[], &[]) {
+            Err(err) if err.kind != BackendErrorKind::NotFound => tracing::debug!(%err,
                 "failed to delete a temporary directory; a later cleanup will remove it"),
             _ => {}
         }
     }
 }
 
-impl Door for WebDav {
-    fn prove(&self) -> Result<(), DoorError> {
-        proof::once(self)
+impl Backend for WebDavBackend {
+    fn verify_exclusion(&self) -> Result<(), BackendError> {
+        proof::check_once(self)
     }
 
-    fn shown(&self, path: &str) -> String {
-        self.place.url(path).to_string()
+    fn display_path(&self, path: &str) -> String {
+        self.location.url(path).to_string()
     }
 
     /// Reads a file. A truncated body is an error here, and a body cut to an older file's length fails to parse. The
     /// read is retried in both cases.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
-        let answer = self.done(Op::Read, "GET", &self.place.url(path), &fresh(), &[])?;
-        let tag = State::of_answer(&answer).tag();
-        Ok((answer.body, tag))
+    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        let response = self.send_checked(BackendOp::Read, "GET", &self.location.url(path), &no_cache_headers(), &[])?;
+        let tag = HttpValidators::from_response(&response).to_tag();
+        Ok((response.body, tag))
     }
 
-    fn read_anew(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
-        let (shown, tag) = match self.read(path) {
-            Err(err) if err.kind == Kind::NotFound => return self.is_absent(path).and(Err(err)),
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        let (first_read, tag) = match self.read(path) {
+            Err(err) if err.kind == BackendErrorKind::NotFound => return self.confirm_absent(path).and(Err(err)),
             read => read?,
         };
-        let copy = format!("{LEASE}/{:016x}.seen", rand::random::<u64>());
-        let headers = vec![("Destination", self.place.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
-        if let Err(err) = self.done(Op::Read, "COPY", &self.place.url(path), &headers, &[]) {
+        let copy = format!("{LEASE_DIR}/{:016x}.seen", rand::random::<u64>());
+        let headers = vec![("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
+        if let Err(err) = self.send_checked(BackendOp::Read, "COPY", &self.location.url(path), &headers, &[]) {
             // Without COPY, read again. The second result is at least as recent as the first.
             tracing::debug!(%err, "WebDAV COPY failed; reading the file again instead");
             return self.read(path);
         }
         let (bytes, _) = self.read(&copy)?;
         // The tag describes the first response, so it is valid only if the contents are the same.
-        let tag = if bytes == shown { tag } else { Tag::default() };
+        let tag = if bytes == first_read { tag } else { VersionTag::default() };
         Ok((bytes, tag))
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
-        self.put(Op::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        self.put(BackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), DoorError> {
-        self.mkcol(&self.place.url_of_dir(path))
+    fn mkdir(&self, path: &str) -> Result<(), BackendError> {
+        self.mkcol(&self.location.dir_url(path))
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), DoorError> {
-        self.shift(Op::MoveNew, from, to, "F")
+    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError> {
+        self.move_file(BackendOp::MoveNew, from, to, "F")
     }
 
-    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), DoorError> {
-        self.shift_dir(Op::MoveNew, from, to)?;
-        if self.list(to)?.iter().any(|found| found == name) {
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), BackendError> {
+        self.rename_dir(BackendOp::MoveNew, from, to)?;
+        if self.list(to)?.iter().any(|entry| entry == name) {
             return Ok(());
         }
         // The server may have moved the directory inside the existing one. If so, move it back.
-        let inside = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
-        let _ = self.shift_dir(Op::MoveNew, &inside, from);
-        let (path, source) = (self.shown(to),
+        let nested_path = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
+        let _ = self.rename_dir(BackendOp::MoveNew, &nested_path, from);
+        let (path, source) = (self.display_path(to),
             "the target directory belongs to another client, although the server reported success".into());
-        Err(DoorError { op: Op::MoveNew, path, kind: Kind::Exists, source })
+        Err(BackendError { op: BackendOp::MoveNew, path, kind: BackendErrorKind::Exists, source })
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), DoorError> {
-        self.remove_if(path, Vec::is_empty)
+    fn rmdir(&self, path: &str) -> Result<(), BackendError> {
+        self.remove_dir_if(path, Vec::is_empty)
     }
 
-    fn remove_whole(&self, dir: &str, name: &str) -> Option<Result<(), DoorError>> {
-        Some(match self.remove_if(dir, |names| names.iter().any(|found| found == name)) {
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), BackendError>> {
+        Some(match self.remove_dir_if(dir, |names| names.iter().any(|entry| entry == name)) {
             // The directory belongs to another client.
-            Err(err) if err.kind == Kind::NotEmpty => Ok(()),
-            removed => removed,
+            Err(err) if err.kind == BackendErrorKind::NotEmpty => Ok(()),
+            result => result,
         })
     }
 
-    fn remove(&self, path: &str) -> Result<(), DoorError> {
-        self.done(Op::Remove, "DELETE", &self.place.url(path), &[], &[]).map(drop)
+    fn remove(&self, path: &str) -> Result<(), BackendError> {
+        self.send_checked(BackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, DoorError> {
-        let url = self.place.url_of_dir(path);
-        let xml = self.propfind(Op::List, &url, "1")?;
-        propfind::names(&xml, &url).map_err(|err| self.garbled(Op::List, &url, err))
+    fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
+        let url = self.location.dir_url(path);
+        let xml = self.propfind(BackendOp::List, &url, "1")?;
+        propfind::parse_names(&xml, &url).map_err(|err| self.listing_error(BackendOp::List, &url, err))
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, DoorError> {
-        let url = self.place.url(path);
-        let xml = self.propfind(Op::Modified, &url, "0")?;
-        propfind::modified(&xml, &url).map_err(|err| self.garbled(Op::Modified, &url, err))
+    fn modified(&self, path: &str) -> Result<Timestamp, BackendError> {
+        let url = self.location.url(path);
+        let xml = self.propfind(BackendOp::Modified, &url, "0")?;
+        propfind::parse_modified(&xml, &url).map_err(|err| self.listing_error(BackendOp::Modified, &url, err))
     }
 
     /// Writes the bytes to the staging file, which proves that there is space. Publishing sends them again with PUT.
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
-        if self.honours(path, bytes)? {
-            return self.put(Op::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        if self.if_match_support(path, bytes)? {
+            return self.put(BackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
         }
         // A server that ignores `If-Match` would create a missing file. Check first to avoid a harmless but stray file
         // in another client's lease.
-        self.read(path).map_err(|err| DoorError { op: Op::Stage, ..err })?;
-        self.put(Op::Stage, path, None, bytes)
+        self.read(path).map_err(|err| BackendError { op: BackendOp::Stage, ..err })?;
+        self.put(BackendOp::Stage, path, None, bytes)
     }
 
-    fn publish(&self, publish: &Publish<'_>) -> Result<(), DoorError> {
-        if *publish.base == Base::Any {
-            return self.shift(Op::Publish, publish.staged, publish.target, "T");
+    fn publish(&self, publish: &PublishRequest<'_>) -> Result<(), BackendError> {
+        if *publish.base == CommitBase::Any {
+            return self.move_file(BackendOp::Publish, publish.staged, publish.target, "T");
         }
-        let condition = match self.condition(publish) {
+        let condition = match self.publish_precondition(publish) {
             // The target has been deleted since it was read.
-            Err(err) if err.kind == Kind::NotFound => return Err(DoorError { kind: Kind::Changed, ..err }),
+            Err(err) if err.kind == BackendErrorKind::NotFound => return Err(BackendError { kind: BackendErrorKind::Changed, ..err }),
             condition => condition?,
         };
-        self.put(Op::Publish, publish.target, condition, publish.bytes)
+        self.put(BackendOp::Publish, publish.target, condition, publish.bytes)
     }
 }
 
 /// Returns the headers that bypass caches.
-fn fresh() -> Vec<Header> {
+fn no_cache_headers() -> Vec<HttpHeader> {
     vec![("Cache-Control", "no-cache".to_owned())]
 }

@@ -1,4 +1,4 @@
-//! The HTTP transport of the WebDAV backend, and its errors. [`Client`] is the real implementation, and tests wrap it
+//! The HTTP transport of the WebDAV backend, and its errors. [`WebDavClient`] is the real implementation, and tests wrap it
 //! to inject faults.
 
 use std::error::Error;
@@ -8,29 +8,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_core::registry::{Kind, MAX_BYTES};
+use forest_core::registry::{BackendErrorKind, MAX_DOCUMENT_BYTES};
 use forest_core::secret::Secret;
 use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use reqwest::redirect::Policy;
 use url::Url;
 
-use super::bridge::Bridge;
-use super::place::Place;
-use crate::failure::{Failure, chain};
+use super::bridge::BlockingRuntime;
+use super::place::WebDavLocation;
+use crate::failure::{CliError, format_error_chain};
 
 /// Timeout for a whole request. It is much shorter than the age at which a lease is considered abandoned.
-pub const DEADLINE: Duration = Duration::from_secs(10);
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing a connection.
-const CONNECT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum size of a listing in bytes, enough for about 8,000 files.
-const MAX_LISTING: u64 = 4 << 20;
+const MAX_LISTING_BYTES: u64 = 4 << 20;
 /// Idle timeout of pooled connections. Many servers close idle connections after five seconds, and a request must not
 /// race with that.
-const IDLE: Duration = Duration::from_secs(3);
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Request {
+pub struct HttpRequest {
     /// Method, such as `GET` or `MKCOL`.
     pub method: &'static str,
     pub url: Url,
@@ -40,28 +40,28 @@ pub struct Request {
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     /// Value of the `ETag` header.
     pub etag: Option<String>,
     /// Value of the `Last-Modified` header.
-    pub modified: Option<String>,
+    pub last_modified: Option<String>,
     /// Value of the `Location` header.
     pub location: Option<String>,
     pub body: Vec<u8>,
 }
 
 /// A blocking HTTP transport that can be used from any thread.
-pub trait Http: Send + Sync {
+pub trait HttpTransport: Send + Sync {
     /// Sends `request` once and returns the response, whatever its status.
     ///
     /// # Errors
     /// Returns an [`HttpError`] if no complete response arrives.
-    fn send(&self, request: Request) -> Result<Answer, HttpError>;
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError>;
 }
 
-impl<H: Http + ?Sized> Http for Arc<H> {
-    fn send(&self, request: Request) -> Result<Answer, HttpError> {
+impl<H: HttpTransport + ?Sized> HttpTransport for Arc<H> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         (**self).send(request)
     }
 }
@@ -71,10 +71,10 @@ impl<H: Http + ?Sized> Http for Arc<H> {
 pub enum HttpError {
     /// The host name did not resolve.
     #[error("failed to resolve the host name; check its spelling and this machine's DNS settings")]
-    NotResolved,
+    DnsFailed,
     /// No connection could be established.
     #[error("failed to connect: {0}; check the host, the port and this machine's network")]
-    NoConnection(String),
+    ConnectFailed(String),
     /// The TLS handshake or the certificate verification failed.
     #[error(
         "TLS handshake failed: {0}; check the host name, and set SSL_CERT_FILE if the server uses a private \
@@ -83,32 +83,32 @@ pub enum HttpError {
     Tls(String),
     /// The request may have been sent, and it is unknown whether it took effect.
     #[error("no response: {0}")]
-    Lost(String),
+    NoResponse(String),
     /// The response is too large. Holds its size and the limit, in bytes.
     #[error("the response of {0} bytes exceeds the limit of {1} bytes")]
-    TooBig(u64, u64),
+    ResponseTooLarge(u64, u64),
 }
 
 impl HttpError {
     /// Returns the backend error kind. `has_responded` is whether the server has responded before, in which case a
     /// connection failure is treated as transient.
-    pub fn kind(&self, met: bool) -> Kind {
+    pub fn kind(&self, has_responded: bool) -> BackendErrorKind {
         match self {
-            Self::TooBig(..) => Kind::TooBig,
-            Self::NotResolved | Self::NoConnection(_) | Self::Tls(_) if !met => Kind::Unreachable,
-            _ => Kind::Ambiguous,
+            Self::ResponseTooLarge(..) => BackendErrorKind::TooLarge,
+            Self::DnsFailed | Self::ConnectFailed(_) | Self::Tls(_) if !has_responded => BackendErrorKind::Unreachable,
+            _ => BackendErrorKind::Ambiguous,
         }
     }
 }
 
 #[derive(Clone)]
-pub struct Login {
+pub struct WebDavCredentials {
     pub username: String,
     /// The password. It is sent only over TLS or to a loopback address.
     pub password: Secret,
 }
 
-impl fmt::Debug for Login {
+impl fmt::Debug for WebDavCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("username", &self.username).finish_non_exhaustive()
     }
@@ -116,106 +116,106 @@ impl fmt::Debug for Login {
 
 /// The real transport: HTTP/1.1 with basic authentication, without redirects or retries.
 #[derive(Debug)]
-pub struct Client {
-    bridge: Bridge,
+pub struct WebDavClient {
+    runtime: BlockingRuntime,
     client: reqwest::Client,
-    login: Login,
+    credentials: WebDavCredentials,
 }
 
-impl Client {
+impl WebDavClient {
     /// Creates a client for the server of `location`. The process's TLS provider must already be installed.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if TLS cannot be initialized or the thread cannot be started.
-    pub fn new(place: &Place, login: Login) -> Result<Self, Failure> {
+    /// Returns a [`CliError`] if TLS cannot be initialized or the thread cannot be started.
+    pub fn new(location: &WebDavLocation, credentials: WebDavCredentials) -> Result<Self, CliError> {
         let builder = reqwest::Client::builder()
             .redirect(Policy::none())
             .http1_only()
-            .connect_timeout(CONNECT)
-            .timeout(DEADLINE)
-            .pool_idle_timeout(IDLE);
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(REQUEST_TIMEOUT)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT);
         // A proxy cannot reach this host's loopback addresses.
-        let builder = if place.is_local() { builder.no_proxy() } else { builder };
+        let builder = if location.is_local() { builder.no_proxy() } else { builder };
         let client = builder
             .build()
-            .map_err(|err| Failure::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", chain(&err))))?;
-        Ok(Self { bridge: Bridge::start().map_err(Failure::no_runtime)?, client, login })
+            .map_err(|err| CliError::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", format_error_chain(&err))))?;
+        Ok(Self { runtime: BlockingRuntime::start().map_err(CliError::runtime_setup)?, client, credentials })
     }
 }
 
-impl Http for Client {
-    fn send(&self, request: Request) -> Result<Answer, HttpError> {
-        let Request { method, url, headers, body } = request;
-        let (asked, call) = (Instant::now(), format!("{method} {url}"));
-        let most = if method == "PROPFIND" { MAX_LISTING } else { MAX_BYTES };
-        let puts_nothing = method == "PUT" && body.is_empty();
-        let method = method.parse().map_err(|_| HttpError::Lost(format!("invalid HTTP method {method}")))?;
+impl HttpTransport for WebDavClient {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let HttpRequest { method, url, headers, body } = request;
+        let (started_at, request_line) = (Instant::now(), format!("{method} {url}"));
+        let max_bytes = if method == "PROPFIND" { MAX_LISTING_BYTES } else { MAX_DOCUMENT_BYTES };
+        let is_empty_put = method == "PUT" && body.is_empty();
+        let method = method.parse().map_err(|_| HttpError::NoResponse(format!("invalid HTTP method {method}")))?;
         let mut request = self
             .client
             .request(method, url)
-            .basic_auth(&self.login.username, Some(self.login.password.expose()));
+            .basic_auth(&self.credentials.username, Some(self.credentials.password.expose()));
         for (name, value) in headers {
             request = request.header(name, value);
         }
-        if puts_nothing {
+        if is_empty_put {
             // Otherwise the request has no `Content-Length`, and nginx does not create the file.
             request = request.header(CONTENT_LENGTH, 0);
         }
-        let exchange = exchange(request.body(body), most);
-        let answer = self.bridge.run(exchange);
-        let answer = answer.unwrap_or_else(|| Err(HttpError::Lost("the HTTP client thread has exited".to_owned())));
-        let status = answer.as_ref().map_or(0, |answer| answer.status);
-        tracing::debug!("{call}: {status} in {} ms", asked.elapsed().as_millis());
-        answer
+        let response_future = send_and_read(request.body(body), max_bytes);
+        let response = self.runtime.block_on(response_future);
+        let response = response.unwrap_or_else(|| Err(HttpError::NoResponse("the HTTP client thread has exited".to_owned())));
+        let status = response.as_ref().map_or(0, |response| response.status);
+        tracing::debug!("{request_line}: {status} in {} ms", started_at.elapsed().as_millis());
+        response
     }
 }
 
-async fn exchange(request: reqwest::RequestBuilder, most: u64) -> Result<Answer, HttpError> {
-    let mut response = request.send().await.map_err(|err| failed(&err))?;
+async fn send_and_read(request: reqwest::RequestBuilder, max_bytes: u64) -> Result<HttpResponse, HttpError> {
+    let mut response = request.send().await.map_err(|err| classify_error(&err))?;
     let header = |headers: &HeaderMap, name| {
         headers.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned)
     };
     let headers = response.headers();
-    let told = header(headers, CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0);
-    let mut answer = Answer {
+    let content_length = header(headers, CONTENT_LENGTH).and_then(|length| length.parse().ok()).unwrap_or(0);
+    let mut result = HttpResponse {
         status: response.status().as_u16(),
         etag: header(headers, ETAG),
-        modified: header(headers, LAST_MODIFIED),
+        last_modified: header(headers, LAST_MODIFIED),
         location: header(headers, LOCATION),
         body: Vec::new(),
     };
-    if told > most {
-        return Err(HttpError::TooBig(told, most));
+    if content_length > max_bytes {
+        return Err(HttpError::ResponseTooLarge(content_length, max_bytes));
     }
-    while let Some(chunk) = response.chunk().await.map_err(|err| failed(&err))? {
-        answer.body.extend_from_slice(&chunk);
-        if answer.body.len() as u64 > most {
-            return Err(HttpError::TooBig(answer.body.len() as u64, most));
+    while let Some(chunk) = response.chunk().await.map_err(|err| classify_error(&err))? {
+        result.body.extend_from_slice(&chunk);
+        if result.body.len() as u64 > max_bytes {
+            return Err(HttpError::ResponseTooLarge(result.body.len() as u64, max_bytes));
         }
     }
-    Ok(answer)
+    Ok(result)
 }
 
 /// Classifies a client error by its root cause. The rest of the error chain adds little besides the URL.
-fn failed(err: &reqwest::Error) -> HttpError {
-    let mut parts = Vec::new();
+fn classify_error(err: &reqwest::Error) -> HttpError {
+    let mut causes = Vec::new();
     let mut tls = None;
     let mut next: Option<&(dyn Error + 'static)> = err.source();
-    while let Some(part) = next {
-        parts.push(part.to_string());
-        tls = tls.or_else(|| tls_cause(part));
-        next = part.source();
+    while let Some(inner_error) = next {
+        causes.push(inner_error.to_string());
+        tls = tls.or_else(|| tls_cause(inner_error));
+        next = inner_error.source();
     }
-    let last = parts.last().cloned().unwrap_or_else(|| "unknown cause".to_owned());
+    let root_cause = causes.last().cloned().unwrap_or_else(|| "unknown cause".to_owned());
     match tls {
         Some(cause) => HttpError::Tls(cause),
-        None if parts.iter().any(|part| part.contains("dns error")) => HttpError::NotResolved,
+        None if causes.iter().any(|inner_error| inner_error.contains("dns error")) => HttpError::DnsFailed,
         None if err.is_connect() && err.is_timeout() => {
-            HttpError::NoConnection(format!("timed out after {} s", CONNECT.as_secs()))
+            HttpError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
         }
-        None if err.is_connect() => HttpError::NoConnection(last),
-        None if err.is_timeout() => HttpError::Lost(format!("timed out after {} s", DEADLINE.as_secs())),
-        None => HttpError::Lost(last),
+        None if err.is_connect() => HttpError::ConnectFailed(root_cause),
+        None if err.is_timeout() => HttpError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())),
+        None => HttpError::NoResponse(root_cause),
     }
 }
 

@@ -7,7 +7,7 @@ use url::{Host, Url};
 
 /// The validated URL of a document.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
+pub struct WebDavLocation {
     /// URL of the directory, with a trailing slash.
     dir: Url,
     file: String,
@@ -15,43 +15,43 @@ pub struct Place {
 
 /// Reason why a URL is not a valid registry location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{what}")]
-pub struct PlaceError {
+#[error("{problem}")]
+pub struct InvalidLocationError {
     /// Description of the problem. It omits the URL, which may contain a password.
-    pub what: &'static str,
+    pub problem: &'static str,
     /// Suggested correction.
     pub remedy: &'static str,
 }
 
-const EXAMPLE: &str = "use the form https://HOST/DIRECTORY/registry.json";
+const URL_FORMAT_HINT: &str = "use the form https://HOST/DIRECTORY/registry.json";
 
-impl Place {
+impl WebDavLocation {
     /// Parses and validates the document's URL.
     ///
     /// # Errors
-    /// Returns a [`PlaceError`] if the text is not the URL of a JSON file, contains credentials, or uses plain HTTP to
+    /// Returns a [`InvalidLocationError`] if the text is not the URL of a JSON file, contains credentials, or uses plain HTTP to
     /// another host.
-    pub fn parse(text: &str) -> Result<Self, PlaceError> {
-        let refuse = |what, remedy| Err(PlaceError { what, remedy });
+    pub fn parse(text: &str) -> Result<Self, InvalidLocationError> {
+        let reject = |problem, remedy| Err(InvalidLocationError { problem, remedy });
         let Ok(mut dir) = Url::parse(text) else {
-            return refuse("is not a valid URL", EXAMPLE);
+            return reject("is not a valid URL", URL_FORMAT_HINT);
         };
         if !matches!(dir.scheme(), "https" | "http") {
-            return refuse("is not an https URL", EXAMPLE);
+            return reject("is not an https URL", URL_FORMAT_HINT);
         }
         if !dir.username().is_empty() || dir.password().is_some() {
             let remedy = "remove them from the URL, and set registry.username and registry.password";
-            return refuse("contains a user name or a password, which would end up in logs", remedy);
+            return reject("contains a user name or a password, which would end up in logs", remedy);
         }
         if dir.scheme() == "http" && !is_loopback(&dir) {
-            return refuse("would send the password without TLS", "use https://");
+            return reject("would send the password without TLS", "use https://");
         }
         if dir.query().is_some() || dir.fragment().is_some() {
-            return refuse("must not contain a `?` or a `#`", EXAMPLE);
+            return reject("must not contain a `?` or a `#`", URL_FORMAT_HINT);
         }
-        let file = dir.path_segments().and_then(|mut parts| parts.next_back()).map(decoded);
+        let file = dir.path_segments().and_then(|mut parts| parts.next_back()).map(percent_decode);
         let Some(file) = file.filter(|file| file.len() > ".json".len() && file.ends_with(".json")) else {
-            return refuse("does not end in a JSON file name such as registry.json", EXAMPLE);
+            return reject("does not end in a JSON file name such as registry.json", URL_FORMAT_HINT);
         };
         if let Ok(mut parts) = dir.path_segments_mut() {
             parts.pop().push("");
@@ -68,8 +68,8 @@ impl Place {
     }
 
     /// Returns the decoded segments of the directory's path, outermost first.
-    pub fn folders(&self) -> Vec<String> {
-        parts(&self.dir)
+    pub fn dir_segments(&self) -> Vec<String> {
+        decoded_segments(&self.dir)
     }
 
     pub fn host(&self) -> &str {
@@ -91,7 +91,7 @@ impl Place {
     }
 
     /// Returns the URL of a directory, with the trailing slash that servers would otherwise redirect to.
-    pub fn url_of_dir(&self, path: &str) -> Url {
+    pub fn dir_url(&self, path: &str) -> Url {
         let mut url = self.url(path);
         if let Ok(mut parts) = url.path_segments_mut() {
             parts.pop_if_empty().push("");
@@ -110,11 +110,11 @@ fn is_loopback(url: &Url) -> bool {
 }
 
 /// Returns the decoded, non-empty segments of a URL's path.
-pub(super) fn parts(url: &Url) -> Vec<String> {
-    url.path_segments().into_iter().flatten().filter(|part| !part.is_empty()).map(decoded).collect()
+pub(super) fn decoded_segments(url: &Url) -> Vec<String> {
+    url.path_segments().into_iter().flatten().filter(|part| !part.is_empty()).map(percent_decode).collect()
 }
 
-fn decoded(part: &str) -> String {
+fn percent_decode(part: &str) -> String {
     percent_decode_str(part).decode_utf8_lossy().into_owned()
 }
 
@@ -124,21 +124,21 @@ mod tests {
 
     #[test]
     fn url_is_split_into_directory_and_file() {
-        let place = Place::parse("https://u1.example.org/morpheus/registry.json").unwrap();
+        let location = WebDavLocation::parse("https://u1.example.org/morpheus/registry.json").unwrap();
         assert_eq!(
-            (place.dir().as_str(), place.file()),
+            (location.dir().as_str(), location.file()),
             ("https://u1.example.org/morpheus/", "registry.json")
         );
-        assert_eq!(place.url("").as_str(), "https://u1.example.org/morpheus");
-        assert_eq!(place.url("a/b c%").as_str(), "https://u1.example.org/morpheus/a/b%20c%25");
-        assert_eq!(place.url_of_dir("a").as_str(), "https://u1.example.org/morpheus/a/");
-        assert_eq!(place.url_of_dir("").as_str(), "https://u1.example.org/morpheus/");
-        let top = Place::parse("https://[fd00::1]:8443/registry.json").unwrap();
+        assert_eq!(location.url("").as_str(), "https://u1.example.org/morpheus");
+        assert_eq!(location.url("a/b c%").as_str(), "https://u1.example.org/morpheus/a/b%20c%25");
+        assert_eq!(location.dir_url("a").as_str(), "https://u1.example.org/morpheus/a/");
+        assert_eq!(location.dir_url("").as_str(), "https://u1.example.org/morpheus/");
+        let root_location = WebDavLocation::parse("https://[fd00::1]:8443/registry.json").unwrap();
         assert_eq!(
-            (top.dir().as_str(), top.url_of_dir("").as_str()),
-            ("https://[fd00::1]:8443/", top.dir().as_str())
+            (root_location.dir().as_str(), root_location.dir_url("").as_str()),
+            ("https://[fd00::1]:8443/", root_location.dir().as_str())
         );
-        assert_eq!(top.url("x.json").as_str(), "https://[fd00::1]:8443/x.json");
+        assert_eq!(root_location.url("x.json").as_str(), "https://[fd00::1]:8443/x.json");
     }
 
     #[test]
@@ -153,11 +153,11 @@ mod tests {
             ("https://h/.json", "JSON file name"),
             ("https://h/registry.json?x", "a `?`"),
         ] {
-            let err = Place::parse(url).unwrap_err();
-            assert!(err.what.contains(part) && !format!("{err:?}").contains("hunter2"), "{url}: {err:?}");
+            let err = WebDavLocation::parse(url).unwrap_err();
+            assert!(err.problem.contains(part) && !format!("{err:?}").contains("hunter2"), "{url}: {err:?}");
         }
         for local in ["http://127.1.2.3:80/r.json", "http://[::1]/r.json", "http://localhost/r.json"] {
-            assert!(Place::parse(local).unwrap().is_local());
+            assert!(WebDavLocation::parse(local).unwrap().is_local());
         }
     }
 }

@@ -5,87 +5,87 @@
 
 use std::sync::atomic::Ordering;
 
-use forest_core::registry::{Door as _, DoorError, Kind, Op};
+use forest_core::registry::{Backend as _, BackendError, BackendErrorKind, BackendOp};
 
-use super::answer::Refused;
-use super::door::{GONE, WebDav};
+use super::answer::HttpStatusError;
+use super::door::{TRASH_PREFIX, WebDavBackend};
 
 /// Number of consecutive checks with a rejected step after which the failure is considered permanent. With the delays
 /// between attempts, this takes several seconds.
-const PATIENCE: u32 = 12;
+const FAILURE_THRESHOLD: u32 = 12;
 
 /// Error message for a stale directory cache, which rclone has with its default options.
-pub(super) const LATE: &str =
+pub(super) const STALE_CACHE_MESSAGE: &str =
     "the WebDAV server serves stale directory listings (for rclone, serve with --dir-cache-time 0s)";
 
 /// Runs the conformance check unless it has already passed.
-pub(super) fn once(door: &WebDav) -> Result<(), DoorError> {
-    if door.proven.load(Ordering::Relaxed) {
+pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), BackendError> {
+    if backend.passed_conformance.load(Ordering::Relaxed) {
         return Ok(());
     }
     let nonce = rand::random::<u128>();
-    let [first, second] = ["a", "b"].map(|end| format!("{GONE}{nonce:032x}.{end}"));
-    let proof = excludes(door, &first, &second).and_then(|()| replaces(door, &format!("{second}/one")));
+    let [first, second] = ["a", "b"].map(|suffix| format!("{TRASH_PREFIX}{nonce:032x}.{suffix}"));
+    let result = check_exclusive_move(backend, &first, &second).and_then(|()| check_read_after_write(backend, &format!("{second}/one")));
     for dir in [&first, &second] {
-        door.clear(dir);
+        backend.delete_private_dir(dir);
     }
-    match proof {
+    match result {
         Ok(()) => {
-            door.proven.store(true, Ordering::Relaxed);
+            backend.passed_conformance.store(true, Ordering::Relaxed);
             Ok(())
         }
-        Err(err) => Err(judged(door, err)),
+        Err(err) => Err(classify_failure(backend, err)),
     }
 }
 
 /// Classifies a failed check. A reachable server that keeps rejecting a step for seconds is declared unsuitable.
-fn judged(door: &WebDav, err: DoorError) -> DoorError {
-    let refused = err.kind == Kind::Ambiguous && err.source.is::<Refused>();
-    if !refused || door.list("").is_err() {
-        door.refusals.store(0, Ordering::Relaxed);
+fn classify_failure(backend: &WebDavBackend, err: BackendError) -> BackendError {
+    let is_rejection = err.kind == BackendErrorKind::Ambiguous && err.source.is::<HttpStatusError>();
+    if !is_rejection || backend.list("").is_err() {
+        backend.conformance_failures.store(0, Ordering::Relaxed);
         return err;
     }
     let kind =
-        if door.refusals.fetch_add(1, Ordering::Relaxed) + 1 < PATIENCE { err.kind } else { Kind::Unfit };
-    DoorError { kind, ..err }
+        if backend.conformance_failures.fetch_add(1, Ordering::Relaxed) + 1 < FAILURE_THRESHOLD { err.kind } else { BackendErrorKind::UnsupportedStorage };
+    BackendError { kind, ..err }
 }
 
 /// Checks that a directory can be moved to an unused name but not onto an existing one.
-fn excludes(door: &WebDav, first: &str, second: &str) -> Result<(), DoorError> {
-    prepare(door, first, "one")?;
-    door.move_dir(first, second, "one")?;
-    prepare(door, first, "two")?;
+fn check_exclusive_move(backend: &WebDavBackend, first: &str, second: &str) -> Result<(), BackendError> {
+    create_dir_with_file(backend, first, "one")?;
+    backend.move_dir(first, second, "one")?;
+    create_dir_with_file(backend, first, "two")?;
     // The resulting listing decides, not the response.
-    let _ = door.shift_dir(Op::MoveNew, first, second);
-    door.lax.store(door.mkdir(second).is_ok(), Ordering::Relaxed);
-    let left = door.list(second)?;
-    if left == ["one"] {
+    let _ = backend.rename_dir(BackendOp::MoveNew, first, second);
+    backend.may_serve_stale_listings.store(backend.mkdir(second).is_ok(), Ordering::Relaxed);
+    let entries = backend.list(second)?;
+    if entries == ["one"] {
         return Ok(());
     }
-    Err(unfit(door,
+    Err(nonconformance_error(backend,
         "the WebDAV server allows moving a directory onto an existing one, so two clients could hold the \
          lease at once"))
 }
 
-fn prepare(door: &WebDav, dir: &str, name: &str) -> Result<(), DoorError> {
-    door.mkdir(dir)?;
-    door.write_new(&format!("{dir}/{name}"), b"")
+fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Result<(), BackendError> {
+    backend.mkdir(dir)?;
+    backend.write_new(&format!("{dir}/{name}"), b"")
 }
 
 /// Checks that a read returns the contents that were last written to a file.
-fn replaces(door: &WebDav, path: &str) -> Result<(), DoorError> {
-    door.honours(path, b"1")?;
-    let due: &[u8] = b"the second";
-    door.put(Op::Stage, path, None, due)?;
+fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), BackendError> {
+    backend.if_match_support(path, b"1")?;
+    let expected: &[u8] = b"the second";
+    backend.put(BackendOp::Stage, path, None, expected)?;
     // Retry once because a read may be torn.
     for _ in 0..2 {
-        if door.read(path)?.0 == due {
+        if backend.read(path)?.0 == expected {
             return Ok(());
         }
     }
-    Err(unfit(door, "the WebDAV server keeps serving a file's old contents after it is overwritten"))
+    Err(nonconformance_error(backend, "the WebDAV server keeps serving a file's old contents after it is overwritten"))
 }
 
-pub(super) fn unfit(door: &WebDav, what: &'static str) -> DoorError {
-    DoorError { op: Op::Prove, path: door.shown(""), kind: Kind::Unfit, source: what.into() }
+pub(super) fn nonconformance_error(backend: &WebDavBackend, problem: &'static str) -> BackendError {
+    BackendError { op: BackendOp::VerifyExclusion, path: backend.display_path(""), kind: BackendErrorKind::UnsupportedStorage, source: problem.into() }
 }

@@ -1,48 +1,48 @@
 //! A file's HTTP validators (`ETag` and `Last-Modified`), and the PUT precondition derived from them. The module is
 //! pure.
 
-use forest_core::registry::Tag;
+use forest_core::registry::VersionTag;
 
-use super::http::Answer;
+use super::http::HttpResponse;
 
 /// The validators of a file in one response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct HttpValidators {
     etag: Option<String>,
-    modified: Option<String>,
+    last_modified: Option<String>,
 }
 
-impl State {
-    pub(super) fn of_answer(answer: &Answer) -> Self {
-        Self { etag: answer.etag.clone(), modified: answer.modified.clone() }
+impl HttpValidators {
+    pub(super) fn from_response(response: &HttpResponse) -> Self {
+        Self { etag: response.etag.clone(), last_modified: response.last_modified.clone() }
     }
 
     /// Encodes the validators as the tag that the update algorithm carries from read to commit. A newline separates
     /// them because header values cannot contain one.
-    pub(super) fn tag(&self) -> Tag {
+    pub(super) fn to_tag(&self) -> VersionTag {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
-        Tag((*self != Self::default()).then(|| format!("{}\n{}", text(&self.etag), text(&self.modified))))
+        VersionTag((*self != Self::default()).then(|| format!("{}\n{}", text(&self.etag), text(&self.last_modified))))
     }
 
-    pub(super) fn of_tag(tag: &Tag) -> Self {
+    pub(super) fn from_tag(tag: &VersionTag) -> Self {
         let (etag, modified) = tag.0.as_deref().and_then(|text| text.split_once('\n')).unwrap_or_default();
         let part = |text: &str| (!text.is_empty()).then(|| text.to_owned());
-        Self { etag: part(etag), modified: part(modified) }
+        Self { etag: part(etag), last_modified: part(modified) }
     }
 
     /// Returns the header that makes a PUT fail if the file has changed.
-    pub(super) fn condition(&self) -> Option<(&'static str, String)> {
+    pub(super) fn precondition(&self) -> Option<(&'static str, String)> {
         let strong = self.etag.clone().filter(|etag| !etag.starts_with("W/"));
         let etag = strong.map(|etag| ("If-Match", etag));
-        etag.or_else(|| Some(("If-Unmodified-Since", self.modified.clone()?)))
+        etag.or_else(|| Some(("If-Unmodified-Since", self.last_modified.clone()?)))
     }
 
     /// Returns whether both describe the same version. The weak prefix is ignored because a weak ETag becomes strong
     /// over time.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn is_same_version(&self, other: &Self) -> bool {
         let opaque =
             |state: &Self| state.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned());
-        opaque(self) == opaque(other) && self.modified == other.modified
+        opaque(self) == opaque(other) && self.last_modified == other.last_modified
     }
 }
 
@@ -50,26 +50,26 @@ impl State {
 mod tests {
     use super::*;
 
-    fn state(etag: &str, modified: &str) -> State {
-        State::of_tag(&Tag(Some(format!("{etag}\n{modified}"))))
+    fn validators(etag: &str, modified: &str) -> HttpValidators {
+        HttpValidators::from_tag(&VersionTag(Some(format!("{etag}\n{modified}"))))
     }
 
     #[test]
     fn validators_round_trip_through_a_tag() {
         for (etag, modified) in [("\"a\"", "Mon"), ("\"a\"", ""), ("", "Mon")] {
-            let due = state(etag, modified);
-            assert_eq!(State::of_tag(&due.tag()), due);
+            let expected = validators(etag, modified);
+            assert_eq!(HttpValidators::from_tag(&expected.to_tag()), expected);
         }
-        assert_eq!(State::default().tag(), Tag(None));
-        assert_eq!(State::of_tag(&Tag(None)), State::default());
+        assert_eq!(HttpValidators::default().to_tag(), VersionTag(None));
+        assert_eq!(HttpValidators::from_tag(&VersionTag(None)), HttpValidators::default());
     }
 
     #[test]
     fn only_a_strong_etag_can_be_matched() {
-        assert_eq!(state("\"a\"", "Mon").condition(), Some(("If-Match", "\"a\"".to_owned())));
-        assert_eq!(state("W/\"a\"", "Mon").condition(), Some(("If-Unmodified-Since", "Mon".to_owned())));
-        assert_eq!(state("W/\"a\"", "").condition(), None);
-        assert!(state("W/\"a\"", "Mon").is(&state("\"a\"", "Mon")));
-        assert!(!state("\"a\"", "Mon").is(&state("\"b\"", "Mon")));
+        assert_eq!(validators("\"a\"", "Mon").precondition(), Some(("If-Match", "\"a\"".to_owned())));
+        assert_eq!(validators("W/\"a\"", "Mon").precondition(), Some(("If-Unmodified-Since", "Mon".to_owned())));
+        assert_eq!(validators("W/\"a\"", "").precondition(), None);
+        assert!(validators("W/\"a\"", "Mon").is_same_version(&validators("\"a\"", "Mon")));
+        assert!(!validators("\"a\"", "Mon").is_same_version(&validators("\"b\"", "Mon")));
     }
 }

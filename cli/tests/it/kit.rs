@@ -11,45 +11,45 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A generous timeout that only detects hangs.
-const LONG: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A temporary home directory. Dropping it kills the processes that use it.
-pub(crate) struct Home(TempDir);
+pub(crate) struct TempHome(TempDir);
 
 /// The exit code and output of a command.
 #[derive(Debug)]
-pub(crate) struct Said {
+pub(crate) struct CapturedOutput {
     pub(crate) code: Option<i32>,
-    pub(crate) out: String,
-    pub(crate) err: String,
+    pub(crate) stdout: String,
+    pub(crate) stderr: String,
 }
 
-impl Said {
-    fn of(output: &Output) -> Self {
+impl CapturedOutput {
+    fn from_output(output: &Output) -> Self {
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("the output is not UTF-8");
-        Self { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
+        Self { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
     }
 
     /// Parses stdout as JSON.
     pub(crate) fn json(&self) -> Value {
-        serde_json::from_str(&self.out).unwrap_or_else(|err| panic!("{err}: {self:?}"))
+        serde_json::from_str(&self.stdout).unwrap_or_else(|err| panic!("{err}: {self:?}"))
     }
 
     /// Asserts the exit code and returns the output.
-    pub(crate) fn exits(self, code: i32) -> Self {
+    pub(crate) fn assert_exit_code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self:?}");
         self
     }
 }
 
 /// Returns the path of the fake forest-agent.
-pub(crate) fn agent() -> PathBuf {
+pub(crate) fn fake_agent_path() -> PathBuf {
     let agent = Path::new(env!("CARGO_BIN_EXE_morpheus")).with_file_name("examples").join("fake-agent");
     assert!(agent.exists(), "{} is missing: `cargo test -p morpheus` builds it", agent.display());
     agent
 }
 
-impl Home {
+impl TempHome {
     pub(crate) fn new() -> Self {
         // morpheus rejects a configuration file that a umask of 002 leaves writable by the group.
         forest_core::umask::restrict();
@@ -61,7 +61,7 @@ impl Home {
     }
 
     /// Returns the state directory of the local provider.
-    pub(crate) fn state(&self) -> PathBuf {
+    pub(crate) fn state_dir(&self) -> PathBuf {
         self.path().join(".local/state/morpheus/local")
     }
 
@@ -73,74 +73,74 @@ impl Home {
         command
     }
 
-    pub(crate) fn run(&self, arguments: &[&str]) -> Said {
-        Said::of(&self.command(arguments).output().expect("failed to run morpheus"))
+    pub(crate) fn run(&self, arguments: &[&str]) -> CapturedOutput {
+        CapturedOutput::from_output(&self.command(arguments).output().expect("failed to run morpheus"))
     }
 
     /// Builds a `plant local` command with the fake binaries and these additional arguments.
-    pub(crate) fn plant(&self, arguments: &[&str]) -> Command {
+    pub(crate) fn plant_command(&self, arguments: &[&str]) -> Command {
         let engine = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-nats-server");
         let mut command = self.command(&["plant", "local", "--engine-binary", engine, "--agent-binary"]);
-        command.arg(agent()).args(arguments);
+        command.arg(fake_agent_path()).args(arguments);
         command
     }
 
-    pub(crate) fn planted(&self, arguments: &[&str]) -> Said {
-        said(&mut self.plant(arguments))
+    pub(crate) fn run_plant(&self, arguments: &[&str]) -> CapturedOutput {
+        run_command(&mut self.plant_command(arguments))
     }
 
     /// Returns the PIDs of processes whose command line or environment mentions the path `part` under the state
     /// directory.
-    pub(crate) fn pids(&self, part: &str) -> Vec<i32> {
-        let mark = self.path().join(".local/state").join("morpheus/local").join(part);
-        let mark = mark.to_str().expect("the state path is not UTF-8").trim_end_matches('/').to_owned();
-        let holds = |pid: i32, file: &str| {
+    pub(crate) fn pids_using(&self, part: &str) -> Vec<i32> {
+        let needle = self.path().join(".local/state").join("morpheus/local").join(part);
+        let needle = needle.to_str().expect("the state path is not UTF-8").trim_end_matches('/').to_owned();
+        let mentions_path = |pid: i32, file: &str| {
             let text = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-            String::from_utf8_lossy(&text).contains(&mark)
+            String::from_utf8_lossy(&text).contains(&needle)
         };
         let entries = std::fs::read_dir("failed to list /proc").expect("failed to list /proc").flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
-        pids.filter(|pid| holds(*pid, "cmdline") || holds(*pid, "environ")).collect()
+        pids.filter(|pid| mentions_path(*pid, "cmdline") || mentions_path(*pid, "environ")).collect()
     }
 
     /// Returns the PIDs of a forest's agents.
-    pub(crate) fn agents(&self, forest: &str) -> Vec<i32> {
+    pub(crate) fn agent_pids(&self, forest: &str) -> Vec<i32> {
         let is_agent = |pid: &i32| {
             let text = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
             String::from_utf8_lossy(&text).contains("\0run\0--config\0")
         };
-        self.pids(&format!("forests/{forest}/")).into_iter().filter(is_agent).collect()
+        self.pids_using(&format!("forests/{forest}/")).into_iter().filter(is_agent).collect()
     }
 
     /// Reads the local registry as JSON. A missing file yields an empty object.
     pub(crate) fn registry(&self) -> Value {
         let text =
-            std::fs::read_to_string(self.state().join("registry.json")).unwrap_or_else(|_| "{}".to_owned());
+            std::fs::read_to_string(self.state_dir().join("registry.json")).unwrap_or_else(|_| "{}".to_owned());
         serde_json::from_str(&text).expect("registry.json must always be valid JSON")
     }
 
     /// Asserts that no process, directory, record, entry or lock file of `forest` remains.
-    pub(crate) fn has_nothing_of(&self, forest: &str) {
-        assert_eq!(self.pids(&format!("forests/{forest}")), [0; 0]);
-        assert!(!self.state().join("forests").join(forest).exists());
+    pub(crate) fn assert_forest_removed(&self, forest: &str) {
+        assert_eq!(self.pids_using(&format!("forests/{forest}")), [0; 0]);
+        assert!(!self.state_dir().join("forests").join(forest).exists());
         let registry = self.registry();
         assert_eq!((registry["forests"].get(forest), registry["nodes"].get(forest)), (None, None));
-        let left = std::fs::read_dir(self.state()).expect("failed to list the state directory").flatten();
-        let left: Vec<_> = left.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
-        assert!(!left.contains(&format!(".{forest}.lock")), "{left:?}");
+        let remaining = std::fs::read_dir(self.state_dir()).expect("failed to list the state directory").flatten();
+        let remaining: Vec<_> = remaining.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        assert!(!remaining.contains(&format!(".{forest}.lock")), "{remaining:?}");
     }
 }
 
-impl Drop for Home {
+impl Drop for TempHome {
     fn drop(&mut self) {
-        for pid in self.pids("") {
+        for pid in self.pids_using("") {
             kill(pid);
         }
     }
 }
 
-pub(crate) fn said(command: &mut Command) -> Said {
-    Said::of(&command.output().expect("failed to run morpheus"))
+pub(crate) fn run_command(command: &mut Command) -> CapturedOutput {
+    CapturedOutput::from_output(&command.output().expect("failed to run morpheus"))
 }
 
 /// Sends SIGKILL to one process.
@@ -152,16 +152,16 @@ pub(crate) fn kill(pid: i32) {
 }
 
 /// Waits for `condition`, and panics on a timeout.
-pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) {
-    let end = Instant::now() + LONG;
+pub(crate) fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < end, "timed out waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {description}");
         std::thread::yield_now();
     }
 }
 
 /// Kills a running command with SIGKILL, and reaps it.
-pub(crate) fn cut(mut child: Child) {
+pub(crate) fn kill_and_reap(mut child: Child) {
     child.kill().expect("failed to kill the command");
     child.wait().expect("failed to wait for the killed command");
 }
@@ -177,8 +177,8 @@ pub(crate) fn run_at_terminal(mut command: Command, answer: &str) -> (Option<i32
     // Reading ends only when the child holds the last descriptor of the other side and closes it.
     drop((command, terminal));
     writeln!(controller, "{answer}").expect("failed to write the answer to the terminal");
-    let mut shown = Vec::new();
+    let mut output = Vec::new();
     // Linux reports that close as an I/O error.
-    let _ = controller.read_to_end(&mut shown);
-    (child.wait().expect("failed to wait for morpheus").code(), String::from_utf8_lossy(&shown).into_owned())
+    let _ = controller.read_to_end(&mut output);
+    (child.wait().expect("failed to wait for morpheus").code(), String::from_utf8_lossy(&output).into_owned())
 }

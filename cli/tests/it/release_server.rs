@@ -15,7 +15,7 @@ pub(crate) const SERVER_BINARY: &[u8] = include_bytes!("../fake-nats-server");
 
 /// The server's response for one path.
 #[derive(Clone)]
-pub(crate) enum Response {
+pub(crate) enum CannedResponse {
     File(Vec<u8>),
     /// Announces the whole file, but closes the connection after half of it.
     Interrupted(Vec<u8>),
@@ -23,14 +23,14 @@ pub(crate) enum Response {
 }
 
 #[derive(Default)]
-struct State {
-    responses: HashMap<String, Response>,
+struct ReleaseServerState {
+    responses: HashMap<String, CannedResponse>,
     request_count: usize,
 }
 
 pub(crate) struct ReleaseServer {
     base_url: String,
-    state: Arc<Mutex<State>>,
+    state: Arc<Mutex<ReleaseServerState>>,
 }
 
 impl ReleaseServer {
@@ -57,19 +57,19 @@ impl ReleaseServer {
     pub(crate) fn publish(&self, archive: &[u8]) {
         let checksums = format!(
             "{}  nats-server-v{DEFAULT_VERSION}-darwin-arm64.tar.gz\n{}  {}\n",
-            Sha256::of("another platform"),
-            Sha256::of(archive),
+            Sha256::digest("another platform"),
+            Sha256::digest(archive),
             archive_name()
         );
-        self.serve("SHA256SUMS", Response::File(checksums.into_bytes()));
-        self.serve(&archive_name(), Response::File(archive.to_vec()));
+        self.serve("SHA256SUMS", CannedResponse::File(checksums.into_bytes()));
+        self.serve(&archive_name(), CannedResponse::File(archive.to_vec()));
     }
 
     /// Sets the response for a file of the release. Like GitHub, the server first redirects to another path.
-    pub(crate) fn serve(&self, file: &str, response: Response) {
+    pub(crate) fn serve(&self, file: &str, response: CannedResponse) {
         let asset = format!("/assets/{file}?signature=abc");
         let responses = &mut self.state.lock().expect("the server state lock is poisoned").responses;
-        responses.insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), Response::Redirect(asset.clone()));
+        responses.insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), CannedResponse::Redirect(asset.clone()));
         responses.insert(asset, response);
     }
 }
@@ -81,11 +81,11 @@ pub(crate) fn archive_name() -> String {
 }
 
 pub(crate) fn valid_archive() -> Vec<u8> {
-    gzip(&tar_of(&[("LICENSE", b"license text"), ("nats-server", SERVER_BINARY)]))
+    gzip(&build_tar(&[("LICENSE", b"license text"), ("nats-server", SERVER_BINARY)]))
 }
 
 /// Returns an uncompressed archive with these files in the release's top-level directory.
-pub(crate) fn tar_of(files: &[(&str, &[u8])]) -> Vec<u8> {
+pub(crate) fn build_tar(files: &[(&str, &[u8])]) -> Vec<u8> {
     let directory = archive_name().replace(".tar.gz", "");
     let mut builder = tar::Builder::new(Vec::new());
     for (name, contents) in files {
@@ -103,18 +103,18 @@ pub(crate) fn gzip(bytes: &[u8]) -> Vec<u8> {
     encoder.finish().expect("failed to compress the archive")
 }
 
-fn respond(mut stream: &TcpStream, state: &Mutex<State>) {
+fn respond(mut stream: &TcpStream, state: &Mutex<ReleaseServerState>) {
     let lines = BufReader::new(stream).lines().map_while(Result::ok);
     let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
     let path = head.first().and_then(|line| line.split(' ').nth(1)).unwrap_or_default();
     let mut state = state.lock().expect("the server state lock is poisoned");
     state.request_count += 1;
     let (status_and_header, body): (String, &[u8]) = match state.responses.get(path) {
-        Some(Response::File(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
-        Some(Response::Interrupted(file)) => {
+        Some(CannedResponse::File(file)) => (format!("200 OK\r\nContent-Length: {}", file.len()), file),
+        Some(CannedResponse::Interrupted(file)) => {
             (format!("200 OK\r\nContent-Length: {}", file.len()), &file[..file.len() / 2])
         }
-        Some(Response::Redirect(location)) => (format!("302 Found\r\nLocation: {location}"), &[]),
+        Some(CannedResponse::Redirect(location)) => (format!("302 Found\r\nLocation: {location}"), &[]),
         None => ("404 Not Found".to_owned(), &[]),
     };
     let head = format!("HTTP/1.1 {status_and_header}\r\nConnection: close\r\n\r\n");

@@ -4,24 +4,24 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::kit::{Home, Said};
+use crate::kit::{TempHome, CapturedOutput};
 
 /// Replaces the times, PIDs and addresses that differ between runs with placeholders.
-fn settled(value: &mut Value) {
+fn normalize(value: &mut Value) {
     match value {
-        Value::Array(all) => all.iter_mut().for_each(settled),
-        Value::Object(all) => {
-            for (key, value) in all {
+        Value::Array(items) => items.iter_mut().for_each(normalize),
+        Value::Object(items) => {
+            for (key, value) in items {
                 match key.as_str() {
                     "created_at" => *value = "TIME".into(),
                     "pid" => *value = 0.into(),
-                    _ => settled(value),
+                    _ => normalize(value),
                 }
             }
         }
         Value::String(text) => {
-            if let Some(at) = text.find("127.") {
-                let (before, ip) = text.split_at(at);
+            if let Some(start) = text.find("127.") {
+                let (before, ip) = text.split_at(start);
                 let host = ip.splitn(4, '.').nth(3).unwrap_or_default();
                 *text = format!("{before}127.X.Y.{host}");
             }
@@ -32,15 +32,15 @@ fn settled(value: &mut Value) {
 
 #[test]
 fn json_output_matches_the_golden_file() {
-    let home = Home::new();
-    let mut found = String::new();
-    let mut told = |what: &str, said: Said| {
-        let mut json = said.exits(0).json();
-        settled(&mut json);
-        found.push_str(&format!("== {what}\n{json:#}\n"));
+    let home = TempHome::new();
+    let mut actual = String::new();
+    let mut append_output = |label: &str, output: CapturedOutput| {
+        let mut json = output.assert_exit_code(0).json();
+        normalize(&mut json);
+        actual.push_str(&format!("== {label}\n{json:#}\n"));
     };
-    told("plant --dry-run", home.planted(&["medium", "--name", "grove", "--dry-run", "--json"]));
-    told("plant", home.planted(&["--nodes", "2", "--name", "grove", "--json"]));
+    append_output("plant --dry-run", home.run_plant(&["medium", "--name", "grove", "--dry-run", "--json"]));
+    append_output("plant", home.run_plant(&["--nodes", "2", "--name", "grove", "--json"]));
     for command in [
         "list",
         "status grove",
@@ -51,13 +51,13 @@ fn json_output_matches_the_golden_file() {
         "teardown grove --yes",
         "list",
     ] {
-        let words: Vec<&str> = command.split(' ').chain(["--json"]).collect();
-        told(command, home.run(&words));
+        let args: Vec<&str> = command.split(' ').chain(["--json"]).collect();
+        append_output(command, home.run(&args));
     }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/reports.txt");
     if !path.exists() {
-        std::fs::write(&path, &found).unwrap();
+        std::fs::write(&path, &actual).unwrap();
         panic!("golden file {} was missing and has been created: review it", path.display());
     }
-    assert_eq!(found, std::fs::read_to_string(path).unwrap());
+    assert_eq!(actual, std::fs::read_to_string(path).unwrap());
 }

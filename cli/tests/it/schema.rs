@@ -5,7 +5,7 @@ use std::path::Path;
 use serde_json::Value;
 
 /// Checks `value` against docs/schemas/NAME.json.
-pub(crate) fn check(name: &str, value: &Value) {
+pub(crate) fn assert_matches_schema(name: &str, value: &Value) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/schemas").join(format!("{name}.json"));
     let schema: Value = serde_json::from_slice(&std::fs::read(&path).expect("failed to read the schema")).expect("the schema is not valid JSON");
     let validator = jsonschema::validator_for(&schema).expect("the schema is invalid");
@@ -17,7 +17,7 @@ pub(crate) fn check(name: &str, value: &Value) {
 #[test]
 fn schema_check_rejects_an_invalid_reason_code() {
     let good = serde_json::json!({"error": {"reason": "usage", "message": "m"}});
-    check("error", &good);
+    assert_matches_schema("error", &good);
     let bad = serde_json::json!({"error": {"reason": "Not Stable", "message": "m"}});
-    assert!(std::panic::catch_unwind(|| check("error", &bad)).is_err());
+    assert!(std::panic::catch_unwind(|| assert_matches_schema("error", &bad)).is_err());
 }

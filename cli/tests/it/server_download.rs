@@ -7,22 +7,22 @@ use std::process::Command;
 
 use morpheus::nats_release::{BASE_URL_VARIABLE, DEFAULT_VERSION};
 
-use crate::kit::{Home, agent, run_at_terminal, said};
+use crate::kit::{TempHome, fake_agent_path, run_at_terminal, run_command};
 use crate::release_server::{
-    ReleaseServer, Response, SERVER_BINARY, archive_name, gzip, tar_of, valid_archive,
+    ReleaseServer, CannedResponse, SERVER_BINARY, archive_name, gzip, build_tar, valid_archive,
 };
 
 const OLD_SERVER: &[u8] = b"#!/bin/sh\necho nats-server: v2.9.10\n";
 
 /// A home directory whose `bin` is the only directory in PATH, and a release server.
-struct Fixture {
-    home: Home,
+struct DownloadFixture {
+    home: TempHome,
     releases: ReleaseServer,
 }
 
-impl Fixture {
+impl DownloadFixture {
     fn new() -> Self {
-        let home = Home::new();
+        let home = TempHome::new();
         let bin = home.path().join("bin");
         fs::create_dir(&bin).unwrap();
         // The fake agent starts `sleep` in place of the server.
@@ -37,9 +37,9 @@ impl Fixture {
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
-    fn plant(&self, arguments: &[&str]) -> Command {
+    fn plant_command(&self, arguments: &[&str]) -> Command {
         let mut command = self.home.command(&["plant", "local", "--agent-binary"]);
-        command.arg(agent()).args(arguments);
+        command.arg(fake_agent_path()).args(arguments);
         command.env("PATH", self.home.path().join("bin")).env(BASE_URL_VARIABLE, self.releases.base_url());
         command
     }
@@ -51,35 +51,35 @@ impl Fixture {
 
     #[track_caller]
     fn assert_download_fails(&self, command: &mut Command, reason: &str, detail: &str) {
-        let output = said(command.args(["--yes", "--json"])).exits(1).json();
+        let output = run_command(command.args(["--yes", "--json"])).assert_exit_code(1).json();
         let message = output["error"]["message"].as_str().unwrap();
         assert_eq!(output["error"]["reason"], reason, "{message}");
         assert!(message.contains(detail) && message.contains(BASE_URL_VARIABLE), "{message}");
         assert_eq!(self.cached_files(), [] as [PathBuf; 0]);
-        assert_eq!(self.home.pids("forests/"), [0; 0]);
+        assert_eq!(self.home.pids_using("forests/"), [0; 0]);
     }
 }
 
 /// `python3 -m pip` imports from the current directory, so it would execute a `pip.py` that an attacker left there.
 #[test]
 fn plant_never_runs_python_or_pip() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
     let marker = fixture.home.path().join("canary-ran");
     for name in ["python", "python3", "pip", "pip3"] {
         fixture.add_to_path(name, &format!("echo \"$0 $*\" >>'{}'", marker.display()));
     }
 
-    let output = said(&mut fixture.plant(&["--yes"]));
+    let output = run_command(&mut fixture.plant_command(&["--yes"]));
 
     assert_eq!(fs::read_to_string(&marker).ok(), None);
-    output.exits(0);
+    output.assert_exit_code(0);
 }
 
 #[test]
 fn release_is_downloaded_once_and_then_taken_from_the_cache() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
 
-    said(&mut fixture.plant(&["--name", "first", "--yes"])).exits(0);
+    run_command(&mut fixture.plant_command(&["--name", "first", "--yes"])).assert_exit_code(0);
 
     let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
     let cached = fixture.home.path().join(name);
@@ -87,21 +87,21 @@ fn release_is_downloaded_once_and_then_taken_from_the_cache() {
     assert_eq!(fixture.cached_files(), [cached]);
 
     let request_count = fixture.releases.request_count();
-    said(&mut fixture.plant(&["--name", "second"])).exits(0);
+    run_command(&mut fixture.plant_command(&["--name", "second"])).assert_exit_code(0);
     assert_eq!(fixture.releases.request_count(), request_count);
 }
 
 #[test]
 fn unusable_cached_file_is_replaced_by_a_download() {
     for contents in [OLD_SERVER, b"\x7fELF".as_slice()] {
-        let fixture = Fixture::new();
+        let fixture = DownloadFixture::new();
         let name = format!(".cache/morpheus/nats-server-{DEFAULT_VERSION}-{}", std::env::consts::ARCH);
         let cached = fixture.home.path().join(name);
         fs::create_dir_all(cached.parent().unwrap()).unwrap();
         fs::write(&cached, contents).unwrap();
         fs::set_permissions(&cached, fs::Permissions::from_mode(0o755)).unwrap();
 
-        said(&mut fixture.plant(&["--yes"])).exits(0);
+        run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
 
         assert_eq!(fs::read(&cached).unwrap(), SERVER_BINARY);
     }
@@ -109,145 +109,145 @@ fn unusable_cached_file_is_replaced_by_a_download() {
 
 #[test]
 fn download_of_an_unsupported_version_is_not_cached() {
-    let fixture = Fixture::new();
-    fixture.releases.publish(&gzip(&tar_of(&[("nats-server", OLD_SERVER)])));
+    let fixture = DownloadFixture::new();
+    fixture.releases.publish(&gzip(&build_tar(&[("nats-server", OLD_SERVER)])));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "engine_unsupported", "2.9.10");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "engine_unsupported", "2.9.10");
 }
 
 #[test]
 fn download_needs_yes_without_a_terminal() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
 
-    let output = said(&mut fixture.plant(&[])).exits(1);
+    let output = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
 
     for expected in ["--yes", "--engine-binary", &archive_name()] {
-        assert!(output.err.contains(expected), "{output:?}");
+        assert!(output.stderr.contains(expected), "{output:?}");
     }
     assert_eq!(fixture.releases.request_count(), 0);
 }
 
 #[test]
 fn download_follows_the_answer_at_a_terminal() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
 
-    let (code, shown) = run_at_terminal(fixture.plant(&[]), "n");
-    assert_eq!(code, Some(1), "{shown}");
-    assert!(shown.contains(&archive_name()) && shown.contains("[y/N]"), "{shown}");
+    let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "n");
+    assert_eq!(code, Some(1), "{terminal_output}");
+    assert!(terminal_output.contains(&archive_name()) && terminal_output.contains("[y/N]"), "{terminal_output}");
     assert_eq!(fixture.releases.request_count(), 0);
 
-    let (code, shown) = run_at_terminal(fixture.plant(&[]), "y");
-    assert_eq!(code, Some(0), "{shown}");
+    let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "y");
+    assert_eq!(code, Some(0), "{terminal_output}");
     assert_eq!(fixture.cached_files().len(), 1);
 }
 
 #[test]
 fn dry_run_announces_the_download_but_sends_no_request() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
 
-    let output = said(&mut fixture.plant(&["--dry-run", "--yes"])).exits(0);
+    let output = run_command(&mut fixture.plant_command(&["--dry-run", "--yes"])).assert_exit_code(0);
 
-    assert!(output.err.contains(&archive_name()), "{output:?}");
+    assert!(output.stderr.contains(&archive_name()), "{output:?}");
     assert_eq!(fixture.releases.request_count(), 0);
     assert!(!fixture.home.path().join(".cache").exists());
 }
 
 #[test]
 fn supported_server_in_path_is_used_without_a_download() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.12.0");
 
-    said(&mut fixture.plant(&["--yes"])).exits(0);
+    run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
 
     assert_eq!(fixture.releases.request_count(), 0);
 }
 
 #[test]
 fn unsupported_server_in_path_leads_to_the_download_offer() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
     fixture.add_to_path("nats-server", "echo nats-server: v2.9.10");
 
-    let output = said(&mut fixture.plant(&[])).exits(1);
+    let output = run_command(&mut fixture.plant_command(&[])).assert_exit_code(1);
     for expected in ["bin/nats-server", "2.9.10", "--yes"] {
-        assert!(output.err.contains(expected), "{output:?}");
+        assert!(output.stderr.contains(expected), "{output:?}");
     }
 
-    said(&mut fixture.plant(&["--yes"])).exits(0);
+    run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
     assert_eq!(fixture.cached_files().len(), 1);
 }
 
 #[test]
 fn archive_with_a_wrong_checksum_is_refused() {
-    let fixture = Fixture::new();
-    let tampered = gzip(&tar_of(&[("nats-server", SERVER_BINARY)]));
-    fixture.releases.serve(&archive_name(), Response::File(tampered));
+    let fixture = DownloadFixture::new();
+    let tampered = gzip(&build_tar(&[("nats-server", SERVER_BINARY)]));
+    fixture.releases.serve(&archive_name(), CannedResponse::File(tampered));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_sha256", "SHA256SUMS lists");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_sha256", "SHA256SUMS lists");
 }
 
 #[test]
 fn archive_without_a_checksum_is_refused() {
-    let fixture = Fixture::new();
-    fixture.releases.serve("SHA256SUMS", Response::File(Vec::new()));
+    let fixture = DownloadFixture::new();
+    fixture.releases.serve("SHA256SUMS", CannedResponse::File(Vec::new()));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_sha256", "has no checksum for");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_sha256", "has no checksum for");
 }
 
 #[test]
 fn archive_without_the_binary_is_refused() {
-    let fixture = Fixture::new();
-    fixture.releases.publish(&gzip(&tar_of(&[("LICENSE", b"license text")])));
+    let fixture = DownloadFixture::new();
+    fixture.releases.publish(&gzip(&build_tar(&[("LICENSE", b"license text")])));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_failed", "the archive has no file");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "the archive has no file");
 }
 
 #[test]
 fn truncated_archive_is_refused_even_if_its_checksum_matches() {
-    let fixture = Fixture::new();
-    let tar = tar_of(&[("nats-server", SERVER_BINARY)]);
+    let fixture = DownloadFixture::new();
+    let tar = build_tar(&[("nats-server", SERVER_BINARY)]);
     let header_size = 512;
     fixture.releases.publish(&gzip(&tar[..header_size + SERVER_BINARY.len() / 2]));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_failed", "is truncated");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "is truncated");
 }
 
 #[test]
 fn interrupted_download_caches_nothing_and_can_be_repeated() {
-    let fixture = Fixture::new();
-    fixture.releases.serve(&archive_name(), Response::Interrupted(valid_archive()));
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_failed", &archive_name());
+    let fixture = DownloadFixture::new();
+    fixture.releases.serve(&archive_name(), CannedResponse::Interrupted(valid_archive()));
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", &archive_name());
 
     fixture.releases.publish(&valid_archive());
-    said(&mut fixture.plant(&["--yes"])).exits(0);
+    run_command(&mut fixture.plant_command(&["--yes"])).assert_exit_code(0);
 }
 
 #[test]
 fn redirect_to_an_unencrypted_remote_host_is_refused() {
-    let fixture = Fixture::new();
-    fixture.releases.serve("SHA256SUMS", Response::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
+    let fixture = DownloadFixture::new();
+    fixture.releases.serve("SHA256SUMS", CannedResponse::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_failed", "refused a redirect");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "refused a redirect");
 }
 
 #[test]
 fn redirect_loop_is_refused() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
     let start = format!("{}/v{DEFAULT_VERSION}/SHA256SUMS", fixture.releases.base_url());
-    fixture.releases.serve("SHA256SUMS", Response::Redirect(start));
+    fixture.releases.serve("SHA256SUMS", CannedResponse::Redirect(start));
 
-    fixture.assert_download_fails(&mut fixture.plant(&[]), "download_failed", "too many redirects");
+    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "too many redirects");
 }
 
 #[test]
 fn unavailable_release_is_reported_with_its_url_and_the_cause() {
-    let fixture = Fixture::new();
+    let fixture = DownloadFixture::new();
     let wrong_path = format!("{}/elsewhere", fixture.releases.base_url());
     // Port 1 is privileged, so no other test listens there.
     for (base_url, cause) in [(wrong_path.as_str(), "HTTP 404"), ("http://127.0.0.1:1", "Connection refused")]
     {
         let detail = format!("{base_url}/v{DEFAULT_VERSION}/SHA256SUMS: {cause}");
         fixture.assert_download_fails(
-            fixture.plant(&[]).env(BASE_URL_VARIABLE, base_url),
+            fixture.plant_command(&[]).env(BASE_URL_VARIABLE, base_url),
             "download_failed",
             &detail,
         );

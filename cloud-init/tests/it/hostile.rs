@@ -4,26 +4,26 @@ use forest_core::secret::Secret;
 use proptest::prelude::*;
 use serde::Deserialize;
 
-use super::{example, rendered};
+use super::{example_inputs, render};
 
 /// The user data as cloud-init parses it.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct CloudConfig {
-    write_files: Vec<File>,
+    write_files: Vec<WriteFileEntry>,
     runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct File {
+struct WriteFileEntry {
     path: String,
     permissions: String,
     content: String,
 }
 
 impl CloudConfig {
-    fn of(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         serde_saphyr::from_str(text).unwrap_or_else(|err| panic!("{err}:\n{text}"))
     }
 
@@ -36,17 +36,17 @@ impl CloudConfig {
 
 #[derive(Deserialize)]
 struct AgentYaml {
-    share: Share,
+    share: ShareSection,
 }
 
 #[derive(Deserialize)]
-struct Share {
+struct ShareSection {
     source: String,
     username: String,
 }
 
 /// Generates strings that are special to a shell, YAML or curl, and arbitrary strings.
-fn nasty() -> impl Strategy<Value = String> {
+fn hostile_string() -> impl Strategy<Value = String> {
     let pieces = prop::sample::select(vec![
         "'",
         "\"",
@@ -102,18 +102,18 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 500, max_global_rejects: 100_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn hostile_values_reach_their_files_unchanged_and_never_the_commands(password in nasty(), username in nasty(), below in nasty()) {
-        let mut plan = example();
-        plan.share.password = Secret::from(password.clone());
-        plan.share.username = username.clone();
-        plan.share.source = format!("//box.example/backup/x{below}");
+    fn hostile_values_reach_their_files_unchanged_and_never_the_commands(password in hostile_string(), username in hostile_string(), subdir in hostile_string()) {
+        let mut inputs = example_inputs();
+        inputs.share.password = Secret::from(password.clone());
+        inputs.share.username = username.clone();
+        inputs.share.source = format!("//box.example/backup/x{subdir}");
         // Another test covers rejected values.
-        prop_assume!(plan.render().is_ok());
-        let config = CloudConfig::of(&rendered(&plan));
+        prop_assume!(inputs.render().is_ok());
+        let config = CloudConfig::parse(&render(&inputs));
         prop_assert_eq!(config.file("/etc/morpheus/storagebox.password"), &password);
         let agent: AgentYaml = serde_saphyr::from_str(config.file("/etc/morpheus/agent.yaml")).unwrap();
-        prop_assert_eq!(agent.share.source, plan.share.source);
+        prop_assert_eq!(agent.share.source, inputs.share.source);
         prop_assert_eq!(agent.share.username, username);
-        prop_assert_eq!(config.runcmd, CloudConfig::of(&rendered(&example())).runcmd);
+        prop_assert_eq!(config.runcmd, CloudConfig::parse(&render(&example_inputs())).runcmd);
     }
 }

@@ -8,40 +8,40 @@ mod hostile;
 #[cfg(test)]
 mod shape;
 
-use forest_cloud_init::{Engine, Fetch, Share, UserData};
-use forest_core::program::{Download, EngineKind};
+use forest_cloud_init::{EngineSource, AgentDownload, ShareAccess, UserData};
+use forest_core::program::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
 
 /// Returns the user data inputs of a NimsForest node that uses a StorageBox.
-fn example() -> UserData {
+fn example_inputs() -> UserData {
     UserData {
         forest: "grove".parse().expect("a valid id"),
         node: "grove-node-1".parse().expect("a valid id"),
-        share: Share {
+        share: ShareAccess {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: "u12345".into(),
             password: Secret::from("correct horse"),
         },
-        agent: Fetch {
+        agent: AgentDownload {
             download: download("https://u12345.your-storagebox.de/morpheus/bin/forest-agent"),
-            login: true,
+            uses_share_login: true,
         },
-        engine: Engine {
+        engine: EngineSource {
             kind: EngineKind::Nimsforest,
             download: Some(download("file:///mnt/forest/bin/forest")),
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
-        gifts: forest_cloud_init::Gifts::default(),
-        monitoring_closed: false,
+        launch_options: forest_cloud_init::LaunchOptionRefs::default(),
+        monitoring_peers_only: false,
     }
 }
 
-fn download(url: &str) -> Download {
-    Download { url: url.parse().expect("a URL"), sha256: DIGEST.parse().expect("a digest") }
+fn download(url: &str) -> DownloadSource {
+    DownloadSource { url: url.parse().expect("a URL"), sha256: DIGEST.parse().expect("a digest") }
 }
 
-fn rendered(plan: &UserData) -> String {
-    plan.render().expect("the user data renders").expose().to_owned()
+fn render(inputs: &UserData) -> String {
+    inputs.render().expect("the user data renders").expose().to_owned()
 }

@@ -27,26 +27,26 @@ pub struct JetStreamReport {
     /// Number of streams with a replica on this node and no leader. They accept no messages.
     pub leaderless: u64,
     /// Number of replicas on other nodes that are not current, for the streams that this node leads.
-    pub behind: u64,
-    /// Up to [`Self::MOST`] streams with a replica on this node. Leaderless streams come first, then those that this
+    pub replicas_behind: u64,
+    /// Up to [`Self::MAX_LISTED_STREAMS`] streams with a replica on this node. Leaderless streams come first, then those that this
     /// node leads, each group largest first. Empty for callers that are neither local nor peers.
     pub details: Vec<StreamReport>,
 }
 
 impl JetStreamReport {
     /// Maximum number of streams that are listed individually.
-    pub const MOST: usize = 50;
+    pub const MAX_LISTED_STREAMS: usize = 50;
 
     /// Returns whether `details` lists all of the node's streams.
     #[must_use]
-    pub fn tells_all(&self) -> bool {
-        usize::try_from(self.streams).is_ok_and(|all| all <= self.details.len())
+    pub fn lists_all_streams(&self) -> bool {
+        usize::try_from(self.streams).is_ok_and(|total| total <= self.details.len())
     }
 
     /// Formats file storage usage and limit, such as "1.2 MB of 10.0 GB".
     #[must_use]
-    pub fn stored(&self) -> String {
-        format!("{} of {}", size::human(self.storage_bytes), size::human(self.storage_limit_bytes))
+    pub fn format_storage_usage(&self) -> String {
+        format!("{} of {}", size::format_bytes(self.storage_bytes), size::format_bytes(self.storage_limit_bytes))
     }
 }
 
@@ -62,12 +62,12 @@ pub struct StreamReport {
     /// Total size of the messages, in bytes.
     pub bytes: u64,
     /// The follower replicas. The leader reports all of them, and any other node reports only its own.
-    pub copies: Vec<CopyReport>,
+    pub replicas: Vec<ReplicaReport>,
 }
 
 /// A follower replica of a stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyReport {
+pub struct ReplicaReport {
     /// The node that hosts the replica.
     pub node_id: String,
     /// Whether the replica has caught up with the leader.
@@ -78,16 +78,16 @@ pub struct CopyReport {
 
 /// Merges the streams of all reports, listing each stream once. Leaderless streams come first, then the largest.
 #[must_use]
-pub fn streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<StreamReport> {
+pub fn merge_streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<StreamReport> {
     let mut streams: BTreeMap<&str, StreamReport> = BTreeMap::new();
     for report in reports {
-        for stream in report.jetstream.iter().flat_map(|held| &held.details) {
-            let leads = stream.leader.as_ref() == Some(&report.node_id);
+        for stream in report.jetstream.iter().flat_map(|usage| &usage.details) {
+            let is_leader = stream.leader.as_ref() == Some(&report.node_id);
             match streams.entry(&stream.name) {
-                Entry::Vacant(place) => drop(place.insert(stream.clone())),
+                Entry::Vacant(entry) => drop(entry.insert(stream.clone())),
                 // The leader's report is authoritative.
-                Entry::Occupied(mut known) if leads => drop(known.insert(stream.clone())),
-                Entry::Occupied(mut known) => known.get_mut().learn(stream),
+                Entry::Occupied(mut existing) if is_leader => drop(existing.insert(stream.clone())),
+                Entry::Occupied(mut existing) => existing.get_mut().merge_follower_report(stream),
             }
         }
     }
@@ -98,16 +98,16 @@ pub fn streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<S
 
 impl StreamReport {
     /// Merges a follower's report: its replica, and the leader if none is known yet.
-    fn learn(&mut self, other: &Self) {
+    fn merge_follower_report(&mut self, other: &Self) {
         if self.leader.is_none() {
             self.leader.clone_from(&other.leader);
         }
-        let is_new = |copy: &&CopyReport| {
-            self.leader.as_ref() != Some(&copy.node_id)
-                && self.copies.iter().all(|known| known.node_id != copy.node_id)
+        let is_new = |replica: &&ReplicaReport| {
+            self.leader.as_ref() != Some(&replica.node_id)
+                && self.replicas.iter().all(|existing| existing.node_id != replica.node_id)
         };
-        let new: Vec<_> = other.copies.iter().filter(is_new).cloned().collect();
-        self.copies.extend(new);
+        let new_replicas: Vec<_> = other.replicas.iter().filter(is_new).cloned().collect();
+        self.replicas.extend(new_replicas);
     }
 }
 
@@ -145,22 +145,22 @@ mod tests {
     fn streams_are_deduplicated_and_leaderless_ones_come_first() {
         let one = report(&[("ORDERS", None, 5), ("LOST", None, 1)]);
         let two = report(&[("ORDERS", Some("n2"), 5), ("LARGE", Some("n2"), 9), ("LOST", None, 1)]);
-        for both in [[&one, &two], [&two, &one]] {
-            let told = streams(both);
-            let told: Vec<_> = told.iter().map(|stream| (&*stream.name, stream.leader.as_deref())).collect();
-            assert_eq!(told, [("LOST", None), ("LARGE", Some("n2")), ("ORDERS", Some("n2"))]);
+        for reports in [[&one, &two], [&two, &one]] {
+            let merged = merge_streams(reports);
+            let merged: Vec<_> = merged.iter().map(|stream| (&*stream.name, stream.leader.as_deref())).collect();
+            assert_eq!(merged, [("LOST", None), ("LARGE", Some("n2")), ("ORDERS", Some("n2"))]);
         }
     }
 
     #[test]
     fn follower_reports_are_merged_when_the_leader_does_not_report() {
-        let mut told = [report(&[("ORDERS", Some("n9"), 5)]), report(&[("ORDERS", None, 5)])];
-        for (n, report) in told.iter_mut().enumerate() {
-            let copy = CopyReport { node_id: format!("n{n}"), current: true, lag: 0 };
-            report.jetstream.as_mut().unwrap().details[0].copies = vec![copy];
+        let mut reports = [report(&[("ORDERS", Some("n9"), 5)]), report(&[("ORDERS", None, 5)])];
+        for (n, report) in reports.iter_mut().enumerate() {
+            let replica = ReplicaReport { node_id: format!("n{n}"), current: true, lag: 0 };
+            report.jetstream.as_mut().unwrap().details[0].replicas = vec![replica];
         }
-        let stream = &streams(&told)[0];
-        let copies: Vec<_> = stream.copies.iter().map(|copy| &*copy.node_id).collect();
-        assert_eq!((stream.leader.as_deref(), copies), (Some("n9"), vec!["n0", "n1"]));
+        let stream = &merge_streams(&reports)[0];
+        let replicas: Vec<_> = stream.replicas.iter().map(|replica| &*replica.node_id).collect();
+        assert_eq!((stream.leader.as_deref(), replicas), (Some("n9"), vec!["n0", "n1"]));
     }
 }

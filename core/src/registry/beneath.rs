@@ -16,54 +16,54 @@ use std::path::Path;
 use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
 use rustix::io::Errno;
 
-use super::door::MAX_BYTES;
+use super::door::MAX_DOCUMENT_BYTES;
 
-const ALWAYS: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
-const WAY: ResolveFlags =
+const BASE_OPEN_FLAGS: OFlags = OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const RESOLVE_FLAGS: ResolveFlags =
     ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 
 /// The reason for refusing to read a path. It is returned inside an [`io::Error`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum UnreadableFile {
     /// The path is not a regular file. The value describes its type.
     #[error("expected a regular file, found {0}")]
-    NoFile(&'static str),
+    NotRegular(&'static str),
     /// The file is larger than any valid document. The value is its size in bytes.
-    #[error("{0} bytes exceed the limit of {MAX_BYTES}")]
-    TooBig(u64),
+    #[error("{0} bytes exceed the limit of {MAX_DOCUMENT_BYTES}")]
+    TooLarge(u64),
 }
 
-impl Unfit {
+impl UnreadableFile {
     /// Extracts the reason from `err`, if it has one.
     #[must_use]
-    pub fn of(err: &io::Error) -> Option<Self> {
+    pub fn from_io_error(err: &io::Error) -> Option<Self> {
         err.get_ref()?.downcast_ref().copied()
     }
 }
 
-impl From<Unfit> for io::Error {
-    fn from(unfit: Unfit) -> Self {
-        Self::other(unfit)
+impl From<UnreadableFile> for io::Error {
+    fn from(error: UnreadableFile) -> Self {
+        Self::other(error)
     }
 }
 
 /// Opens the regular file at `path` beneath `dir`. `mode` applies only if `flags` create the file.
 ///
 /// # Errors
-/// Returns the system error, or [`Unfit::NoFile`] if the path is not a regular file.
+/// Returns the system error, or [`Unfit::NotRegular`] if the path is not a regular file.
 pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let dir = dir.as_fd();
     let mode = if flags.contains(OFlags::CREATE) { mode } else { Mode::empty() };
-    match resolve(dir, path, flags | ALWAYS, mode) {
-        Ok(fd) => regular(File::from(fd)),
-        Err(Errno::LOOP) => Err(Unfit::NoFile("a symbolic link").into()),
-        Err(Errno::ISDIR) => Err(Unfit::NoFile("a directory").into()),
+    match open_beneath(dir, path, flags | BASE_OPEN_FLAGS, mode) {
+        Ok(fd) => require_regular(File::from(fd)),
+        Err(Errno::LOOP) => Err(UnreadableFile::NotRegular("a symbolic link").into()),
+        Err(Errno::ISDIR) => Err(UnreadableFile::NotRegular("a directory").into()),
         // Some special files fail with these errors. `statat` is safe here, because the open just found no link in the
         // path.
         Err(errno @ (Errno::NXIO | Errno::NODEV | Errno::ACCESS)) => {
-            let found = rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
-            let other = found.ok().and_then(|stat| other(FileType::from_raw_mode(stat.st_mode)));
-            Err(other.map_or_else(|| errno.into(), |what| Unfit::NoFile(what).into()))
+            let stat_result = rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
+            let special_type = stat_result.ok().and_then(|stat| describe_special_file(FileType::from_raw_mode(stat.st_mode)));
+            Err(special_type.map_or_else(|| errno.into(), |description| UnreadableFile::NotRegular(description).into()))
         }
         Err(errno) => Err(errno.into()),
     }
@@ -75,25 +75,25 @@ pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result
 /// Returns the system error.
 pub fn open_dir(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
     let path = if path.is_empty() { "." } else { path };
-    let flags = OFlags::RDONLY | OFlags::DIRECTORY | ALWAYS;
-    Ok(resolve(dir.as_fd(), path, flags, Mode::empty())?)
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | BASE_OPEN_FLAGS;
+    Ok(open_beneath(dir.as_fd(), path, flags, Mode::empty())?)
 }
 
 /// Reads the whole file at `path` beneath `dir`, opening it with the access mode `mode`.
 ///
 /// # Errors
-/// Fails like [`open`], or with [`Unfit::TooBig`]. At most one byte more than the size limit is read.
+/// Fails like [`open`], or with [`Unfit::TooLarge`]. At most one byte more than the size limit is read.
 pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
     let file = open(dir, path, mode, Mode::empty())?;
     let size = file.metadata()?.len();
     let mut bytes = Vec::new();
-    if size <= MAX_BYTES {
+    if size <= MAX_DOCUMENT_BYTES {
         // The extra byte lets the read detect the end of the file without growing the buffer.
         bytes.reserve_exact(usize::try_from(size + 1).unwrap_or_default());
-        file.take(MAX_BYTES + 1).read_to_end(&mut bytes)?;
+        file.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
     }
     let size = size.max(bytes.len() as u64);
-    if size > MAX_BYTES { Err(Unfit::TooBig(size).into()) } else { Ok(bytes) }
+    if size > MAX_DOCUMENT_BYTES { Err(UnreadableFile::TooLarge(size).into()) } else { Ok(bytes) }
 }
 
 /// Opens a file whose full path comes from the configuration, such as a binary on the share, for reading.
@@ -102,21 +102,21 @@ pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
 /// regular file.
 ///
 /// # Errors
-/// Returns the system error, or [`Unfit::NoFile`] if the path is not a regular file.
-pub fn open_named(path: &Path) -> io::Result<File> {
+/// Returns the system error, or [`Unfit::NotRegular`] if the path is not a regular file.
+pub fn open_configured(path: &Path) -> io::Result<File> {
     let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or_default();
-    regular(OpenOptions::new().read(true).custom_flags(flags).open(path)?)
+    require_regular(OpenOptions::new().read(true).custom_flags(flags).open(path)?)
 }
 
-fn regular(file: File) -> io::Result<File> {
-    match other(FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode)) {
+fn require_regular(file: File) -> io::Result<File> {
+    match describe_special_file(FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode)) {
         None => Ok(file),
-        Some(what) => Err(Unfit::NoFile(what).into()),
+        Some(description) => Err(UnreadableFile::NotRegular(description).into()),
     }
 }
 
 /// Describes a file type, or returns `None` for a regular file.
-fn other(kind: FileType) -> Option<&'static str> {
+fn describe_special_file(kind: FileType) -> Option<&'static str> {
     Some(match kind {
         FileType::RegularFile => return None,
         FileType::Directory => "a directory",
@@ -127,31 +127,31 @@ fn other(kind: FileType) -> Option<&'static str> {
     })
 }
 
-fn resolve(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
-    match rustix::fs::openat2(dir, path, flags, mode, WAY) {
+fn open_beneath(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+    match rustix::fs::openat2(dir, path, flags, mode, RESOLVE_FLAGS) {
         // Kernels before 5.6 have no `openat2`, and some sandboxes deny system calls that they do not know.
-        Err(Errno::NOSYS | Errno::PERM) => walk(dir, path, flags, mode),
-        opened => opened,
+        Err(Errno::NOSYS | Errno::PERM) => open_by_components(dir, path, flags, mode),
+        result => result,
     }
 }
 
 /// Fallback for `openat2`: opens one path component at a time, without following links.
-fn walk(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+fn open_by_components(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
     if path.starts_with('/') || path.split('/').any(|part| part == "..") {
         return Err(Errno::XDEV);
     }
-    let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
-    let mut here: Option<OwnedFd> = None;
-    for part in above.split('/').filter(|part| !part.is_empty()) {
-        let at = here.as_ref().map_or(dir, AsFd::as_fd);
+    let (parents, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let mut current_dir: Option<OwnedFd> = None;
+    for part in parents.split('/').filter(|part| !part.is_empty()) {
+        let parent_fd = current_dir.as_ref().map_or(dir, AsFd::as_fd);
         let next =
-            rustix::fs::openat(at, part, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
+            rustix::fs::openat(parent_fd, part, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?;
         if FileType::from_raw_mode(rustix::fs::fstat(&next)?.st_mode) == FileType::Symlink {
             return Err(Errno::LOOP);
         }
-        here = Some(next);
+        current_dir = Some(next);
     }
-    rustix::fs::openat(here.as_ref().map_or(dir, AsFd::as_fd), name, flags, mode)
+    rustix::fs::openat(current_dir.as_ref().map_or(dir, AsFd::as_fd), name, flags, mode)
 }
 
 #[cfg(test)]

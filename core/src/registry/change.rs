@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::model::{Registry, object_in};
+use super::model::{Registry, ensure_object};
 use crate::id::{ForestId, NodeId};
 use crate::time::rfc3339;
 
 /// The effect of a registration on the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action {
+pub enum RegistrationAction {
     /// The node's entry is added.
     Add,
     /// The node's existing entry is updated.
@@ -20,7 +20,7 @@ pub enum Action {
     None,
 }
 
-impl Action {
+impl RegistrationAction {
     /// Returns the name used by `register --json`.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
@@ -35,28 +35,28 @@ impl Action {
 
 /// The computed result of a registration.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Change {
+pub struct RegistrationChange {
     /// The updated registry, or `None` if nothing changes.
     pub registry: Option<Registry>,
     /// The kind of change.
-    pub action: Action,
+    pub action: RegistrationAction,
     /// The node's entry after the change.
     pub entry: Value,
 }
 
 /// Builds the result of a registration. `updated_at` changes only if something else has changed.
-pub(super) fn finish(
+pub(super) fn build_change(
     before: &Registry,
     mut after: Registry,
     now: Timestamp,
-    action: Action,
+    action: RegistrationAction,
     entry: Value,
-) -> Change {
+) -> RegistrationChange {
     if after == *before {
-        return Change { registry: None, action: Action::None, entry };
+        return RegistrationChange { registry: None, action: RegistrationAction::None, entry };
     }
     after.touch(now);
-    Change { registry: Some(after), action, entry }
+    RegistrationChange { registry: Some(after), action, entry }
 }
 
 /// Returns the registry without the node's entry, or `None` if the node has no entry.
@@ -79,34 +79,34 @@ pub fn remove_entry(
 /// Returns the registry with a tombstone for the node, or `None` if it already has one. An existing tombstone keeps its
 /// time.
 #[must_use]
-pub fn bury(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
+pub fn add_tombstone(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
     if registry.tombstone(forest, node).is_some() {
         return None;
     }
     let mut next = registry.clone();
-    object_in(next.forest_mut(forest), "removed").insert(node.as_str().to_owned(), rfc3339(now).into());
+    ensure_object(next.forest_mut(forest), "removed").insert(node.as_str().to_owned(), rfc3339(now).into());
     next.touch(now);
     Some(next)
 }
 
 /// Returns the registry with a tombstone for the node and without its entry, or `None` if nothing changes.
 #[must_use]
-pub fn take_out(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
-    let buried = bury(registry, forest, node, now);
-    let gone = remove_entry(buried.as_ref().unwrap_or(registry), forest, node, now);
-    gone.or(buried)
+pub fn remove_node(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
+    let with_tombstone = add_tombstone(registry, forest, node, now);
+    let without_entry = remove_entry(with_tombstone.as_ref().unwrap_or(registry), forest, node, now);
+    without_entry.or(with_tombstone)
 }
 
 /// Returns the registry without the node's tombstone, so that the node can register again. Returns `None` if there is
 /// no tombstone.
 #[must_use]
-pub fn readmit(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
+pub fn remove_tombstone(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
     registry.tombstone(forest, node)?;
     let mut next = registry.clone();
     let record = next.forest_mut(forest);
-    let buried = object_in(record, "removed");
-    buried.shift_remove(node.as_str());
-    if buried.is_empty() {
+    let tombstones = ensure_object(record, "removed");
+    tombstones.shift_remove(node.as_str());
+    if tombstones.is_empty() {
         record.shift_remove("removed");
     }
     next.touch(now);

@@ -11,51 +11,51 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
-use super::change::{Action, Change, finish};
+use super::change::{RegistrationAction, RegistrationChange, build_change};
 use super::model::{
-    CLUSTER_PORT, COPY_AT, ENGINE_ACCEPTED, ENGINE_VERSION, Entry, HEALTH_PORT, HTTPS, MONITOR_PORT,
-    Registry, object_in,
+    CLUSTER_PORT, CLONE_ADDRESS_KEY, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, NodeEntry, HEALTH_PORT, HTTPS_KEY, MONITOR_PORT,
+    Registry, ensure_object,
 };
 use super::senders;
-use crate::address::Address;
+use crate::address::NodeAddress;
 use crate::id::{ForestId, NodeId};
 use crate::reason::Reason;
 use crate::time::rfc3339;
-use crate::version::Version;
+use crate::version::NatsVersion;
 
 /// Maximum number of conflicting entries to probe at a time. Each probe opens a connection.
-const MOST_ASKED: usize = 64;
+const MAX_PROBED_ENTRIES: usize = 64;
 
 /// The desired content of a node's entry, plus probe results for conflicting entries. Serialized, it is an intent that
 /// another node may apply in a group commit.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Claim {
+pub struct Registration {
     /// The node's forest.
     pub forest: ForestId,
     /// The node id.
     pub node: NodeId,
     /// The node's address.
-    pub address: Address,
+    pub address: NodeAddress,
     /// Additional source addresses that the node may use, most important first.
-    pub sends_from: Vec<Address>,
+    pub source_addresses: Vec<NodeAddress>,
     /// The instance id: a digest of machine-id and state_dir.
     pub instance: String,
     /// The node's ports. Only non-default ports are written to the entry.
-    pub ports: Ports,
+    pub ports: NodePorts,
     /// The newest nats-server version that wrote the node's store. If `None` (unknown), the entry keeps its value.
-    pub engine_version: Option<Version>,
+    pub engine_version: Option<NatsVersion>,
     /// An older version to which the operator has accepted a downgrade.
-    pub engine_accepted: Option<Version>,
+    pub accepted_downgrade: Option<NatsVersion>,
     /// The time of the change.
     pub now: Timestamp,
     /// Results of liveness probes of conflicting entries.
     #[serde(skip)]
-    pub probes: Probes,
+    pub probes: ProbeResults,
 }
 
 /// The ports on which other machines reach a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ports {
+pub struct NodePorts {
     /// NATS routes.
     pub cluster: u16,
     /// NATS monitoring.
@@ -66,16 +66,16 @@ pub struct Ports {
     pub https: Option<bool>,
 }
 
-impl Default for Ports {
+impl Default for NodePorts {
     fn default() -> Self {
         Self { cluster: CLUSTER_PORT, monitor: MONITOR_PORT, health: HEALTH_PORT, https: None }
     }
 }
 
-impl Claim {
+impl Registration {
     /// Serializes the registration as an intent, which a waiting node submits for the lease holder to apply.
     #[must_use]
-    pub fn intent(&self) -> String {
+    pub fn to_intent(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 }
@@ -83,28 +83,28 @@ impl Claim {
 /// Results of liveness probes of registry entries. A result applies only while the entry has the same id, address and
 /// instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Probes(BTreeMap<(String, String, Option<String>), bool>);
+pub struct ProbeResults(BTreeMap<(String, String, Option<String>), bool>);
 
-impl Probes {
+impl ProbeResults {
     /// Records whether `entry` responded.
-    pub fn note(&mut self, entry: &Entry, answered: bool) {
-        self.0.insert(Self::key(entry), answered);
+    pub fn record(&mut self, entry: &NodeEntry, responded: bool) {
+        self.0.insert(Self::key(entry), responded);
     }
 
     /// Returns whether `entry` responded, or `None` if it was not probed.
     #[must_use]
-    pub fn answered(&self, entry: &Entry) -> Option<bool> {
+    pub fn responded(&self, entry: &NodeEntry) -> Option<bool> {
         self.0.get(&Self::key(entry)).copied()
     }
 
-    fn key(entry: &Entry) -> (String, String, Option<String>) {
+    fn key(entry: &NodeEntry) -> (String, String, Option<String>) {
         (entry.id.clone(), entry.ip.clone(), entry.instance().map(str::to_owned))
     }
 }
 
 /// Error returned when a node cannot register.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum ClaimError {
+pub enum RegistrationError {
     /// The node has a tombstone, because it was removed deliberately.
     #[error("node {node} was deliberately removed from forest {forest} at {since}")]
     Removed {
@@ -116,40 +116,40 @@ pub enum ClaimError {
         since: String,
     },
     /// A live node of another instance has the same id.
-    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = Named(.0))]
-    IdConflict(Box<Entry>),
+    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = EntryDisplay(.0))]
+    IdConflict(Box<NodeEntry>),
     /// Another live machine has the same identity, because one of the two is a clone of the other.
     #[error(
         "a clone of this node is running with the same machine-id and state directory: {other}",
-        other = Named(.0)
+        other = EntryDisplay(.0)
     )]
-    Copy(Box<Entry>),
+    CloneRunning(Box<NodeEntry>),
     /// A live node of another instance has the same address.
-    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = Named(.0))]
-    AddressConflict(Box<Entry>),
+    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = EntryDisplay(.0))]
+    AddressConflict(Box<NodeEntry>),
     /// These entries conflict, and there may be more. The caller must probe them and retry.
     #[error("{} conflicting registry entries have not been probed yet", .0.len())]
-    NeedsProbe(Vec<Entry>),
+    NeedsProbe(Vec<NodeEntry>),
 }
 
-impl ClaimError {
+impl RegistrationError {
     /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
             Self::Removed { .. } => Reason::Removed,
-            Self::IdConflict(_) | Self::Copy(_) => Reason::IdConflict,
+            Self::IdConflict(_) | Self::CloneRunning(_) => Reason::IdConflict,
             Self::AddressConflict(_) => Reason::AddressConflict,
-            Self::NeedsProbe(_) => Reason::EntryDiffers,
+            Self::NeedsProbe(_) => Reason::EntryDrifted,
         }
     }
 }
 
-struct Named<'a>(&'a Entry);
+struct EntryDisplay<'a>(&'a NodeEntry);
 
-impl std::fmt::Display for Named<'_> {
+impl std::fmt::Display for EntryDisplay<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Entry { id, ip, .. } = self.0;
+        let NodeEntry { id, ip, .. } = self.0;
         write!(f, "{id} at {ip}, instance {}", self.0.instance().unwrap_or("unknown"))
     }
 }
@@ -157,56 +157,56 @@ impl std::fmt::Display for Named<'_> {
 /// Adds or updates the node's entry.
 ///
 /// # Errors
-/// Returns [`ClaimError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting entries must
+/// Returns [`RegistrationError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting entries must
 /// be probed first.
-pub fn claim(registry: &Registry, claim: &Claim) -> Result<Change, ClaimError> {
-    if let Some(since) = registry.tombstone(&claim.forest, &claim.node) {
-        let (forest, node) = (claim.forest.clone(), claim.node.clone());
-        return Err(ClaimError::Removed { forest, node, since });
+pub fn register(registry: &Registry, registration: &Registration) -> Result<RegistrationChange, RegistrationError> {
+    if let Some(since) = registry.tombstone(&registration.forest, &registration.node) {
+        let (forest, node) = (registration.forest.clone(), registration.node.clone());
+        return Err(RegistrationError::Removed { forest, node, since });
     }
-    let entries = registry.entries(&claim.forest);
-    check_conflicts(&entries, claim)?;
+    let entries = registry.entries(&registration.forest);
+    check_conflicts(&entries, registration)?;
 
     let mut next = registry.clone();
-    let list = next.nodes_mut(&claim.forest);
-    let mine = entries.iter().position(|entry| entry.id == claim.node.as_str());
-    let entry = updated(mine.and_then(|at| list[at].as_object()), claim);
-    match mine {
-        Some(at) => list[at] = entry.clone(),
+    let list = next.nodes_mut(&registration.forest);
+    let own_index = entries.iter().position(|entry| entry.id == registration.node.as_str());
+    let entry = build_entry(own_index.and_then(|position| list[position].as_object()), registration);
+    match own_index {
+        Some(position) => list[position] = entry.clone(),
         None => list.push(entry.clone()),
     }
     // The indices of `entries` are those of `list`, which has at most one more at its end.
-    let at = mine.unwrap_or(entries.len());
-    let leaves =
-        |index: usize| index != at && entries.get(index).is_some_and(|entry| stands_in_way(entry, claim));
-    let gone =
-        (0..entries.len()).filter(|index| leaves(*index)).map(|index| entries[index].id.clone()).collect();
+    let position = own_index.unwrap_or(entries.len());
+    let is_replaced =
+        |index: usize| index != position && entries.get(index).is_some_and(|entry| conflicts_with(entry, registration));
+    let replaced_ids =
+        (0..entries.len()).filter(|index| is_replaced(*index)).map(|index| entries[index].id.clone()).collect();
     let mut index = 0..;
-    list.retain(|_| !index.next().is_some_and(leaves));
-    note_engine(&mut next, &claim.forest);
-    Ok(finish(registry, next, claim.now, action(mine.is_some(), gone), entry))
+    list.retain(|_| !index.next().is_some_and(is_replaced));
+    record_engine_version(&mut next, &registration.forest);
+    Ok(build_change(registry, next, registration.now, classify_change(own_index.is_some(), replaced_ids), entry))
 }
 
 /// Stores the highest engine version of the forest's nodes in the forest record, if there is one. A command that adds a
 /// node can then read the version without querying the nodes.
-fn note_engine(registry: &mut Registry, forest: &ForestId) {
-    let newest = registry.entries(forest).iter().filter_map(Entry::engine).max();
+fn record_engine_version(registry: &mut Registry, forest: &ForestId) {
+    let newest = registry.entries(forest).iter().filter_map(NodeEntry::min_engine_version).max();
     if let Some(newest) = newest.filter(|_| registry.forest(forest).is_some()) {
-        registry.forest_mut(forest).insert(ENGINE_VERSION.to_owned(), newest.to_string().into());
+        registry.forest_mut(forest).insert(ENGINE_VERSION_KEY.to_owned(), newest.to_string().into());
     }
 }
 
-fn action(known: bool, gone: Vec<String>) -> Action {
-    match (known, gone.is_empty()) {
-        (_, false) => Action::Replace(gone),
-        (true, true) => Action::Update,
-        (false, true) => Action::Add,
+fn classify_change(has_entry: bool, replaced_ids: Vec<String>) -> RegistrationAction {
+    match (has_entry, replaced_ids.is_empty()) {
+        (_, false) => RegistrationAction::Replace(replaced_ids),
+        (true, true) => RegistrationAction::Update,
+        (false, true) => RegistrationAction::Add,
     }
 }
 
 /// Returns whether `entry` has the same id or address as the registering node.
-fn stands_in_way(entry: &Entry, claim: &Claim) -> bool {
-    entry.id == claim.node.as_str() || entry.address() == Some(claim.address)
+fn conflicts_with(entry: &NodeEntry, registration: &Registration) -> bool {
+    entry.id == registration.node.as_str() || entry.address() == Some(registration.address)
 }
 
 /// Checks that all conflicting entries may be replaced.
@@ -214,43 +214,43 @@ fn stands_in_way(entry: &Entry, claim: &Claim) -> bool {
 /// Entries without an instance come from legacy tools, and entries with this node's instance are its own. Both are
 /// replaced or adopted. Any other entry must have been probed, and so must the node's own entry if it names another
 /// address.
-fn check_conflicts(entries: &[Entry], claim: &Claim) -> Result<(), ClaimError> {
-    let is_foreign = |entry: &Entry| entry.instance().is_some_and(|instance| instance != claim.instance);
-    let in_way = entries.iter().filter(|entry| stands_in_way(entry, claim));
-    let asked =
-        in_way.filter_map(|entry| if is_foreign(entry) { Some(entry.clone()) } else { copy(entry, claim) });
-    let mut unasked = Vec::new();
-    for entry in asked {
-        match claim.probes.answered(&entry) {
-            Some(true) if !is_foreign(&entry) => return Err(ClaimError::Copy(Box::new(entry))),
-            Some(true) if entry.id == claim.node.as_str() => {
-                return Err(ClaimError::IdConflict(Box::new(entry)));
+fn check_conflicts(entries: &[NodeEntry], registration: &Registration) -> Result<(), RegistrationError> {
+    let is_foreign = |entry: &NodeEntry| entry.instance().is_some_and(|instance| instance != registration.instance);
+    let conflicting = entries.iter().filter(|entry| conflicts_with(entry, registration));
+    let candidates =
+        conflicting.filter_map(|entry| if is_foreign(entry) { Some(entry.clone()) } else { possible_clone(entry, registration) });
+    let mut unprobed = Vec::new();
+    for entry in candidates {
+        match registration.probes.responded(&entry) {
+            Some(true) if !is_foreign(&entry) => return Err(RegistrationError::CloneRunning(Box::new(entry))),
+            Some(true) if entry.id == registration.node.as_str() => {
+                return Err(RegistrationError::IdConflict(Box::new(entry)));
             }
-            Some(true) => return Err(ClaimError::AddressConflict(Box::new(entry))),
+            Some(true) => return Err(RegistrationError::AddressConflict(Box::new(entry))),
             Some(false) => {}
-            None => unasked.push(entry),
+            None => unprobed.push(entry),
         }
     }
-    unasked.truncate(MOST_ASKED);
-    if unasked.is_empty() { Ok(()) } else { Err(ClaimError::NeedsProbe(unasked)) }
+    unprobed.truncate(MAX_PROBED_ENTRIES);
+    if unprobed.is_empty() { Ok(()) } else { Err(RegistrationError::NeedsProbe(unprobed)) }
 }
 
 /// Returns the entry to probe for a clone of this node: the own entry if it has a different address, or else the
 /// address that a clone recorded in it.
 ///
 /// The node's address may simply have changed. In that case the old address is unused or still reaches this node.
-fn copy(entry: &Entry, claim: &Claim) -> Option<Entry> {
-    if entry.id != claim.node.as_str() || entry.instance().is_none() {
+fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<NodeEntry> {
+    if entry.id != registration.node.as_str() || entry.instance().is_none() {
         return None;
     }
-    let elsewhere = entry.address().is_some_and(|address| address != claim.address);
-    if elsewhere {
+    let has_other_address = entry.address().is_some_and(|address| address != registration.address);
+    if has_other_address {
         return Some(entry.clone());
     }
-    let at = entry.copy_at()?;
-    let mut copy = Entry { ip: at.ip().to_string(), ..entry.clone() };
-    copy.metadata.insert("health_port".to_owned(), at.port().to_string());
-    Some(copy)
+    let clone_address = entry.clone_address()?;
+    let mut clone_entry = NodeEntry { ip: clone_address.ip().to_string(), ..entry.clone() };
+    clone_entry.metadata.insert("health_port".to_owned(), clone_address.port().to_string());
+    Some(clone_entry)
 }
 
 /// Records this machine's address in the node's entry while a clone with the same identity uses that entry, so that the
@@ -258,59 +258,59 @@ fn copy(entry: &Entry, claim: &Claim) -> Option<Entry> {
 ///
 /// Returns `None` if there is no such entry, or if it already records a clone.
 #[must_use]
-pub fn tell_of_copy(registry: &Registry, claim: &Claim) -> Option<Registry> {
-    let entries = registry.entries(&claim.forest);
-    let at = entries.iter().position(|entry| {
-        let same = entry.id == claim.node.as_str() && entry.instance() == Some(&claim.instance);
-        same && entry.copy_at().is_none() && copy(entry, claim).is_some()
+pub fn record_clone_address(registry: &Registry, registration: &Registration) -> Option<Registry> {
+    let entries = registry.entries(&registration.forest);
+    let position = entries.iter().position(|entry| {
+        let is_own = entry.id == registration.node.as_str() && entry.instance() == Some(&registration.instance);
+        is_own && entry.clone_address().is_none() && possible_clone(entry, registration).is_some()
     })?;
     let mut next = registry.clone();
-    let here = SocketAddr::new(claim.address.ip(), claim.ports.health);
-    let entry = next.nodes_mut(&claim.forest)[at].as_object_mut()?;
-    object_in(entry, "metadata").insert(COPY_AT.to_owned(), here.to_string().into());
-    next.touch(claim.now);
+    let own_address = SocketAddr::new(registration.address.ip(), registration.ports.health);
+    let entry = next.nodes_mut(&registration.forest)[position].as_object_mut()?;
+    ensure_object(entry, "metadata").insert(CLONE_ADDRESS_KEY.to_owned(), own_address.to_string().into());
+    next.touch(registration.now);
     Some(next)
 }
 
 /// Builds the node's entry. Sets the keys that the node owns and preserves all others.
-fn updated(found: Option<&Map<String, Value>>, claim: &Claim) -> Value {
-    let mut entry = found.cloned().unwrap_or_default();
-    let ip = claim.address.to_string();
-    let (family, other) = if claim.address.ip().is_ipv6() { ("ipv6", "ipv4") } else { ("ipv4", "ipv6") };
+fn build_entry(existing: Option<&Map<String, Value>>, registration: &Registration) -> Value {
+    let mut entry = existing.cloned().unwrap_or_default();
+    let ip = registration.address.to_string();
+    let (family, other_family) = if registration.address.ip().is_ipv6() { ("ipv6", "ipv4") } else { ("ipv4", "ipv6") };
     // Keep an address of the other family if another program wrote it. Drop it if it is the node's previous `ip`.
-    if entry.get(other).is_some_and(|value| Some(value) == entry.get("ip")) {
-        entry.shift_remove(other);
+    if entry.get(other_family).is_some_and(|value| Some(value) == entry.get("ip")) {
+        entry.shift_remove(other_family);
     }
     for (key, value) in [
-        ("id", claim.node.as_str()),
+        ("id", registration.node.as_str()),
         ("ip", &ip),
-        ("forest_id", claim.forest.as_str()),
+        ("forest_id", registration.forest.as_str()),
         (family, &ip),
         ("status", "active"),
     ] {
         entry.insert(key.to_owned(), value.into());
     }
     if entry.get("created_at").is_none_or(Value::is_null) {
-        entry.insert("created_at".to_owned(), rfc3339(claim.now).into());
+        entry.insert("created_at".to_owned(), rfc3339(registration.now).into());
     }
-    let metadata = object_in(&mut entry, "metadata");
-    metadata.insert("instance".to_owned(), claim.instance.as_str().into());
-    metadata.shift_remove(COPY_AT);
-    if let Some(version) = &claim.engine_version {
-        metadata.insert(ENGINE_VERSION.to_owned(), version.to_string().into());
-        match claim.engine_accepted {
-            Some(accepted) => metadata.insert(ENGINE_ACCEPTED.to_owned(), accepted.to_string().into()),
-            None => metadata.shift_remove(ENGINE_ACCEPTED),
+    let metadata = ensure_object(&mut entry, "metadata");
+    metadata.insert("instance".to_owned(), registration.instance.as_str().into());
+    metadata.shift_remove(CLONE_ADDRESS_KEY);
+    if let Some(version) = &registration.engine_version {
+        metadata.insert(ENGINE_VERSION_KEY.to_owned(), version.to_string().into());
+        match registration.accepted_downgrade {
+            Some(accepted) => metadata.insert(ENGINE_ACCEPTED_KEY.to_owned(), accepted.to_string().into()),
+            None => metadata.shift_remove(ENGINE_ACCEPTED_KEY),
         };
     }
-    match senders::told(claim.address, &claim.sends_from) {
-        Some(addresses) => drop(metadata.insert(senders::KEY.to_owned(), addresses.into())),
-        None => drop(metadata.shift_remove(senders::KEY)),
+    match senders::format_addresses(registration.address, &registration.source_addresses) {
+        Some(addresses) => drop(metadata.insert(senders::ADDRESSES_KEY.to_owned(), addresses.into())),
+        None => drop(metadata.shift_remove(senders::ADDRESSES_KEY)),
     }
-    let Ports { cluster, monitor, health, https } = claim.ports;
+    let NodePorts { cluster, monitor, health, https } = registration.ports;
     match https {
-        Some(true) => drop(metadata.insert(HTTPS.to_owned(), "true".into())),
-        Some(false) => drop(metadata.shift_remove(HTTPS)),
+        Some(true) => drop(metadata.insert(HTTPS_KEY.to_owned(), "true".into())),
+        Some(false) => drop(metadata.shift_remove(HTTPS_KEY)),
         None => {}
     }
     for (key, port, default) in [

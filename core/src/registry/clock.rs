@@ -13,7 +13,7 @@ pub trait Clock: Send + Sync {
     /// Returns the wall-clock time, for timestamps.
     fn now(&self) -> Timestamp;
     /// Blocks for `duration`.
-    fn sleep(&self, span: Duration);
+    fn sleep(&self, duration: Duration);
 }
 
 /// The system clock.
@@ -34,8 +34,8 @@ impl Clock for SystemClock {
     }
 
     #[expect(clippy::disallowed_methods, reason = "all other code sleeps through this Clock")]
-    fn sleep(&self, span: Duration) {
-        std::thread::sleep(span);
+    fn sleep(&self, duration: Duration) {
+        std::thread::sleep(duration);
     }
 }
 
@@ -70,9 +70,9 @@ mod tests {
         let mut last = Duration::ZERO;
         for limit in [1, 2, 4, 4] {
             backoff.wait(&clock);
-            let pause = clock.boottime() - last;
+            let delay = clock.boottime() - last;
             last = clock.boottime();
-            assert!(pause * 2 >= Duration::from_secs(limit) && pause * 2 <= Duration::from_secs(3 * limit));
+            assert!(delay * 2 >= Duration::from_secs(limit) && delay * 2 <= Duration::from_secs(3 * limit));
         }
         assert_eq!(clock.now(), Timestamp::UNIX_EPOCH + last);
     }

@@ -1,19 +1,19 @@
 //! The update algorithm's view of a shared file: a document that can be parsed and rendered, and the names of its
 //! files. The registry and each forest's cluster record are documents.
 
-use super::door::MAX_BYTES;
+use super::door::MAX_DOCUMENT_BYTES;
 
 /// Maximum number of commas and opening brackets in a document, enough for a few thousand nodes. Each may represent a
 /// value whose two or three bytes take a hundred times as much memory once parsed.
-const MOST_PARTS: usize = 50_000;
+const MAX_JSON_VALUES: usize = 50_000;
 
 /// A human-readable description of why a file is not a valid document. It names only keys and positions, because values
 /// may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Corrupt(pub String);
+pub struct CorruptDocument(pub String);
 
-impl Corrupt {
+impl CorruptDocument {
     /// Returns the error for a document file that is empty.
     pub(super) fn empty() -> Self {
         Self("the file is empty".to_owned())
@@ -22,33 +22,33 @@ impl Corrupt {
 
 /// Checks that the content is small enough to parse in little memory. Writers check it too, so that they never write a
 /// document that readers reject.
-pub(crate) fn fits(bytes: &[u8]) -> Result<(), Corrupt> {
-    if bytes.len() as u64 > MAX_BYTES {
-        return Err(Corrupt(format!("too large: {} bytes exceed the limit of {MAX_BYTES}", bytes.len())));
+pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
+    if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
+        return Err(CorruptDocument(format!("too large: {} bytes exceed the limit of {MAX_DOCUMENT_BYTES}", bytes.len())));
     }
-    let (mut parts, mut in_text, mut is_escaped) = (0, false, false);
+    let (mut value_count, mut in_string, mut is_escaped) = (0, false, false);
     for byte in bytes {
         match byte {
             _ if is_escaped => is_escaped = false,
-            b'\\' => is_escaped = in_text,
-            b'"' => in_text = !in_text,
-            b',' | b'[' | b'{' if !in_text => parts += 1,
+            b'\\' => is_escaped = in_string,
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => value_count += 1,
             _ => {}
         }
     }
-    if parts > MOST_PARTS {
-        return Err(Corrupt(format!("too large: {parts} values exceed the limit of {MOST_PARTS}")));
+    if value_count > MAX_JSON_VALUES {
+        return Err(CorruptDocument(format!("too large: {value_count} values exceed the limit of {MAX_JSON_VALUES}")));
     }
     Ok(())
 }
 
 /// The content of one shared file.
-pub trait Document: Clone {
+pub trait SharedDocument: Clone {
     /// Parses the document from a file's bytes.
     ///
     /// # Errors
-    /// Returns [`Corrupt`] if the bytes are not a valid document.
-    fn parse(bytes: &[u8]) -> Result<Self, Corrupt>;
+    /// Returns [`CorruptDocument`] if the bytes are not a valid document.
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument>;
 
     /// Returns the complete file content.
     fn render(&self) -> String;
@@ -59,39 +59,39 @@ pub trait Document: Clone {
     /// Returns the document with its revision advanced past that of `previous`, which it replaces. Revisions identify the
     /// newer of two copies.
     #[must_use]
-    fn counted(self, before: &Self) -> Self;
+    fn with_next_revision(self, previous: &Self) -> Self;
 
     /// Returns the document with lost data repaired from `copy`, or `None` if nothing was lost.
-    fn recalled(&self, copy: &Self) -> Option<Self>;
+    fn repaired_from(&self, copy: &Self) -> Option<Self>;
 
     /// Applies another updater's intent ([`UpdateOptions::intent`](super::UpdateOptions)). Returns `None` if nothing
     /// changes, or if only that updater can apply it.
     ///
     /// # Errors
-    /// Returns [`Corrupt`] if the intent is invalid or not completely written yet.
-    fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, Corrupt> {
-        Err(Corrupt("this document type does not support intents".to_owned()))
+    /// Returns [`CorruptDocument`] if the intent is invalid or not completely written yet.
+    fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
+        Err(CorruptDocument("this document type does not support intents".to_owned()))
     }
 
     /// Returns whether the content suggests that another program has dropped keys that it does not know.
-    fn may_be_cut(&self) -> bool {
+    fn may_have_lost_keys(&self) -> bool {
         false
     }
 }
 
 /// The paths of one document's files, relative to the backend's directory and separated by `/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Files {
+pub struct DocumentPaths {
     /// The document itself, such as `registry.json`.
     pub file: String,
     /// The copy written before each commit, such as `.registry.last-good.json`.
     pub last_good: String,
 }
 
-impl Files {
+impl DocumentPaths {
     /// Returns the paths for the document at `file`, such as `registry.json` or `secrets/grove.json`.
     #[must_use]
-    pub fn of(file: &str) -> Self {
+    pub fn new(file: &str) -> Self {
         let (dir, name) = file.rsplit_once('/').unwrap_or(("", file));
         let stem = name.strip_suffix(".json").unwrap_or(name);
         Self { file: file.to_owned(), last_good: join(dir, &format!(".{stem}.last-good.json")) }
@@ -108,9 +108,9 @@ impl Files {
     }
 }
 
-impl Default for Files {
+impl Default for DocumentPaths {
     fn default() -> Self {
-        Self::of("registry.json")
+        Self::new("registry.json")
     }
 }
 
@@ -126,18 +126,18 @@ mod tests {
     #[test]
     fn size_check_limits_bytes_and_values_and_ignores_string_content() {
         let list = |item: &str, count: usize| format!("[{}]", vec![item; count].join(","));
-        assert_eq!(fits(list("1", MOST_PARTS).as_bytes()), Ok(()));
-        assert!(fits(list("1", MOST_PARTS + 1).as_bytes()).is_err());
-        assert_eq!(fits(list(r#""\\\",[{,,,""#, MOST_PARTS).as_bytes()), Ok(()));
-        assert!(fits(&vec![b' '; 3 << 20]).unwrap_err().to_string().starts_with("too large: 3145728 bytes"));
+        assert_eq!(check_size(list("1", MAX_JSON_VALUES).as_bytes()), Ok(()));
+        assert!(check_size(list("1", MAX_JSON_VALUES + 1).as_bytes()).is_err());
+        assert_eq!(check_size(list(r#""\\\",[{,,,""#, MAX_JSON_VALUES).as_bytes()), Ok(()));
+        assert!(check_size(&vec![b' '; 3 << 20]).unwrap_err().to_string().starts_with("too large: 3145728 bytes"));
     }
 
     #[test]
     fn auxiliary_files_are_in_the_directory_of_the_document() {
-        let files = Files::default();
+        let files = DocumentPaths::default();
         assert_eq!(files.last_good, ".registry.last-good.json");
         assert_eq!(files.corrupt_prefix(), "registry.json.corrupt-");
-        let files = Files::of("secrets/grove.json");
+        let files = DocumentPaths::new("secrets/grove.json");
         assert_eq!(files.last_good, "secrets/.grove.last-good.json");
         assert_eq!(files.dir(), "secrets");
     }

@@ -11,31 +11,31 @@ use std::fmt;
 use jiff::Timestamp;
 
 use super::clock::Clock;
-use super::flock::Turn;
-use super::limits::Limits;
+use super::flock::QueueGuard;
+use super::limits::RegistryTimeouts;
 use crate::reason::Reason;
 
 /// Maximum document size in bytes. Even a registry with thousands of nodes is far smaller.
-pub const MAX_BYTES: u64 = 2 << 20;
+pub const MAX_DOCUMENT_BYTES: u64 = 2 << 20;
 
 /// A backend's version marker for a file: the ETag for WebDAV, and `None` for a file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Tag(pub Option<String>);
+pub struct VersionTag(pub Option<String>);
 
 /// The state of the target file from which a commit was computed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Base {
+pub enum CommitBase {
     /// The target may be replaced in any state.
     Any,
     /// The target did not exist.
     Absent,
     /// The target had this version marker.
-    Tag(Tag),
+    Tag(VersionTag),
 }
 
 /// A request to replace a file with a staged one.
 #[derive(Debug, Clone, Copy)]
-pub struct Publish<'a> {
+pub struct PublishRequest<'a> {
     /// The file in the lease directory that [`Door::stage`] wrote.
     pub staged: &'a str,
     /// The destination path.
@@ -43,22 +43,22 @@ pub struct Publish<'a> {
     /// The staged content, for backends that cannot atomically rename one file over another.
     pub bytes: &'a [u8],
     /// The expected state of the target.
-    pub base: &'a Base,
+    pub base: &'a CommitBase,
 }
 
 /// Storage operations that the registry needs, on a file system or over WebDAV.
-pub trait Door: Send + Sync {
+pub trait Backend: Send + Sync {
     /// Waits in the queue of updaters for at most `timeouts.queue_wait`.
     ///
     /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
     /// immediately. While waiting, the backend calls `should_stop` on each poll and returns `None` once that is true.
-    fn queue(
+    fn wait_in_queue(
         &self,
         _clock: &dyn Clock,
-        _limits: &Limits,
+        _timeouts: &RegistryTimeouts,
         _label: &str,
-        _settled: &mut dyn FnMut() -> bool,
-    ) -> Option<Turn> {
+        _should_stop: &mut dyn FnMut() -> bool,
+    ) -> Option<QueueGuard> {
         None
     }
 
@@ -66,26 +66,26 @@ pub trait Door: Send + Sync {
     /// do, but the moves of some WebDAV servers do not.
     ///
     /// # Errors
-    /// Fails with [`Kind::Unfit`] if the storage could lose updates.
-    fn prove(&self) -> Result<(), DoorError> {
+    /// Fails with [`Kind::UnsupportedStorage`] if the storage could lose updates.
+    fn verify_exclusion(&self) -> Result<(), BackendError> {
         Ok(())
     }
 
     /// Returns the full path or URL of `path` for messages, without credentials.
-    fn shown(&self, path: &str) -> String;
+    fn display_path(&self, path: &str) -> String;
 
     /// Opens the file and reads all of it.
     ///
     /// # Errors
     /// Fails with [`Kind::NotFound`] if the file does not exist.
-    fn read(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError>;
+    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError>;
 
     /// Reads the file for the lease holder, whose update is based on the result. It never reuses a handle that another
     /// process on this machine opened earlier.
     ///
     /// # Errors
     /// Fails like [`read`](Self::read).
-    fn read_anew(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
         self.read(path)
     }
 
@@ -93,13 +93,13 @@ pub trait Door: Send + Sync {
     ///
     /// # Errors
     /// Fails with [`Kind::Exists`] if the path exists.
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError>;
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
 
     /// Creates a file that does not need to survive a power failure.
     ///
     /// # Errors
     /// Fails like [`write_new`](Self::write_new).
-    fn write_word(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
         self.write_new(path, bytes)
     }
 
@@ -107,14 +107,14 @@ pub trait Door: Send + Sync {
     ///
     /// # Errors
     /// Fails with [`Kind::Exists`] if the path exists.
-    fn mkdir(&self, path: &str) -> Result<(), DoorError>;
+    fn mkdir(&self, path: &str) -> Result<(), BackendError>;
 
     /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
     ///
     /// # Errors
     /// Fails with [`Kind::Exists`] or [`Kind::NotEmpty`] if `to` exists, and with [`Kind::NotFound`] if `from` does
     /// not.
-    fn move_new(&self, from: &str, to: &str) -> Result<(), DoorError>;
+    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError>;
 
     /// Moves a directory that contains `name` to an unused name. Exactly one of several concurrent callers succeeds.
     ///
@@ -123,7 +123,7 @@ pub trait Door: Send + Sync {
     ///
     /// # Errors
     /// Fails like [`move_new`](Self::move_new).
-    fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), DoorError> {
+    fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), BackendError> {
         self.move_new(from, to)
     }
 
@@ -131,11 +131,11 @@ pub trait Door: Send + Sync {
     ///
     /// # Errors
     /// Fails with [`Kind::NotEmpty`], and changes nothing, if the directory is not empty.
-    fn rmdir(&self, path: &str) -> Result<(), DoorError>;
+    fn rmdir(&self, path: &str) -> Result<(), BackendError>;
 
     /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
     /// [`rmdir`](Self::rmdir) is not atomic implement this, and others return `None`.
-    fn remove_whole(&self, _dir: &str, _name: &str) -> Option<Result<(), DoorError>> {
+    fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<Result<(), BackendError>> {
         None
     }
 
@@ -144,26 +144,26 @@ pub trait Door: Send + Sync {
     ///
     /// # Errors
     /// Fails with [`Kind::NotFound`] if the file does not exist.
-    fn remove(&self, path: &str) -> Result<(), DoorError>;
+    fn remove(&self, path: &str) -> Result<(), BackendError>;
 
     /// Returns the names in a directory, in any order.
     ///
     /// # Errors
     /// Fails with [`Kind::NotFound`] if the directory does not exist.
-    fn list(&self, path: &str) -> Result<Vec<String>, DoorError>;
+    fn list(&self, path: &str) -> Result<Vec<String>, BackendError>;
 
     /// Returns the modification time of a file or directory, according to the storage's clock.
     ///
     /// # Errors
     /// Fails with [`Kind::NotFound`] if the path does not exist.
-    fn modified(&self, path: &str) -> Result<Timestamp, DoorError>;
+    fn modified(&self, path: &str) -> Result<Timestamp, BackendError>;
 
     /// Writes a staging file in the lease directory durably. The file must exist, so that a holder that has lost its
     /// lease creates nothing.
     ///
     /// # Errors
     /// Fails with [`Kind::NotFound`] if the lease is lost.
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError>;
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
 
     /// Replaces `target` with a staged file. Readers see either the complete old file or the complete new one.
     ///
@@ -172,13 +172,13 @@ pub trait Door: Send + Sync {
     /// # Errors
     /// Fails with [`Kind::NotFound`] if the lease is lost or the target's directory is missing, and with
     /// [`Kind::Changed`] if the target no longer matches `base`.
-    fn publish(&self, publish: &Publish<'_>) -> Result<(), DoorError>;
+    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError>;
 
     /// Makes published files in the directory of `path` durable. A backend whose `publish` is durable does not need it.
     ///
     /// # Errors
-    /// After a [`DoorError`], the published file is visible but may still be lost.
-    fn sync(&self, _path: &str) -> Result<(), DoorError> {
+    /// After a [`BackendError`], the published file is visible but may still be lost.
+    fn sync(&self, _path: &str) -> Result<(), BackendError> {
         Ok(())
     }
 }
@@ -186,8 +186,8 @@ pub trait Door: Send + Sync {
 /// A backend operation, as named in errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant names the backend method")]
-pub enum Op {
-    Prove,
+pub enum BackendOp {
+    VerifyExclusion,
     Open,
     Read,
     WriteNew,
@@ -202,10 +202,10 @@ pub enum Op {
     Sync,
 }
 
-impl fmt::Display for Op {
+impl fmt::Display for BackendOp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Prove => "safely update",
+            Self::VerifyExclusion => "safely update",
             Self::Open => "open",
             Self::Read => "read",
             Self::WriteNew | Self::Stage => "write",
@@ -223,7 +223,7 @@ impl fmt::Display for Op {
 
 /// The category of a failed backend operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub enum BackendErrorKind {
     /// The path does not exist.
     NotFound,
     /// The path already exists.
@@ -231,7 +231,7 @@ pub enum Kind {
     /// The directory is not empty.
     NotEmpty,
     /// No space is left.
-    Full,
+    StorageFull,
     /// The storage is read-only.
     ReadOnly,
     /// Permission was denied.
@@ -245,15 +245,15 @@ pub enum Kind {
     /// The response was lost, so the operation may or may not have taken effect.
     Ambiguous,
     /// The file exceeds the document size limit. `source` has the details.
-    TooBig,
+    TooLarge,
     /// The path is a directory, link, pipe or other non-regular file. `source` has the details.
-    NoFile,
+    NotRegularFile,
     /// The storage lacks a guarantee that the algorithm depends on. `source` has the details.
-    Unfit,
+    UnsupportedStorage,
     /// The document declares a format version that this build cannot read.
     UnknownFormat,
     /// The storage rejects names that begin with a dot.
-    NoDotNames,
+    DotNamesRejected,
     /// Any other failure. The operation had no effect.
     Other,
 }
@@ -261,48 +261,48 @@ pub enum Kind {
 /// A failed backend operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {op} {path}")]
-pub struct DoorError {
+pub struct BackendError {
     /// The operation that failed.
-    pub op: Op,
+    pub op: BackendOp,
     /// The full path or URL, for messages.
     pub path: String,
     /// The category of the failure.
-    pub kind: Kind,
+    pub kind: BackendErrorKind,
     /// The underlying error.
     pub source: Box<dyn Error + Send + Sync>,
 }
 
-impl DoorError {
+impl BackendError {
     /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
-        let reads = matches!(self.op, Op::Open | Op::Read | Op::List | Op::Modified);
+        let is_read = matches!(self.op, BackendOp::Open | BackendOp::Read | BackendOp::List | BackendOp::Modified);
         match self.kind {
-            Kind::Full => Reason::RegistryFull,
-            Kind::Unauthorized => Reason::RegistryWrongPassword,
-            Kind::Unreachable => Reason::RegistryUnreachable,
-            Kind::Unfit => Reason::RegistryServerUnfit,
-            Kind::NoDotNames => Reason::ShareDotNames,
-            Kind::UnknownFormat => Reason::ShareFormat,
-            _ if reads => Reason::RegistryUnreadable,
-            Kind::ReadOnly | Kind::Denied => Reason::RegistryReadOnly,
+            BackendErrorKind::StorageFull => Reason::RegistryFull,
+            BackendErrorKind::Unauthorized => Reason::RegistryWrongPassword,
+            BackendErrorKind::Unreachable => Reason::RegistryUnreachable,
+            BackendErrorKind::UnsupportedStorage => Reason::RegistryServerUnsupported,
+            BackendErrorKind::DotNamesRejected => Reason::ShareDotNames,
+            BackendErrorKind::UnknownFormat => Reason::ShareFormat,
+            _ if is_read => Reason::RegistryUnreadable,
+            BackendErrorKind::ReadOnly | BackendErrorKind::Denied => Reason::RegistryReadOnly,
             _ => Reason::RegistryWrite,
         }
     }
 }
 
-impl DoorError {
+impl BackendError {
     /// Returns whether the failure is transient and happened before publishing, so that the update can start over.
-    pub(super) fn passes(&self) -> bool {
-        self.kind == Kind::Ambiguous && !matches!(self.op, Op::Publish | Op::Sync)
+    pub(super) fn is_retryable(&self) -> bool {
+        self.kind == BackendErrorKind::Ambiguous && !matches!(self.op, BackendOp::Publish | BackendOp::Sync)
     }
 }
 
 /// Converts a not-found error to `Ok(None)`.
-pub(super) fn optional<T>(result: Result<T, DoorError>) -> Result<Option<T>, DoorError> {
+pub(super) fn ignore_not_found<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
     match result {
         Ok(value) => Ok(Some(value)),
-        Err(err) if err.kind == Kind::NotFound => Ok(None),
+        Err(err) if err.kind == BackendErrorKind::NotFound => Ok(None),
         Err(err) => Err(err),
     }
 }

@@ -17,10 +17,10 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
 use super::clock::{Backoff, Clock, SystemClock};
-use super::limits::Limits;
+use super::limits::RegistryTimeouts;
 
 /// Maximum poll interval for a local lock, which is cheap to poll.
-const LOCAL_PAUSE: Duration = Duration::from_millis(20);
+const MAX_LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Tries to lock the file once. Returns `false` if it is already locked.
 #[expect(clippy::disallowed_methods, reason = "this is the only function that takes file locks")]
@@ -35,18 +35,18 @@ fn try_lock(file: &File) -> io::Result<bool> {
 }
 
 /// Writes the holder's name into a locked file. The name is only diagnostic, so a failure is ignored.
-fn sign(file: &mut File, label: &str) {
-    let signed = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| file.write_all(label.as_bytes()));
-    if let Err(err) = signed {
+fn write_holder(file: &mut File, label: &str) {
+    let result = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| file.write_all(label.as_bytes()));
+    if let Err(err) = result {
         tracing::debug!(%err, "failed to write the holder's name to a lock file");
     }
 }
 
 /// Returns the name of the lock's holder, or `unknown` if the file cannot be read. CIFS denies the read.
-fn signature(file: &mut File) -> String {
+fn read_holder(file: &mut File) -> String {
     let mut text = String::new();
-    let read = file.rewind().and_then(|()| file.take(200).read_to_string(&mut text));
-    if read.is_err() || text.is_empty() { "unknown".to_owned() } else { text.trim().to_owned() }
+    let result = file.rewind().and_then(|()| file.take(200).read_to_string(&mut text));
+    if result.is_err() || text.is_empty() { "unknown".to_owned() } else { text.trim().to_owned() }
 }
 
 /// The queue for the lease: a lock on a local file, followed by a lock on a file on the share.
@@ -55,24 +55,24 @@ fn signature(file: &mut File) -> String {
 /// opened only under the local lock. The queue orders updaters but provides no mutual exclusion. An updater that times
 /// out in the queue proceeds to the lease anyway.
 #[derive(Debug)]
-pub struct Queue {
+pub struct UpdateQueue {
     local: PathBuf,
-    out_until: Mutex<Duration>,
+    bypass_until: Mutex<Duration>,
 }
 
 /// Guard for the head of the queue. Dropping it admits the next updater.
 #[derive(Debug)]
-pub struct Turn {
+pub struct QueueGuard {
     // The drop order matters: the share's file must be closed before the next updater on this host opens it.
-    _share: Locked,
-    _local: Locked,
+    _share: LockedFile,
+    _local: LockedFile,
 }
 
 /// A locked file that is unlocked and closed on drop.
 #[derive(Debug)]
-struct Locked(File);
+struct LockedFile(File);
 
-impl Drop for Locked {
+impl Drop for LockedFile {
     fn drop(&mut self) {
         // Unlock explicitly, because a child that was just forked may still have the descriptor open.
         if let Err(err) = fs2::FileExt::unlock(&self.0) {
@@ -81,30 +81,30 @@ impl Drop for Locked {
     }
 }
 
-impl Queue {
+impl UpdateQueue {
     /// Creates a queue with the local lock file `local`. Use one such file per share. The file and its directory are
     /// created on first use.
     #[must_use]
     pub fn new(local: PathBuf) -> Self {
-        Self { local, out_until: Mutex::new(Duration::ZERO) }
+        Self { local, bypass_until: Mutex::new(Duration::ZERO) }
     }
 
     /// Waits for the head of the queue. `share` opens the lock file on the share.
     ///
     /// Returns `None` on a timeout or error, while the queue is bypassed after one, or once `should_stop` returns true.
-    pub(super) fn stand(
+    pub(super) fn wait_for_head(
         &self,
         share: impl FnOnce() -> io::Result<File>,
         clock: &dyn Clock,
-        limits: &Limits,
+        timeouts: &RegistryTimeouts,
         label: &str,
-        settled: &mut dyn FnMut() -> bool,
-    ) -> Option<Turn> {
-        let begun = clock.boottime();
-        if begun < *self.out_until.lock().unwrap_or_else(PoisonError::into_inner) {
+        should_stop: &mut dyn FnMut() -> bool,
+    ) -> Option<QueueGuard> {
+        let start = clock.boottime();
+        if start < *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) {
             return None;
         }
-        let until = begun + limits.queue_wait;
+        let deadline = start + timeouts.queue_wait;
         let open = || {
             if let Some(dir) = self.local.parent() {
                 DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -117,82 +117,82 @@ impl Queue {
                 .mode(0o600)
                 .open(&self.local)
         };
-        let wait = Wait { until, clock, pauses: (limits.retry_min, limits.retry_max.min(LOCAL_PAUSE)) };
-        let local = self.lock(open, &wait, limits, label, settled)?;
-        let wait = Wait { pauses: (limits.retry_min, limits.retry_max), ..wait };
-        let share = self.lock(share, &wait, limits, label, settled)?;
-        Some(Turn { _share: share, _local: local })
+        let wait = LockPoll { deadline, clock, intervals: (timeouts.retry_min, timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL)) };
+        let local = self.lock(open, &wait, timeouts, label, should_stop)?;
+        let wait = LockPoll { intervals: (timeouts.retry_min, timeouts.retry_max), ..wait };
+        let share = self.lock(share, &wait, timeouts, label, should_stop)?;
+        Some(QueueGuard { _share: share, _local: local })
     }
 
     fn lock(
         &self,
         open: impl FnOnce() -> io::Result<File>,
-        wait: &Wait<'_>,
-        limits: &Limits,
+        wait: &LockPoll<'_>,
+        timeouts: &RegistryTimeouts,
         label: &str,
-        settled: &mut dyn FnMut() -> bool,
-    ) -> Option<Locked> {
-        match poll(open, wait, settled) {
-            Ok(Polled::Had(mut file)) => {
-                sign(&mut file, label);
-                return Some(Locked(file));
+        should_stop: &mut dyn FnMut() -> bool,
+    ) -> Option<LockedFile> {
+        match poll_lock(open, wait, should_stop) {
+            Ok(LockPollOutcome::Acquired(mut file)) => {
+                write_holder(&mut file, label);
+                return Some(LockedFile(file));
             }
-            Ok(Polled::Settled) => return None,
-            Ok(Polled::Held(holder)) => {
+            Ok(LockPollOutcome::Cancelled) => return None,
+            Ok(LockPollOutcome::TimedOut(holder)) => {
                 tracing::warn!(holder, "timed out waiting in the registry queue, bypassing it");
             }
             Err(err) => tracing::warn!(%err, "failed to lock the registry queue, bypassing it"),
         }
-        let out_until = wait.clock.boottime() + limits.queue_out;
-        *self.out_until.lock().unwrap_or_else(PoisonError::into_inner) = out_until;
+        let bypass_until = wait.clock.boottime() + timeouts.queue_bypass;
+        *self.bypass_until.lock().unwrap_or_else(PoisonError::into_inner) = bypass_until;
         None
     }
 }
 
 /// Parameters for polling a lock.
-struct Wait<'a> {
+struct LockPoll<'a> {
     /// The deadline, as time since boot.
-    until: Duration,
+    deadline: Duration,
     clock: &'a dyn Clock,
     /// The initial and maximum poll interval.
-    pauses: (Duration, Duration),
+    intervals: (Duration, Duration),
 }
 
 /// The result of polling a lock.
-enum Polled {
-    Had(File),
+enum LockPollOutcome {
+    Acquired(File),
     /// The wait timed out. The value names the holder.
-    Held(String),
+    TimedOut(String),
     /// The caller no longer needs the lock.
-    Settled,
+    Cancelled,
 }
 
-fn poll(
+fn poll_lock(
     open: impl FnOnce() -> io::Result<File>,
-    wait: &Wait<'_>,
-    settled: &mut dyn FnMut() -> bool,
-) -> io::Result<Polled> {
+    wait: &LockPoll<'_>,
+    should_stop: &mut dyn FnMut() -> bool,
+) -> io::Result<LockPollOutcome> {
     let mut file = open()?;
-    let mut backoff = Backoff::new(wait.pauses.0, wait.pauses.1);
+    let mut backoff = Backoff::new(wait.intervals.0, wait.intervals.1);
     while !try_lock(&file)? {
-        if settled() {
-            return Ok(Polled::Settled);
+        if should_stop() {
+            return Ok(LockPollOutcome::Cancelled);
         }
-        if wait.clock.boottime() >= wait.until {
-            return Ok(Polled::Held(signature(&mut file)));
+        if wait.clock.boottime() >= wait.deadline {
+            return Ok(LockPollOutcome::TimedOut(read_holder(&mut file)));
         }
         backoff.wait(wait.clock);
     }
-    Ok(Polled::Had(file))
+    Ok(LockPollOutcome::Acquired(file))
 }
 
 /// Maximum wait for the child of a dead holder to exec and so release the lock. Its binary may be on a slow disk.
-const EXEC_WAIT: Duration = Duration::from_secs(10);
-const EXEC_PAUSE: Duration = Duration::from_millis(5);
+const CHILD_EXEC_TIMEOUT: Duration = Duration::from_secs(10);
+const CHILD_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The lock that allows only one agent per state directory. The lock file contains the holder's pid.
 ///
-/// To keep the lock across an exec, pass it as standard input: call [`Self::hand_over`] before and
+/// To keep the lock across an exec, pass it as standard input: call [`Self::duplicate_for_exec`] before and
 /// [`Self::from_inherited`] after. All other descriptors of the lock close on exec, so spawned children never keep it.
 #[derive(Debug)]
 pub struct InstanceLock {
@@ -202,7 +202,7 @@ pub struct InstanceLock {
 
 /// Error returned when the instance lock cannot be acquired.
 #[derive(Debug, thiserror::Error)]
-pub enum InstanceError {
+pub enum InstanceLockError {
     /// Another process holds the lock.
     #[error("{} is held by {}", .path.display(), .pid.map_or("an unknown process".to_owned(), |pid| format!("pid {pid}")))]
     Held {
@@ -230,18 +230,18 @@ impl InstanceLock {
     /// # Errors
     /// Returns [`InstanceError::Held`] if another process holds the lock, and an I/O error if the file cannot be opened
     /// or locked.
-    pub fn acquire(path: &Path) -> Result<Self, InstanceError> {
-        let until = SystemClock.boottime() + EXEC_WAIT;
+    pub fn acquire(path: &Path) -> Result<Self, InstanceLockError> {
+        let deadline = SystemClock.boottime() + CHILD_EXEC_TIMEOUT;
         loop {
-            let open =
+            let open_result =
                 OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path);
-            match Self::lock(open.map_err(|source| io_error(path, source))?, path) {
-                Err(InstanceError::Held { pid: Some(pid), .. })
-                    if is_gone(pid) && SystemClock.boottime() < until =>
+            match Self::lock(open_result.map_err(|source| io_error(path, source))?, path) {
+                Err(InstanceLockError::Held { pid: Some(pid), .. })
+                    if has_exited(pid) && SystemClock.boottime() < deadline =>
                 {
-                    SystemClock.sleep(EXEC_PAUSE);
+                    SystemClock.sleep(CHILD_EXEC_POLL_INTERVAL);
                 }
-                taken => return taken,
+                result => return result,
             }
         }
     }
@@ -250,20 +250,20 @@ impl InstanceLock {
     #[must_use]
     pub fn holder(path: &Path) -> Option<u32> {
         let pid: u32 = std::fs::read_to_string(path).ok()?.trim().parse().ok()?;
-        let file = |path: &Path| std::fs::metadata(path).map(|found| (found.dev(), found.ino())).ok();
-        let lock = file(path)?;
-        let open = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
-        open.flatten().any(|fd| file(&fd.path()) == Some(lock)).then_some(pid)
+        let file_id = |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+        let lock = file_id(path)?;
+        let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
+        descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock)).then_some(pid)
     }
 
     /// Returns the lock that this process held before its exec, if standard input is the lock file. Standard input is
     /// then reset to /dev/null.
     ///
     /// # Errors
-    /// Returns [`InstanceError`] like [`Self::acquire`].
-    pub fn from_inherited(path: &Path) -> Result<Option<Self>, InstanceError> {
+    /// Returns [`InstanceLockError`] like [`Self::acquire`].
+    pub fn from_inherited(path: &Path) -> Result<Option<Self>, InstanceLockError> {
         let inherited = || -> io::Result<Option<File>> {
-            let Some(file) = same_file(rustix::stdio::stdin().as_fd(), path)? else {
+            let Some(file) = duplicate_if_same_file(rustix::stdio::stdin().as_fd(), path)? else {
                 return Ok(None);
             };
             rustix::stdio::dup2_stdin(File::open("/dev/null")?)?;
@@ -275,23 +275,23 @@ impl InstanceLock {
         }
     }
 
-    fn lock(mut file: File, path: &Path) -> Result<Self, InstanceError> {
+    fn lock(mut file: File, path: &Path) -> Result<Self, InstanceLockError> {
         let path = path.to_owned();
         match try_lock(&file) {
             Ok(true) => {
-                sign(&mut file, &format!("{}\n", std::process::id()));
+                write_holder(&mut file, &format!("{}\n", std::process::id()));
                 Ok(Self { file, path })
             }
-            Ok(false) => Err(InstanceError::Held { pid: signature(&mut file).parse().ok(), path }),
-            Err(source) => Err(InstanceError::Io { path, source }),
+            Ok(false) => Err(InstanceLockError::Held { pid: read_holder(&mut file).parse().ok(), path }),
+            Err(source) => Err(InstanceLockError::Io { path, source }),
         }
     }
 
     /// Returns whether the locked file is still the one at its path. Another process may have removed it before this
     /// one acquired the lock.
     #[must_use]
-    pub fn stands(&self) -> bool {
-        same_file(&self.file, &self.path).is_ok_and(|found| found.is_some())
+    pub fn is_still_at_path(&self) -> bool {
+        duplicate_if_same_file(&self.file, &self.path).is_ok_and(|file| file.is_some())
     }
 
     /// Returns a duplicate descriptor to pass as standard input to an exec. This process keeps its own descriptor, so
@@ -299,31 +299,31 @@ impl InstanceLock {
     ///
     /// # Errors
     /// Returns [`InstanceError::Io`] if no file descriptor is available.
-    pub fn hand_over(&self) -> Result<OwnedFd, InstanceError> {
+    pub fn duplicate_for_exec(&self) -> Result<OwnedFd, InstanceLockError> {
         let copy = self.file.try_clone().map_err(|source| io_error(&self.path, source))?;
         Ok(copy.into())
     }
 }
 
 /// Returns whether no process has this pid. A zombie still counts as a process.
-fn is_gone(pid: u32) -> bool {
+fn has_exited(pid: u32) -> bool {
     let pid = i32::try_from(pid).ok().and_then(Pid::from_raw);
     pid.is_some_and(|pid| test_kill_process(pid) == Err(Errno::SRCH))
 }
 
-fn io_error(path: &Path, source: io::Error) -> InstanceError {
-    InstanceError::Io { path: path.to_owned(), source }
+fn io_error(path: &Path, source: io::Error) -> InstanceLockError {
+    InstanceLockError::Io { path: path.to_owned(), source }
 }
 
 /// Duplicates `fd` if it refers to the file at `path`.
-fn same_file(fd: impl AsFd, path: &Path) -> io::Result<Option<File>> {
+fn duplicate_if_same_file(fd: impl AsFd, path: &Path) -> io::Result<Option<File>> {
     let file = File::from(rustix::io::fcntl_dupfd_cloexec(fd, 3)?);
-    let (ours, named) = match (file.metadata(), std::fs::metadata(path)) {
-        (Ok(ours), Ok(named)) => (ours, named),
+    let (fd_metadata, path_metadata) = match (file.metadata(), std::fs::metadata(path)) {
+        (Ok(fd_metadata), Ok(path_metadata)) => (fd_metadata, path_metadata),
         (_, Err(err)) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
         (Err(err), _) | (_, Err(err)) => return Err(err),
     };
-    Ok(((ours.dev(), ours.ino()) == (named.dev(), named.ino())).then_some(file))
+    Ok(((fd_metadata.dev(), fd_metadata.ino()) == (path_metadata.dev(), path_metadata.ino())).then_some(file))
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::model::{Registry, object_in};
+use super::model::{Registry, ensure_object};
 use crate::id::ForestId;
 
 impl Registry {
@@ -34,7 +34,7 @@ pub fn edit_forest(
 ) -> Option<Registry> {
     let mut next = registry.clone();
     edit(next.forest_mut(forest));
-    changed(registry, next, now)
+    touch_if_changed(registry, next, now)
 }
 
 /// Returns the registry without the forest's record and node entries, or `None` if it has neither.
@@ -42,12 +42,12 @@ pub fn edit_forest(
 pub fn remove_forest(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
     let mut next = registry.clone();
     for key in ["forests", "nodes"] {
-        object_in(next.root_mut(), key).shift_remove(forest.as_str());
+        ensure_object(next.root_mut(), key).shift_remove(forest.as_str());
     }
-    changed(registry, next, now)
+    touch_if_changed(registry, next, now)
 }
 
-fn changed(before: &Registry, mut after: Registry, now: Timestamp) -> Option<Registry> {
+fn touch_if_changed(before: &Registry, mut after: Registry, now: Timestamp) -> Option<Registry> {
     if after == *before {
         return None;
     }
@@ -57,7 +57,7 @@ fn changed(before: &Registry, mut after: Registry, now: Timestamp) -> Option<Reg
 
 #[cfg(test)]
 mod tests {
-    use super::super::document::Document as _;
+    use super::super::document::SharedDocument as _;
     use super::*;
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
@@ -69,25 +69,25 @@ mod tests {
     #[test]
     fn edit_forest_creates_a_record_and_preserves_other_data() {
         let grove = "grove".parse().unwrap();
-        let found = parse(r#"{"x":1.10,"forests":{"elm":{"a":1}}}"#);
+        let original = parse(r#"{"x":1.10,"forests":{"elm":{"a":1}}}"#);
         let set = |record: &mut Map<String, Value>| {
             record.insert("size".to_owned(), "small".into());
         };
-        let made = edit_forest(&found, &grove, NOW, set).unwrap();
-        assert_eq!(made.forest_names(), ["elm", "grove"]);
-        assert_eq!(made.forest(&grove).unwrap()["id"], "grove");
-        assert!(made.render().contains("1.10"));
-        assert_eq!(edit_forest(&made, &grove, NOW, set), None);
+        let edited = edit_forest(&original, &grove, NOW, set).unwrap();
+        assert_eq!(edited.forest_names(), ["elm", "grove"]);
+        assert_eq!(edited.forest(&grove).unwrap()["id"], "grove");
+        assert!(edited.render().contains("1.10"));
+        assert_eq!(edit_forest(&edited, &grove, NOW, set), None);
     }
 
     #[test]
     fn remove_forest_removes_only_its_own_record_and_entries() {
         let (grove, elm) = ("grove".parse().unwrap(), "elm".parse().unwrap());
         let text = r#"{"forests":{"grove":{}},"nodes":{"grove":[{"id":"a"}],"elm":[{"id":"b"}]}}"#;
-        let left = remove_forest(&parse(text), &grove, NOW).unwrap();
-        assert_eq!((left.forest(&grove), left.entries(&grove)), (None, vec![]));
-        assert_eq!(left.entries(&elm).len(), 1);
-        assert_eq!(remove_forest(&left, &grove, NOW), None);
+        let remaining = remove_forest(&parse(text), &grove, NOW).unwrap();
+        assert_eq!((remaining.forest(&grove), remaining.entries(&grove)), (None, vec![]));
+        assert_eq!(remaining.entries(&elm).len(), 1);
+        assert_eq!(remove_forest(&remaining, &grove, NOW), None);
         assert_eq!(remove_forest(&parse(r#"{"forests":{},"nodes":{}}"#), &grove, NOW), None);
     }
 }

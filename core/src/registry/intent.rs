@@ -6,54 +6,54 @@
 //! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
 //! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
 
-use super::document::{Document, Files, fits};
-use super::door::{Door, Kind};
-use super::fs::old_suffix;
-use super::lease::{Context, Lease, new_nonce};
+use super::document::{SharedDocument, DocumentPaths, check_size};
+use super::door::{Backend, BackendErrorKind};
+use super::fs::temp_file_suffix;
+use super::lease::{UpdateContext, Lease, new_nonce};
 
 /// Name prefix of intent files.
-pub(super) const INTENT: &str = ".registry.intent.";
+pub(super) const INTENT_PREFIX: &str = ".registry.intent.";
 
 /// Maximum number of intents per commit.
-const MOST: usize = 64;
+const MAX_INTENTS_PER_COMMIT: usize = 64;
 /// Maximum size of an intent in bytes. Valid intents are far smaller.
-const MOST_BYTES: usize = 16 << 10;
+const MAX_INTENT_BYTES: usize = 16 << 10;
 
 /// The state of an updater's own intent.
 #[derive(Debug, Default)]
-pub(super) enum Word {
+pub(super) enum IntentState {
     /// The intent is not submitted, because the updater has not had to wait yet.
     #[default]
-    Unsaid,
+    NotSubmitted,
     /// The intent is submitted in the file with this name.
-    Left(String),
+    Submitted(String),
     /// The intent has been processed, or there is none to submit.
-    Spent,
+    Finished,
 }
 
-impl Word {
+impl IntentState {
     /// Writes the intent file. A failure is detected later, because the file is then missing.
-    pub(super) fn leave(cx: &Context<'_>, files: &Files, intent: &str) -> Self {
-        let name = format!("{INTENT}{}{}", new_nonce(), old_suffix(&files.file));
-        if let Err(err) = cx.door.write_word(&name, intent.as_bytes()) {
+    pub(super) fn submit(cx: &UpdateContext<'_>, files: &DocumentPaths, intent: &str) -> Self {
+        let name = format!("{INTENT_PREFIX}{}{}", new_nonce(), temp_file_suffix(&files.file));
+        if let Err(err) = cx.backend.write_new_unsynced(&name, intent.as_bytes()) {
             tracing::debug!(%err, "failed to write a group commit intent");
         }
-        Self::Left(name)
+        Self::Submitted(name)
     }
 
     /// Returns whether the file is gone, which means that a holder has applied or rejected the intent.
-    pub(super) fn is_taken_up(&self, door: &dyn Door) -> bool {
+    pub(super) fn is_processed(&self, backend: &dyn Backend) -> bool {
         match self {
-            Self::Left(name) => door.read(name).is_err_and(|err| err.kind == Kind::NotFound),
+            Self::Submitted(name) => backend.read(name).is_err_and(|err| err.kind == BackendErrorKind::NotFound),
             _ => false,
         }
     }
 
     /// Removes the intent file if it still exists. If that fails, the next holder removes it.
-    pub(super) fn take_back(&mut self, door: &dyn Door) {
-        if let Self::Left(name) = std::mem::replace(self, Self::Spent)
-            && let Err(err) = door.remove(&name)
-            && err.kind != Kind::NotFound
+    pub(super) fn withdraw(&mut self, backend: &dyn Backend) {
+        if let Self::Submitted(name) = std::mem::replace(self, Self::Finished)
+            && let Err(err) = backend.remove(&name)
+            && err.kind != BackendErrorKind::NotFound
         {
             tracing::debug!(%err, "failed to withdraw a group commit intent");
         }
@@ -61,52 +61,52 @@ impl Word {
 }
 
 /// The intents of other updaters, as processed by the lease holder.
-pub(super) struct Others<D> {
+pub(super) struct IntentBatch<D> {
     /// The document with all applicable intents applied, or `None` if it is unchanged.
     pub(super) doc: Option<D>,
     /// The intent files that were processed.
-    names: Vec<String>,
+    intent_files: Vec<String>,
     /// The other names in the directory.
-    pub(super) lying: Vec<String>,
+    pub(super) other_files: Vec<String>,
 }
 
-impl<D: Document> Others<D> {
+impl<D: SharedDocument> IntentBatch<D> {
     /// Applies the pending intents to `current`, except for the holder's `own`.
-    pub(super) fn of(lease: &Lease<'_>, cx: &Context<'_>, files: &Files, own: &Word, found: &D) -> Self {
-        let suffix = old_suffix(&files.file);
-        let is_theirs = |name: &String| {
-            let is_own = matches!(own, Word::Left(own) if own == name);
-            name.starts_with(INTENT) && name.ends_with(&suffix) && !is_own
+    pub(super) fn apply_pending(lease: &Lease<'_>, cx: &UpdateContext<'_>, files: &DocumentPaths, own: &IntentState, current: &D) -> Self {
+        let suffix = temp_file_suffix(&files.file);
+        let is_pending = |name: &String| {
+            let is_own = matches!(own, IntentState::Submitted(own) if own == name);
+            name.starts_with(INTENT_PREFIX) && name.ends_with(&suffix) && !is_own
         };
-        let (theirs, lying) = cx.door.list("").unwrap_or_default().into_iter().partition(is_theirs);
-        let mut others = Self { doc: None, names: Vec::new(), lying };
-        let theirs: Vec<String> = theirs;
-        for name in theirs.into_iter().take(MOST) {
+        let (pending, other_files) = cx.backend.list("").unwrap_or_default().into_iter().partition(is_pending);
+        let mut batch = Self { doc: None, intent_files: Vec::new(), other_files };
+        let pending: Vec<String> = pending;
+        for name in pending.into_iter().take(MAX_INTENTS_PER_COMMIT) {
             if !lease.has_spare_time() {
                 break;
             }
-            let Ok((bytes, _)) = cx.door.read(&name) else { continue };
+            let Ok((bytes, _)) = cx.backend.read(&name) else { continue };
             // Leave an unparsable intent in place, because it may still be being written.
-            let known = others.doc.as_ref().unwrap_or(found);
-            if bytes.len() <= MOST_BYTES
-                && let Ok(next) = known.with_intent(&bytes)
+            let latest = batch.doc.as_ref().unwrap_or(current);
+            if bytes.len() <= MAX_INTENT_BYTES
+                && let Ok(next) = latest.with_intent(&bytes)
             {
-                others.doc = next.or(others.doc);
-                others.names.push(name);
+                batch.doc = next.or(batch.doc);
+                batch.intent_files.push(name);
             }
         }
         // Discard the intents if they make the document too large, so that they cannot fail the holder's own update.
-        if others.doc.as_ref().is_some_and(|doc| fits(doc.render().as_bytes()).is_err()) {
-            others.doc = None;
+        if batch.doc.as_ref().is_some_and(|doc| check_size(doc.render().as_bytes()).is_err()) {
+            batch.doc = None;
         }
-        others
+        batch
     }
 
     /// Removes the processed intent files. Call this after the commit.
-    pub(super) fn clear(&self, door: &dyn Door) {
-        for name in &self.names {
-            if let Err(err) = door.remove(name)
-                && err.kind != Kind::NotFound
+    pub(super) fn remove_files(&self, backend: &dyn Backend) {
+        for name in &self.intent_files {
+            if let Err(err) = backend.remove(name)
+                && err.kind != BackendErrorKind::NotFound
             {
                 tracing::debug!(%err, "failed to remove an applied group commit intent");
             }

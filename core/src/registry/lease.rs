@@ -18,90 +18,90 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::clock::{Backoff, Clock};
-use super::door::{Door, DoorError, Kind, optional};
-use super::limits::Limits;
-use super::owner::Owner;
-use super::sweep::clear_any;
+use super::door::{Backend, BackendError, BackendErrorKind, ignore_not_found};
+use super::limits::RegistryTimeouts;
+use super::owner::ProcessIdentity;
+use super::sweep::remove_recursively;
 
 /// Name of the active lease directory.
-pub(super) const LEASE: &str = ".registry.lease";
+pub(super) const LEASE_DIR: &str = ".registry.lease";
 /// Name prefix of lease directories in preparation. The nonce follows it.
-pub(super) const PREPARED: &str = ".registry.lease.";
+pub(super) const PREPARED_PREFIX: &str = ".registry.lease.";
 /// Name prefix of files that were moved out of a lease.
-pub(super) const GONE: &str = ".registry.gone.";
+pub(super) const MOVED_OUT_PREFIX: &str = ".registry.gone.";
 
 /// Nonces of recent leases that this process may have failed to release, for example while the share was unresponsive.
 /// The process can break them without waiting for them to become stale.
-static LEFT: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
-const MOST_LEFT: usize = 64;
+static ABANDONED_NONCES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
+const MAX_ABANDONED_NONCES: usize = 64;
 
 /// Maximum size of a nonce file that is parsed, in bytes. The host name and label take a few hundred at most.
-const MAX_RECORD: usize = 4096;
+const MAX_RECORD_BYTES: usize = 4096;
 
 /// The dependencies of one update.
 #[derive(Clone, Copy)]
-pub(super) struct Context<'a> {
-    pub(super) door: &'a dyn Door,
+pub(super) struct UpdateContext<'a> {
+    pub(super) backend: &'a dyn Backend,
     pub(super) clock: &'a dyn Clock,
-    pub(super) owner: &'a Owner,
-    pub(super) limits: &'a Limits,
+    pub(super) owner: &'a ProcessIdentity,
+    pub(super) timeouts: &'a RegistryTimeouts,
     /// The time since boot at which the update times out.
     pub(super) deadline: Duration,
 }
 
-impl Context<'_> {
-    pub(super) fn late(&self) -> bool {
+impl UpdateContext<'_> {
+    pub(super) fn is_past_deadline(&self) -> bool {
         self.clock.boottime() >= self.deadline
     }
 
     /// Runs `read`, retrying twice after transient errors. CIFS returns EINVAL right after a rename over an open file.
-    pub(super) fn read<T>(&self, read: impl Fn() -> Result<T, DoorError>) -> Result<T, DoorError> {
+    pub(super) fn retry_read<T>(&self, read: impl Fn() -> Result<T, BackendError>) -> Result<T, BackendError> {
         let mut backoff = self.backoff();
         for _ in 0..2 {
             match read() {
-                Err(err) if matches!(err.kind, Kind::Ambiguous | Kind::Other) => backoff.wait(self.clock),
-                done => return done,
+                Err(err) if matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other) => backoff.wait(self.clock),
+                result => return result,
             }
         }
         read()
     }
 
     pub(super) fn backoff(&self) -> Backoff {
-        Backoff::new(self.limits.retry_min, self.limits.retry_max)
+        Backoff::new(self.timeouts.retry_min, self.timeouts.retry_max)
     }
 }
 
 /// The content of the nonce file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Record {
+pub(super) struct LeaseRecord {
     #[serde(flatten)]
-    pub(super) owner: Owner,
+    pub(super) owner: ProcessIdentity,
     pub(super) since: String,
 }
 
 /// The lease holder, according to the nonce file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Holder {
+pub struct LeaseHolder {
     /// The holding process, or `None` if the file cannot be read.
-    pub owner: Option<Owner>,
+    pub owner: Option<ProcessIdentity>,
     /// The time at which the lease was prepared, at most a few seconds before it was acquired. RFC 3339, or empty.
     pub since: String,
 }
 
-impl Holder {
+impl LeaseHolder {
     /// Parses a nonce file. An oversized or invalid file yields an unknown holder.
     #[must_use]
-    pub fn read(bytes: &[u8]) -> Self {
-        let known = Some(bytes).filter(|bytes| bytes.len() <= MAX_RECORD);
-        match known.and_then(|bytes| serde_json::from_slice(bytes).ok()) {
-            Some(Record { owner, since }) => Self { owner: Some(owner), since },
+    pub fn parse(bytes: &[u8]) -> Self {
+        let bounded = Some(bytes).filter(|bytes| bytes.len() <= MAX_RECORD_BYTES);
+        match bounded.and_then(|bytes| serde_json::from_slice(bytes).ok()) {
+            Some(LeaseRecord { owner, since }) => Self { owner: Some(owner), since },
             None => Self::default(),
         }
     }
 }
 
-impl fmt::Display for Holder {
+impl fmt::Display for LeaseHolder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.owner {
             // Escape the text, because it is untrusted and must stay on one line.
@@ -113,54 +113,54 @@ impl fmt::Display for Holder {
 
 /// A lease that this process holds, unless another updater has broken it since.
 pub(super) struct Lease<'a> {
-    cx: Context<'a>,
+    cx: UpdateContext<'a>,
     nonce: String,
     record: Vec<u8>,
     /// The time since boot just before the acquiring request was sent.
-    taken: Duration,
+    acquired_at: Duration,
 }
 
 impl<'a> Lease<'a> {
-    pub(super) fn new(cx: Context<'a>, nonce: String, record: Vec<u8>, taken: Duration) -> Self {
-        Self { cx, nonce, record, taken }
+    pub(super) fn new(cx: UpdateContext<'a>, nonce: String, record: Vec<u8>, acquired_at: Duration) -> Self {
+        Self { cx, nonce, record, acquired_at }
     }
 
     /// Returns the path of the staging file for the last good copy.
-    pub(super) fn good(&self) -> String {
-        format!("{LEASE}/{}.good", self.nonce)
+    pub(super) fn staged_copy_path(&self) -> String {
+        format!("{LEASE_DIR}/{}.good", self.nonce)
     }
 
     /// Returns the path of the staging file for the document.
-    pub(super) fn json(&self) -> String {
-        format!("{LEASE}/{}.json", self.nonce)
+    pub(super) fn staged_document_path(&self) -> String {
+        format!("{LEASE_DIR}/{}.json", self.nonce)
     }
 
     /// Returns whether the hold time still allows a commit.
-    pub(super) fn in_time(&self) -> bool {
-        self.cx.clock.boottime().saturating_sub(self.taken) < self.cx.limits.hold
+    pub(super) fn is_within_hold_time(&self) -> bool {
+        self.cx.clock.boottime().saturating_sub(self.acquired_at) < self.cx.timeouts.lease_hold
     }
 
     /// Returns whether there is time to apply intents. Three quarters of the hold time are reserved for the commit.
     pub(super) fn has_spare_time(&self) -> bool {
-        self.cx.clock.boottime().saturating_sub(self.taken) < self.cx.limits.hold / 4
+        self.cx.clock.boottime().saturating_sub(self.acquired_at) < self.cx.timeouts.lease_hold / 4
     }
 
     /// Returns whether this process still holds the lease. Reopens the nonce file, because cached data proves nothing.
-    pub(super) fn stands(&self) -> Result<bool, DoorError> {
-        let path = format!("{LEASE}/{}", self.nonce);
-        let found = optional(self.cx.read(|| self.cx.door.read(&path)))?;
-        Ok(self.in_time() && found.is_some_and(|(bytes, _)| bytes == self.record))
+    pub(super) fn is_held(&self) -> Result<bool, BackendError> {
+        let path = format!("{LEASE_DIR}/{}", self.nonce);
+        let content = ignore_not_found(self.cx.retry_read(|| self.cx.backend.read(&path)))?;
+        Ok(self.is_within_hold_time() && content.is_some_and(|(bytes, _)| bytes == self.record))
     }
 
     /// Releases the lease, in up to three attempts. If they all fail, this process breaks the lease in its next update,
     /// and other waiters break it once it is stale.
     pub(super) fn release(self) {
         let mut backoff = self.cx.backoff();
-        for tries in 1.. {
-            match release(self.cx.door, &self.nonce) {
+        for attempt in 1.. {
+            match release(self.cx.backend, &self.nonce) {
                 Ok(()) => return,
-                Err(err) if tries == 3 => {
-                    leave(self.nonce);
+                Err(err) if attempt == 3 => {
+                    mark_abandoned(self.nonce);
                     return tracing::warn!(%err, "failed to release the registry lease");
                 }
                 Err(_) => backoff.wait(self.cx.clock),
@@ -170,63 +170,63 @@ impl<'a> Lease<'a> {
 }
 
 /// Records that this process has abandoned the lease `nonce`, which may still exist on the share.
-pub(super) fn leave(nonce: String) {
-    let mut left = left();
-    left.truncate(MOST_LEFT - 1);
-    left.push_front(nonce);
+pub(super) fn mark_abandoned(nonce: String) {
+    let mut nonces = abandoned_nonces();
+    nonces.truncate(MAX_ABANDONED_NONCES - 1);
+    nonces.push_front(nonce);
 }
 
 /// Returns whether `nonce` belongs to a finished update of this process.
-pub(super) fn was_left(nonce: &str) -> bool {
-    left().iter().any(|one| one == nonce)
+pub(super) fn is_abandoned(nonce: &str) -> bool {
+    abandoned_nonces().iter().any(|abandoned| abandoned == nonce)
 }
 
-fn left() -> MutexGuard<'static, VecDeque<String>> {
-    LEFT.lock().unwrap_or_else(PoisonError::into_inner)
+fn abandoned_nonces() -> MutexGuard<'static, VecDeque<String>> {
+    ABANDONED_NONCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Removes the files of `nonce` from the active lease, the nonce file last, and removes the directory if it is then
 /// empty. Uses a single operation if the backend has one.
-pub(super) fn release(door: &dyn Door, nonce: &str) -> Result<(), DoorError> {
-    if let Some(removed) = door.remove_whole(LEASE, nonce) {
-        return optional(removed).map(drop);
+pub(super) fn release(backend: &dyn Backend, nonce: &str) -> Result<(), BackendError> {
+    if let Some(removed) = backend.remove_dir_atomically(LEASE_DIR, nonce) {
+        return ignore_not_found(removed).map(drop);
     }
     for suffix in [".json", ".good"] {
-        optional(door.remove(&format!("{LEASE}/{nonce}{suffix}")))?;
+        ignore_not_found(backend.remove(&format!("{LEASE_DIR}/{nonce}{suffix}")))?;
     }
-    let gone = format!("{GONE}{nonce}");
-    if optional(door.move_new(&format!("{LEASE}/{nonce}"), &gone))?.is_some() {
-        remove_if_empty(door)?;
+    let moved_out = format!("{MOVED_OUT_PREFIX}{nonce}");
+    if ignore_not_found(backend.move_new(&format!("{LEASE_DIR}/{nonce}"), &moved_out))?.is_some() {
+        remove_if_empty(backend)?;
     }
-    optional(door.remove(&gone))?;
+    ignore_not_found(backend.remove(&moved_out))?;
     Ok(())
 }
 
 /// Breaks a lease by moving out the listed files, staging files first. If the lease has changed hands since the
 /// listing, these names no longer exist and the new lease is not affected.
-pub(super) fn take_away(door: &dyn Door, files: &[String]) -> Result<(), DoorError> {
+pub(super) fn break_lease(backend: &dyn Backend, files: &[String]) -> Result<(), BackendError> {
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
-    let mut gone = Vec::new();
+    let mut moved_out = Vec::new();
     for name in others.into_iter().chain(nonces) {
-        let target = format!("{GONE}{}.{name}", new_nonce());
-        if optional(door.move_new(&format!("{LEASE}/{name}"), &target))?.is_some() {
-            gone.push(target);
+        let target = format!("{MOVED_OUT_PREFIX}{}.{name}", new_nonce());
+        if ignore_not_found(backend.move_new(&format!("{LEASE_DIR}/{name}"), &target))?.is_some() {
+            moved_out.push(target);
         }
     }
-    remove_if_empty(door)?;
-    for path in gone {
+    remove_if_empty(backend)?;
+    for path in moved_out {
         // This may be a directory, because some WebDAV servers move a second lease into the first. It is already out of
         // the lease, so a failure is harmless.
-        if let Err(err) = clear_any(door, &path) {
+        if let Err(err) = remove_recursively(backend, &path) {
             tracing::debug!(%err, "failed to remove a file of a broken registry lease");
         }
     }
     Ok(())
 }
 
-fn remove_if_empty(door: &dyn Door) -> Result<(), DoorError> {
-    match door.rmdir(LEASE) {
-        Err(err) if !matches!(err.kind, Kind::NotFound | Kind::NotEmpty | Kind::Exists) => Err(err),
+fn remove_if_empty(backend: &dyn Backend) -> Result<(), BackendError> {
+    match backend.rmdir(LEASE_DIR) {
+        Err(err) if !matches!(err.kind, BackendErrorKind::NotFound | BackendErrorKind::NotEmpty | BackendErrorKind::Exists) => Err(err),
         _ => Ok(()),
     }
 }

@@ -10,12 +10,12 @@ use std::num::NonZeroU16;
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use super::document::Corrupt;
-use crate::address::Address;
-use crate::id::{ForestId, MAX_LEN, NodeId};
-use crate::node_info::kind;
+use super::document::CorruptDocument;
+use crate::address::NodeAddress;
+use crate::id::{ForestId, MAX_ID_LEN, NodeId};
+use crate::node_info::json_type_name;
 use crate::time::rfc3339;
-use crate::version::Version;
+use crate::version::NatsVersion;
 
 /// Default port for NATS routes.
 pub(crate) const CLUSTER_PORT: u16 = 6222;
@@ -25,13 +25,13 @@ pub const MONITOR_PORT: u16 = 8222;
 pub const HEALTH_PORT: u16 = 8223;
 
 /// Key of the nats-server version, in an entry's metadata and in a forest record.
-pub(super) const ENGINE_VERSION: &str = "engine_version";
+pub(super) const ENGINE_VERSION_KEY: &str = "engine_version";
 /// Metadata key that indicates that the agent's port also serves TLS.
-pub(super) const HTTPS: &str = "https";
+pub(super) const HTTPS_KEY: &str = "https";
 /// Metadata key for the engine version that the operator accepted for a downgrade.
-pub(super) const ENGINE_ACCEPTED: &str = "engine_accepted";
+pub(super) const ENGINE_ACCEPTED_KEY: &str = "engine_accepted";
 /// Metadata key in which a clone of the node records its address.
-pub(super) const COPY_AT: &str = "clone_address";
+pub(super) const CLONE_ADDRESS_KEY: &str = "clone_address";
 
 /// A registry whose structure has been validated.
 #[derive(Debug, Clone, PartialEq)]
@@ -39,7 +39,7 @@ pub struct Registry(Map<String, Value>);
 
 /// One node's entry in its forest's list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Entry {
+pub struct NodeEntry {
     /// The node's id.
     pub id: String,
     /// The node's address as written. It is not validated and may be empty.
@@ -54,10 +54,10 @@ pub struct Entry {
     pub metadata: BTreeMap<String, String>,
 }
 
-impl Entry {
+impl NodeEntry {
     /// Returns the node's address, or `None` if `ip` is invalid.
     #[must_use]
-    pub fn address(&self) -> Option<Address> {
+    pub fn address(&self) -> Option<NodeAddress> {
         self.ip.parse().ok()
     }
 
@@ -76,15 +76,15 @@ impl Entry {
     /// Returns whether the agent's port also serves TLS, with the node's certificate.
     #[must_use]
     pub fn serves_https(&self) -> bool {
-        self.metadata.get(HTTPS).is_some_and(|told| told == "true")
+        self.metadata.get(HTTPS_KEY).is_some_and(|value| value == "true")
     }
 
     /// Returns the minimum nats-server version for the node's engine: the downgrade that the operator accepted, or else
     /// the newest version that wrote its store.
     #[must_use]
-    pub fn engine(&self) -> Option<Version> {
-        let told = |key| self.metadata.get(key).and_then(|version| version.parse().ok());
-        told(ENGINE_ACCEPTED).or_else(|| told(ENGINE_VERSION))
+    pub fn min_engine_version(&self) -> Option<NatsVersion> {
+        let version_at = |key| self.metadata.get(key).and_then(|version| version.parse().ok());
+        version_at(ENGINE_ACCEPTED_KEY).or_else(|| version_at(ENGINE_VERSION_KEY))
     }
 
     /// Returns the id of the installation that wrote the entry, a digest of machine-id and state_dir. Legacy tools
@@ -97,8 +97,8 @@ impl Entry {
     /// Returns the health endpoint of a clone of this node, which is another machine with the same identity. The
     /// clone's agent records it.
     #[must_use]
-    pub fn copy_at(&self) -> Option<SocketAddr> {
-        self.metadata.get(COPY_AT)?.parse().ok()
+    pub fn clone_address(&self) -> Option<SocketAddr> {
+        self.metadata.get(CLONE_ADDRESS_KEY)?.parse().ok()
     }
 
     fn port(&self, key: &str, default: u16) -> u16 {
@@ -106,7 +106,7 @@ impl Entry {
         port.map_or(default, NonZeroU16::get)
     }
 
-    fn of(forest: &str, value: &Value) -> Self {
+    fn from_json(forest: &str, value: &Value) -> Self {
         let text = |key: &str| value.get(key).and_then(Value::as_str).map(str::to_owned);
         let metadata = value.get("metadata").and_then(Value::as_object);
         Self {
@@ -126,26 +126,26 @@ impl Entry {
 
 impl Registry {
     /// Wraps a root object that has already been validated.
-    pub(super) fn of(root: Map<String, Value>) -> Self {
+    pub(super) fn from_validated(root: Map<String, Value>) -> Self {
         Self(root)
     }
 
     /// Returns the entries of a forest in file order. Empty for an unknown forest.
     #[must_use]
-    pub fn entries(&self, forest: &ForestId) -> Vec<Entry> {
+    pub fn entries(&self, forest: &ForestId) -> Vec<NodeEntry> {
         let list = self.0.get("nodes").and_then(|nodes| nodes.get(forest.as_str()));
         let list = list.and_then(Value::as_array);
-        list.into_iter().flatten().map(|value| Entry::of(forest.as_str(), value)).collect()
+        list.into_iter().flatten().map(|value| NodeEntry::from_json(forest.as_str(), value)).collect()
     }
 
     /// Returns the ids of all nodes of all forests, including those with a tombstone.
     #[must_use]
-    pub fn every_node(&self) -> BTreeSet<String> {
+    pub fn all_node_ids(&self) -> BTreeSet<String> {
         let object = |key| self.0.get(key).and_then(Value::as_object).into_iter().flatten();
         let lists = object("nodes").filter_map(|(_, list)| list.as_array()).flatten();
-        let there = lists.filter_map(|entry| Some(entry.get("id")?.as_str()?.to_owned()));
+        let listed = lists.filter_map(|entry| Some(entry.get("id")?.as_str()?.to_owned()));
         let removed = object("forests").filter_map(|(_, forest)| forest.get("removed")?.as_object());
-        there.chain(removed.flat_map(|removed| removed.keys().cloned())).collect()
+        listed.chain(removed.flat_map(|removed| removed.keys().cloned())).collect()
     }
 
     /// Returns the forest record that the CLI created, or `None` if the forest is unknown.
@@ -156,8 +156,8 @@ impl Registry {
 
     /// Returns the highest engine version of the forest's nodes, as recorded by their agents.
     #[must_use]
-    pub fn engine(&self, forest: &ForestId) -> Option<Version> {
-        self.forest(forest)?.get(ENGINE_VERSION)?.as_str()?.parse().ok()
+    pub fn engine_version(&self, forest: &ForestId) -> Option<NatsVersion> {
+        self.forest(forest)?.get(ENGINE_VERSION_KEY)?.as_str()?.parse().ok()
     }
 
     /// Returns the time at which the node was deliberately removed, as written (RFC 3339), or `None` if it has no
@@ -173,7 +173,7 @@ impl Registry {
 
     /// Returns the forest's list of entries, creating it if necessary.
     pub(super) fn nodes_mut(&mut self, forest: &ForestId) -> &mut Vec<Value> {
-        let list = object_in(&mut self.0, "nodes").entry(forest.as_str()).or_insert(Value::Null);
+        let list = ensure_object(&mut self.0, "nodes").entry(forest.as_str()).or_insert(Value::Null);
         if !list.is_array() {
             *list = Value::Array(Vec::new());
         }
@@ -182,10 +182,10 @@ impl Registry {
 
     /// Returns the forest's record, creating it if necessary.
     pub(super) fn forest_mut(&mut self, forest: &ForestId) -> &mut Map<String, Value> {
-        let forests = object_in(&mut self.0, "forests");
-        let known = forests.contains_key(forest.as_str());
-        let record = object_in(forests, forest.as_str());
-        if !known {
+        let forests = ensure_object(&mut self.0, "forests");
+        let exists = forests.contains_key(forest.as_str());
+        let record = ensure_object(forests, forest.as_str());
+        if !exists {
             record.insert("id".to_owned(), forest.as_str().into());
         }
         record
@@ -208,7 +208,7 @@ impl Registry {
 }
 
 /// Returns the object at `key`, replacing a missing or non-object value with an empty object.
-pub(super) fn object_in<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a mut Map<String, Value> {
+pub(super) fn ensure_object<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a mut Map<String, Value> {
     let slot = map.entry(key).or_insert(Value::Null);
     if !slot.is_object() {
         *slot = Value::Object(Map::new());
@@ -217,70 +217,70 @@ pub(super) fn object_in<'a>(map: &'a mut Map<String, Value>, key: &str) -> &'a m
 }
 
 /// Formats an untrusted key for a message: truncated to the maximum id length, and escaped to stay on one line.
-pub(super) fn shown(key: &str) -> String {
-    key.chars().take(MAX_LEN).flat_map(char::escape_debug).collect()
+pub(super) fn display_key(key: &str) -> String {
+    key.chars().take(MAX_ID_LEN).flat_map(char::escape_debug).collect()
 }
 
-pub(super) fn wrong(place: &str, due: &str, found: &Value) -> Corrupt {
-    Corrupt(format!("{place} must be {due}, but is {}", kind(found)))
+pub(super) fn type_mismatch(key_path: &str, expected: &str, actual: &Value) -> CorruptDocument {
+    CorruptDocument(format!("{key_path} must be {expected}, but is {}", json_type_name(actual)))
 }
 
 /// Validates the structure of the registry.
-pub(super) fn check(root: &Map<String, Value>) -> Result<(), Corrupt> {
-    for (id, record) in objects(root, "forests", "forests")? {
-        let place = format!("forests.{}", shown(id));
-        let record = record.as_object().ok_or_else(|| wrong(&place, "an object", record))?;
-        drop(objects(record, "removed", &format!("{place}.removed"))?);
+pub(super) fn validate(root: &Map<String, Value>) -> Result<(), CorruptDocument> {
+    for (id, record) in object_entries(root, "forests", "forests")? {
+        let key_path = format!("forests.{}", display_key(id));
+        let record = record.as_object().ok_or_else(|| type_mismatch(&key_path, "an object", record))?;
+        drop(object_entries(record, "removed", &format!("{key_path}.removed"))?);
     }
-    for (forest, list) in objects(root, "nodes", "nodes")? {
-        let place = format!("nodes.{}", shown(forest));
+    for (forest, list) in object_entries(root, "nodes", "nodes")? {
+        let key_path = format!("nodes.{}", display_key(forest));
         match list {
             Value::Null => {}
             Value::Array(entries) => {
                 for (index, entry) in entries.iter().enumerate() {
-                    check_entry(&format!("{place}[{index}]"), entry)?;
+                    validate_entry(&format!("{key_path}[{index}]"), entry)?;
                 }
             }
-            other => return Err(wrong(&place, "a list", other)),
+            other => return Err(type_mismatch(&key_path, "a list", other)),
         }
     }
     Ok(())
 }
 
-fn check_entry(place: &str, entry: &Value) -> Result<(), Corrupt> {
-    let entry = entry.as_object().ok_or_else(|| wrong(place, "an object", entry))?;
+fn validate_entry(key_path: &str, entry: &Value) -> Result<(), CorruptDocument> {
+    let entry = entry.as_object().ok_or_else(|| type_mismatch(key_path, "an object", entry))?;
     match entry.get("id") {
         Some(Value::String(_)) => {}
-        Some(other) => return Err(wrong(&format!("{place}.id"), "a string", other)),
-        None => return Err(Corrupt(format!("{place} has no id"))),
+        Some(other) => return Err(type_mismatch(&format!("{key_path}.id"), "a string", other)),
+        None => return Err(CorruptDocument(format!("{key_path} has no id"))),
     }
     for key in ["ip", "forest_id", "ipv6", "ipv4", "status", "created_at"] {
-        check_text(&format!("{place}.{key}"), entry.get(key))?;
+        validate_string(&format!("{key_path}.{key}"), entry.get(key))?;
     }
-    let metadata = format!("{place}.metadata");
-    for (key, value) in objects(entry, "metadata", &metadata)? {
-        check_text(&format!("{metadata}.{}", shown(key)), Some(value))?;
+    let metadata = format!("{key_path}.metadata");
+    for (key, value) in object_entries(entry, "metadata", &metadata)? {
+        validate_string(&format!("{metadata}.{}", display_key(key)), Some(value))?;
     }
     Ok(())
 }
 
-fn check_text(place: &str, value: Option<&Value>) -> Result<(), Corrupt> {
+fn validate_string(key_path: &str, value: Option<&Value>) -> Result<(), CorruptDocument> {
     match value {
         None | Some(Value::Null | Value::String(_)) => Ok(()),
-        Some(other) => Err(wrong(place, "a string", other)),
+        Some(other) => Err(type_mismatch(key_path, "a string", other)),
     }
 }
 
 /// Iterates over the object at `key`. A missing or null value is an empty object.
-fn objects<'a>(
+fn object_entries<'a>(
     map: &'a Map<String, Value>,
     key: &str,
-    place: &str,
-) -> Result<impl Iterator<Item = (&'a String, &'a Value)>, Corrupt> {
+    key_path: &str,
+) -> Result<impl Iterator<Item = (&'a String, &'a Value)>, CorruptDocument> {
     let pairs = match map.get(key) {
         None | Some(Value::Null) => None,
         Some(Value::Object(pairs)) => Some(pairs),
-        Some(other) => return Err(wrong(place, "an object", other)),
+        Some(other) => return Err(type_mismatch(key_path, "an object", other)),
     };
     Ok(pairs.into_iter().flatten())
 }

@@ -12,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::proc::{boot_id, stat};
 
 /// Random id of this process image. An exec changes it, whereas the pid and start time stay the same.
-static IMAGE: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
+static PROCESS_IMAGE_ID: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
 
 /// Identifies one process in one boot of one machine. A value that could not be determined is empty or 0, and is
 /// treated as unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Owner {
+pub struct ProcessIdentity {
     /// The name that the process gives itself, such as `forest-agent grove-node-1`.
     #[serde(rename = "owner")]
     pub label: String,
@@ -36,7 +36,7 @@ pub struct Owner {
     pub image: String,
 }
 
-impl Owner {
+impl ProcessIdentity {
     /// Returns the identity of this process, with the name `label`.
     #[must_use]
     pub fn current(label: &str) -> Self {
@@ -49,7 +49,7 @@ impl Owner {
             pid,
             pid_start: stat(pid).map_or(0, |stat| stat.start_time),
             pid_ns: pid_ns.to_string_lossy().into_owned(),
-            image: IMAGE.clone(),
+            image: PROCESS_IMAGE_ID.clone(),
         }
     }
 
@@ -58,9 +58,9 @@ impl Owner {
     /// This can be determined only within the same boot and PID namespace. A process that cannot be inspected counts as
     /// alive.
     #[must_use]
-    pub fn is_gone(&self, here: &Owner) -> bool {
-        let known = !self.boot_id.is_empty() && !self.pid_ns.is_empty() && self.pid_start != 0;
-        if !known || self.boot_id != here.boot_id || self.pid_ns != here.pid_ns {
+    pub fn has_exited(&self, current: &ProcessIdentity) -> bool {
+        let is_identifiable = !self.boot_id.is_empty() && !self.pid_ns.is_empty() && self.pid_start != 0;
+        if !is_identifiable || self.boot_id != current.boot_id || self.pid_ns != current.pid_ns {
             return false;
         }
         let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
@@ -73,12 +73,12 @@ impl Owner {
             return true;
         }
         // The owner may be this same process before an exec.
-        let same = (self.pid, self.pid_start) == (here.pid, here.pid_start);
-        same && !self.image.is_empty() && self.image != here.image
+        let is_same_process = (self.pid, self.pid_start) == (current.pid, current.pid_start);
+        is_same_process && !self.image.is_empty() && self.image != current.image
     }
 }
 
-impl fmt::Display for Owner {
+impl fmt::Display for ProcessIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} on {} (pid {})", self.label, self.host, self.pid)
     }
@@ -92,36 +92,36 @@ mod tests {
 
     #[test]
     fn this_process_is_not_gone() {
-        let me = Owner::current("test");
-        assert!(me.pid_start > 0 && !me.boot_id.is_empty() && me.pid_ns.starts_with("pid:["));
-        assert!(!me.is_gone(&me));
+        let current = ProcessIdentity::current("test");
+        assert!(current.pid_start > 0 && !current.boot_id.is_empty() && current.pid_ns.starts_with("pid:["));
+        assert!(!current.has_exited(&current));
     }
 
     #[test]
     fn owner_is_gone_when_reaped_or_its_pid_is_reused() {
-        let me = Owner::current("test");
+        let current = ProcessIdentity::current("test");
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
-        let dead = Owner { pid: child.id(), ..me.clone() };
-        assert!(dead.is_gone(&me));
-        let reused = Owner { pid_start: me.pid_start + 1, ..me.clone() };
-        assert!(reused.is_gone(&me));
+        let dead = ProcessIdentity { pid: child.id(), ..current.clone() };
+        assert!(dead.has_exited(&current));
+        let reused = ProcessIdentity { pid_start: current.pid_start + 1, ..current.clone() };
+        assert!(reused.has_exited(&current));
     }
 
     #[test]
     fn owner_is_gone_after_an_exec() {
-        let me = Owner::current("test");
-        let before = Owner { image: "0123456789abcdef".into(), ..me.clone() };
-        assert!(before.is_gone(&me));
-        assert!(!Owner { image: String::new(), ..me.clone() }.is_gone(&me), "an unknown image counts as alive");
+        let current = ProcessIdentity::current("test");
+        let before_exec = ProcessIdentity { image: "0123456789abcdef".into(), ..current.clone() };
+        assert!(before_exec.has_exited(&current));
+        assert!(!ProcessIdentity { image: String::new(), ..current.clone() }.has_exited(&current), "an unknown image counts as alive");
     }
 
     #[test]
     fn owner_from_another_boot_or_pid_namespace_is_never_gone() {
-        let me = Owner::current("test");
-        let dead = Owner { pid_start: me.pid_start + 1, ..me.clone() };
-        assert!(!Owner { boot_id: "other".into(), ..dead.clone() }.is_gone(&me));
-        assert!(!Owner { pid_ns: "pid:[1]".into(), ..dead.clone() }.is_gone(&me));
-        assert!(!Owner::default().is_gone(&Owner::default()));
+        let current = ProcessIdentity::current("test");
+        let dead = ProcessIdentity { pid_start: current.pid_start + 1, ..current.clone() };
+        assert!(!ProcessIdentity { boot_id: "other".into(), ..dead.clone() }.has_exited(&current));
+        assert!(!ProcessIdentity { pid_ns: "pid:[1]".into(), ..dead.clone() }.has_exited(&current));
+        assert!(!ProcessIdentity::default().has_exited(&ProcessIdentity::default()));
     }
 }

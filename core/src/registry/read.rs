@@ -1,21 +1,21 @@
 //! Reads a document without taking the lease. Nothing here writes.
 
 use super::clock::{Backoff, Clock};
-use super::document::{Corrupt, Document, Files, join};
-use super::door::{Door, DoorError, Kind, Tag, optional};
+use super::document::{CorruptDocument, SharedDocument, DocumentPaths, join};
+use super::door::{Backend, BackendError, BackendErrorKind, VersionTag, ignore_not_found};
 use super::format;
-use super::limits::Limits;
+use super::limits::RegistryTimeouts;
 use crate::reason::Reason;
 
 /// A document as read at one point in time.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Snapshot<D> {
+pub struct DocumentSnapshot<D> {
     /// The document.
     pub doc: D,
     /// The file's bytes.
     pub bytes: Vec<u8>,
     /// The backend's version marker for this content.
-    pub tag: Tag,
+    pub tag: VersionTag,
 }
 
 /// Details of a missing document.
@@ -25,7 +25,7 @@ pub struct Snapshot<D> {
     (false, true) => "does not exist, but its last good copy does",
     (false, false) => "does not exist",
 })]
-pub struct Absent {
+pub struct MissingDocument {
     /// The file's full path or URL.
     pub file: String,
     /// Whether the file exists but is empty.
@@ -36,10 +36,10 @@ pub struct Absent {
 
 /// Error returned when a document cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
+pub enum DocumentReadError {
     /// The file is missing, or it is empty and has no last good copy.
     #[error("{0}")]
-    Missing(Absent),
+    Missing(MissingDocument),
     /// The file is invalid, and has been for too long to be a torn read.
     #[error("{file} is corrupt {} last good copy", if *copy { "but has a" } else { "and has no" })]
     Corrupt {
@@ -47,16 +47,16 @@ pub enum ReadError {
         file: String,
         /// The location and nature of the corruption.
         #[source]
-        what: Corrupt,
+        cause: CorruptDocument,
         /// Whether the last good copy is valid.
         copy: bool,
     },
     /// The file cannot be read.
     #[error(transparent)]
-    Unreadable(#[from] DoorError),
+    Unreadable(#[from] BackendError),
 }
 
-impl ReadError {
+impl DocumentReadError {
     /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
@@ -71,129 +71,129 @@ impl ReadError {
 
 /// The raw content at a document's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Stands {
-    Nothing,
+pub(super) enum RawContent {
+    Missing,
     Bytes(Vec<u8>),
     /// An oversized or non-regular file, which is not read. The value describes it.
-    Unfit(String),
+    Unreadable(String),
 }
 
-impl Stands {
+impl RawContent {
     /// Returns whether the file is missing or contains only whitespace.
     pub(super) fn is_blank(&self) -> bool {
         match self {
-            Self::Nothing => true,
+            Self::Missing => true,
             Self::Bytes(bytes) => bytes.trim_ascii().is_empty(),
-            Self::Unfit(_) => false,
+            Self::Unreadable(_) => false,
         }
     }
 }
 
 /// Reads `path`. A missing, oversized or non-regular file is a result and not an error.
-pub(super) fn stands(door: &dyn Door, path: &str) -> Result<(Stands, Tag), DoorError> {
-    judged(door.read(path))
+pub(super) fn read_raw(backend: &dyn Backend, path: &str) -> Result<(RawContent, VersionTag), BackendError> {
+    classify_read(backend.read(path))
 }
 
-fn unfit(what: String) -> Result<(Stands, Tag), DoorError> {
-    Ok((Stands::Unfit(what), Tag::default()))
+fn unreadable_content(cause: String) -> Result<(RawContent, VersionTag), BackendError> {
+    Ok((RawContent::Unreadable(cause), VersionTag::default()))
 }
 
-fn judged(read: Result<(Vec<u8>, Tag), DoorError>) -> Result<(Stands, Tag), DoorError> {
-    match optional(read) {
-        Ok(Some((bytes, tag))) => Ok((Stands::Bytes(bytes), tag)),
-        Ok(None) => Ok((Stands::Nothing, Tag::default())),
-        Err(err) if err.kind == Kind::TooBig => unfit(format!("too large: {}", err.source)),
-        Err(err) if err.kind == Kind::NoFile => unfit(err.source.to_string()),
+fn classify_read(result: Result<(Vec<u8>, VersionTag), BackendError>) -> Result<(RawContent, VersionTag), BackendError> {
+    match ignore_not_found(result) {
+        Ok(Some((bytes, tag))) => Ok((RawContent::Bytes(bytes), tag)),
+        Ok(None) => Ok((RawContent::Missing, VersionTag::default())),
+        Err(err) if err.kind == BackendErrorKind::TooLarge => unreadable_content(format!("too large: {}", err.source)),
+        Err(err) if err.kind == BackendErrorKind::NotRegularFile => unreadable_content(err.source.to_string()),
         Err(err) => Err(err),
     }
 }
 
 /// The result of one attempt to read a document.
-pub(super) enum Found<D> {
-    Good(Snapshot<D>),
-    Bad(Bad),
+pub(super) enum ParsedContent<D> {
+    Valid(DocumentSnapshot<D>),
+    Invalid(InvalidContent),
 }
 
 /// Content that is not a valid document, with the reason.
-pub(super) struct Bad {
-    pub(super) stands: Stands,
-    pub(super) tag: Tag,
-    pub(super) what: Corrupt,
+pub(super) struct InvalidContent {
+    pub(super) content: RawContent,
+    pub(super) tag: VersionTag,
+    pub(super) cause: CorruptDocument,
 }
 
-impl Bad {
+impl InvalidContent {
     /// Returns the error to report if the content stays invalid.
-    fn told<D>(self, file: String, copy: &LastGood<D>) -> ReadError {
-        let missing = self.stands == Stands::Nothing;
-        let good = matches!(copy, LastGood::Good(_));
-        if missing || self.stands.is_blank() && matches!(copy, LastGood::None) {
-            return ReadError::Missing(Absent { file, empty: !missing, copy: good });
+    fn into_error<D>(self, file: String, copy: &LastGoodCopy<D>) -> DocumentReadError {
+        let is_missing = self.content == RawContent::Missing;
+        let has_copy = matches!(copy, LastGoodCopy::Valid(_));
+        if is_missing || self.content.is_blank() && matches!(copy, LastGoodCopy::Missing) {
+            return DocumentReadError::Missing(MissingDocument { file, empty: !is_missing, copy: has_copy });
         }
-        ReadError::Corrupt { file, what: self.what, copy: good }
+        DocumentReadError::Corrupt { file, cause: self.cause, copy: has_copy }
     }
 }
 
 /// Reads and parses the document once.
-pub(super) fn look<D: Document>(door: &dyn Door, files: &Files) -> Result<Found<D>, DoorError> {
-    found(door, files, stands(door, &files.file)?)
+pub(super) fn read_once<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths) -> Result<ParsedContent<D>, BackendError> {
+    parse_content(backend, files, read_raw(backend, &files.file)?)
 }
 
 /// Reads and parses the document for the lease holder, which must see the latest content.
-pub(super) fn look_anew<D: Document>(door: &dyn Door, files: &Files) -> Result<Found<D>, DoorError> {
-    found(door, files, judged(door.read_anew(&files.file))?)
+pub(super) fn read_latest<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths) -> Result<ParsedContent<D>, BackendError> {
+    parse_content(backend, files, classify_read(backend.read_latest(&files.file))?)
 }
 
-fn found<D: Document>(
-    door: &dyn Door,
-    files: &Files,
-    (stands, tag): (Stands, Tag),
-) -> Result<Found<D>, DoorError> {
-    if let Stands::Bytes(bytes) = &stands {
-        format::check(door, &files.file, bytes)?;
+fn parse_content<D: SharedDocument>(
+    backend: &dyn Backend,
+    files: &DocumentPaths,
+    (content, tag): (RawContent, VersionTag),
+) -> Result<ParsedContent<D>, BackendError> {
+    if let RawContent::Bytes(bytes) = &content {
+        format::check_format_version(backend, &files.file, bytes)?;
     }
-    let what = match &stands {
-        Stands::Nothing => Corrupt("the file is missing".to_owned()),
-        Stands::Unfit(what) => Corrupt(what.clone()),
-        Stands::Bytes(_) if stands.is_blank() => Corrupt::empty(),
-        Stands::Bytes(bytes) => match D::parse(bytes) {
-            Ok(doc) => return Ok(Found::Good(Snapshot { doc, bytes: bytes.clone(), tag })),
-            Err(what) => what,
+    let cause = match &content {
+        RawContent::Missing => CorruptDocument("the file is missing".to_owned()),
+        RawContent::Unreadable(cause) => CorruptDocument(cause.clone()),
+        RawContent::Bytes(_) if content.is_blank() => CorruptDocument::empty(),
+        RawContent::Bytes(bytes) => match D::parse(bytes) {
+            Ok(doc) => return Ok(ParsedContent::Valid(DocumentSnapshot { doc, bytes: bytes.clone(), tag })),
+            Err(cause) => cause,
         },
     };
-    Ok(Found::Bad(Bad { stands, tag, what }))
+    Ok(ParsedContent::Invalid(InvalidContent { content, tag, cause }))
 }
 
 /// Reads and parses the last good copy.
-pub(super) fn last_good<D: Document>(door: &dyn Door, files: &Files) -> Result<LastGood<D>, DoorError> {
-    Ok(match stands(door, &files.last_good)?.0 {
-        Stands::Nothing => LastGood::None,
-        Stands::Unfit(_) => LastGood::Bad,
-        Stands::Bytes(bytes) => {
-            format::check(door, &files.last_good, &bytes)?;
-            D::parse(&bytes).map_or(LastGood::Bad, LastGood::Good)
+pub(super) fn read_last_good<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths) -> Result<LastGoodCopy<D>, BackendError> {
+    Ok(match read_raw(backend, &files.last_good)?.0 {
+        RawContent::Missing => LastGoodCopy::Missing,
+        RawContent::Unreadable(_) => LastGoodCopy::Invalid,
+        RawContent::Bytes(bytes) => {
+            format::check_format_version(backend, &files.last_good, &bytes)?;
+            D::parse(&bytes).map_or(LastGoodCopy::Invalid, LastGoodCopy::Valid)
         }
     })
 }
 
 /// The state of the last good copy.
-pub(super) enum LastGood<D> {
-    Good(D),
-    Bad,
-    None,
+pub(super) enum LastGoodCopy<D> {
+    Valid(D),
+    Invalid,
+    Missing,
 }
 
 /// Repairs `doc` from its last good copy if another program has dropped keys. Returns `None` if no repair is needed or
 /// possible.
 ///
 /// # Errors
-/// Returns [`DoorError`] if the copy cannot be read.
-pub fn whole<D: Document>(door: &dyn Door, files: &Files, doc: &D) -> Result<Option<D>, DoorError> {
-    if !doc.may_be_cut() {
+/// Returns [`BackendError`] if the copy cannot be read.
+pub fn repair_from_last_good<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths, doc: &D) -> Result<Option<D>, BackendError> {
+    if !doc.may_have_lost_keys() {
         return Ok(None);
     }
-    Ok(match last_good::<D>(door, files)? {
-        LastGood::Good(copy) => doc.recalled(&copy),
-        LastGood::Bad | LastGood::None => None,
+    Ok(match read_last_good::<D>(backend, files)? {
+        LastGoodCopy::Valid(copy) => doc.repaired_from(&copy),
+        LastGoodCopy::Invalid | LastGoodCopy::Missing => None,
     })
 }
 
@@ -203,52 +203,52 @@ pub fn whole<D: Document>(door: &dyn Door, files: &Files, doc: &D) -> Result<Opt
 /// `timeouts.torn_read`. If both files are missing, a second read after a short delay must confirm it.
 ///
 /// # Errors
-/// Returns [`ReadError`] if the document is missing, corrupt or unreadable.
-pub fn read<D: Document>(
-    door: &dyn Door,
+/// Returns [`DocumentReadError`] if the document is missing, corrupt or unreadable.
+pub fn read<D: SharedDocument>(
+    backend: &dyn Backend,
     clock: &dyn Clock,
-    limits: &Limits,
-    files: &Files,
-) -> Result<Snapshot<D>, ReadError> {
-    let until = clock.boottime() + limits.torn;
-    let mut backoff = Backoff::new(limits.retry_min, limits.retry_max);
-    let mut nothing_before = false;
+    timeouts: &RegistryTimeouts,
+    files: &DocumentPaths,
+) -> Result<DocumentSnapshot<D>, DocumentReadError> {
+    let deadline = clock.boottime() + timeouts.torn_read;
+    let mut backoff = Backoff::new(timeouts.retry_min, timeouts.retry_max);
+    let mut were_both_missing = false;
     loop {
-        let mut nothing = false;
-        let (err, passes) = match look::<D>(door, files) {
-            Ok(Found::Good(snapshot)) => return Ok(snapshot),
-            Ok(Found::Bad(bad)) => match last_good::<D>(door, files) {
+        let mut are_both_missing = false;
+        let (err, is_retryable) = match read_once::<D>(backend, files) {
+            Ok(ParsedContent::Valid(snapshot)) => return Ok(snapshot),
+            Ok(ParsedContent::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
                 Ok(copy) => {
-                    nothing = bad.stands == Stands::Nothing && matches!(copy, LastGood::None);
+                    are_both_missing = invalid.content == RawContent::Missing && matches!(copy, LastGoodCopy::Missing);
                     // A writer may have moved each file aside just as it was read, so require two such results in a
                     // row.
-                    (bad.told(door.shown(&files.file), &copy), !(nothing && nothing_before))
+                    (invalid.into_error(backend.display_path(&files.file), &copy), !(are_both_missing && were_both_missing))
                 }
-                Err(err) => unreadable(err),
+                Err(err) => classify_error(err),
             },
-            Err(err) => unreadable(err),
+            Err(err) => classify_error(err),
         };
-        if !passes || clock.boottime() >= until {
+        if !is_retryable || clock.boottime() >= deadline {
             return Err(err);
         }
-        nothing_before = nothing;
+        were_both_missing = are_both_missing;
         backoff.wait(clock);
     }
 }
 
 /// Converts the error and returns whether it may be transient.
-fn unreadable(err: DoorError) -> (ReadError, bool) {
+fn classify_error(err: BackendError) -> (DocumentReadError, bool) {
     // Apache responds "forbidden" for a file that it cannot open, even if the file was only missing briefly.
-    let passes = matches!(err.kind, Kind::Ambiguous | Kind::Other | Kind::Denied);
-    (err.into(), passes)
+    let is_retryable = matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other | BackendErrorKind::Denied);
+    (err.into(), is_retryable)
 }
 
 /// Returns the paths of a document's quarantined copies, oldest first. The operator inspects and deletes them.
 ///
 /// # Errors
-/// Returns [`DoorError`] if the directory cannot be listed.
-pub fn corrupt_copies(door: &dyn Door, files: &Files) -> Result<Vec<String>, DoorError> {
-    let names = optional(door.list(files.dir()))?.unwrap_or_default();
+/// Returns [`BackendError`] if the directory cannot be listed.
+pub fn list_quarantined(backend: &dyn Backend, files: &DocumentPaths) -> Result<Vec<String>, BackendError> {
+    let names = ignore_not_found(backend.list(files.dir()))?.unwrap_or_default();
     let mut copies: Vec<String> = names.iter().map(|name| join(files.dir(), name)).collect();
     copies.retain(|name| name.starts_with(&files.corrupt_prefix()));
     copies.sort();

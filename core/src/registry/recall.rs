@@ -11,77 +11,77 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Value};
 
-use super::model::{Registry, object_in};
-use super::revision::{KEY, Revision};
+use super::model::{Registry, ensure_object};
+use super::revision::{REVISION_KEY, DocumentRevision};
 
 /// The way in which a registry lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Loss {
+enum DataLoss {
     /// The registry is empty, so everything in the copy is missing.
-    All,
+    Everything,
     /// Another program wrote the registry. Its values are the newest, but keys are missing.
-    Keys,
+    DroppedKeys,
     /// The registry was rolled back. Values that the newer copy also has are outdated.
-    Time,
+    Rollback,
 }
 
 impl Registry {
     /// Returns the registry with its lost data restored from `copy`, or `None` if nothing was lost.
     #[must_use]
-    pub fn recalled(&self, copy: &Self) -> Option<Self> {
-        let loss = self.loss(copy)?;
+    pub fn repaired_from(&self, copy: &Self) -> Option<Self> {
+        let loss = self.detect_loss(copy)?;
         let mut next = self.clone();
-        let others = copy.root().iter().filter(|(key, _)| !["forests", "nodes"].contains(&key.as_str()));
-        for (key, value) in others {
+        let other_keys = copy.root().iter().filter(|(key, _)| !["forests", "nodes"].contains(&key.as_str()));
+        for (key, value) in other_keys {
             let slot = next.root_mut().entry(key.clone()).or_insert(Value::Null);
-            if slot.is_null() || (loss == Loss::Time && key == KEY) {
+            if slot.is_null() || (loss == DataLoss::Rollback && key == REVISION_KEY) {
                 *slot = value.clone();
             }
         }
         let names: BTreeSet<&String> =
-            copy.part("forests").chain(copy.part("nodes")).map(|(name, _)| name).collect();
+            copy.section("forests").chain(copy.section("nodes")).map(|(name, _)| name).collect();
         for forest in names {
-            next.recall_forest(copy, forest, loss);
+            next.repair_forest(copy, forest, loss);
         }
         (next != *self).then_some(next)
     }
 
     /// Returns whether the revision is missing, which suggests that another program dropped unknown keys.
-    pub(super) fn is_uncounted(&self) -> bool {
-        Revision::of(self.root()).is_none()
+    pub(super) fn lacks_revision(&self) -> bool {
+        DocumentRevision::from_json(self.root()).is_none()
     }
 
-    fn loss(&self, copy: &Self) -> Option<Loss> {
+    fn detect_loss(&self, copy: &Self) -> Option<DataLoss> {
         let is_blank = |registry: &Self| {
-            registry.part("forests").next().is_none()
-                && registry.part("nodes").all(|(_, list)| list.as_array().is_none_or(Vec::is_empty))
+            registry.section("forests").next().is_none()
+                && registry.section("nodes").all(|(_, list)| list.as_array().is_none_or(Vec::is_empty))
         };
-        match (Revision::of(self.root()), Revision::of(copy.root())) {
-            (Some(own), Some(known)) => own.is_before(&known).then_some(Loss::Time),
+        match (DocumentRevision::from_json(self.root()), DocumentRevision::from_json(copy.root())) {
+            (Some(current), Some(cached)) => current.is_before(&cached).then_some(DataLoss::Rollback),
             (Some(_), None) => None,
-            (None, _) if is_blank(self) => (!is_blank(copy)).then_some(Loss::All),
-            (None, Some(_)) => Some(Loss::Keys),
+            (None, _) if is_blank(self) => (!is_blank(copy)).then_some(DataLoss::Everything),
+            (None, Some(_)) => Some(DataLoss::DroppedKeys),
             // The copy was written by the Go tool, which counts no revisions but always writes `forests`.
-            (None, None) => (!self.root().contains_key("forests")).then_some(Loss::Keys),
+            (None, None) => (!self.root().contains_key("forests")).then_some(DataLoss::DroppedKeys),
         }
     }
 
-    fn part(&self, key: &str) -> impl Iterator<Item = (&String, &Value)> {
+    fn section(&self, key: &str) -> impl Iterator<Item = (&String, &Value)> {
         self.root().get(key).and_then(Value::as_object).into_iter().flatten()
     }
 
-    fn recall_forest(&mut self, copy: &Self, forest: &str, loss: Loss) {
+    fn repair_forest(&mut self, copy: &Self, forest: &str, loss: DataLoss) {
         let record = |registry: &Self| registry.root().get("forests")?.get(forest)?.as_object().cloned();
         let record = match (record(self), record(copy)) {
-            (Some(found), Some(known)) if is_another(&found, &known) => return,
-            (Some(found), Some(known)) if loss == Loss::Time => Some(merged(&known, &found)),
-            (Some(found), Some(known)) => Some(merged(&found, &known)),
-            (found, known) => found.or(known),
+            (Some(current), Some(cached)) if is_different_forest(&current, &cached) => return,
+            (Some(current), Some(cached)) if loss == DataLoss::Rollback => Some(merge_records(&cached, &current)),
+            (Some(current), Some(cached)) => Some(merge_records(&current, &cached)),
+            (current, cached) => current.or(cached),
         };
-        let removed: BTreeSet<String> =
-            record.iter().flat_map(removed).map(|(node, _)| node.clone()).collect();
+        let removed_ids: BTreeSet<String> =
+            record.iter().flat_map(tombstones).map(|(node, _)| node.clone()).collect();
         if let Some(record) = record {
-            object_in(self.root_mut(), "forests").insert(forest.to_owned(), Value::Object(record));
+            ensure_object(self.root_mut(), "forests").insert(forest.to_owned(), Value::Object(record));
         }
         let list = |registry: &Self| {
             registry
@@ -90,32 +90,32 @@ impl Registry {
                 .and_then(|nodes| nodes.get(forest)?.as_array().cloned())
                 .unwrap_or_default()
         };
-        let (mut nodes, known) = (list(self), list(copy));
-        let has = |nodes: &[Value], entry: &Value| nodes.iter().any(|other| id(other) == id(entry));
-        if loss == Loss::Time {
-            nodes.retain(|entry| !removed.contains(id(entry)) || has(&known, entry));
+        let (mut nodes, cached) = (list(self), list(copy));
+        let contains = |nodes: &[Value], entry: &Value| nodes.iter().any(|other| entry_id(other) == entry_id(entry));
+        if loss == DataLoss::Rollback {
+            nodes.retain(|entry| !removed_ids.contains(entry_id(entry)) || contains(&cached, entry));
         }
         // Keep another program's node list as it is, because it may have removed nodes deliberately.
-        if loss != Loss::Keys || nodes.is_empty() {
+        if loss != DataLoss::DroppedKeys || nodes.is_empty() {
             let missing =
-                known.into_iter().filter(|entry| !has(&nodes, entry) && !removed.contains(id(entry)));
+                cached.into_iter().filter(|entry| !contains(&nodes, entry) && !removed_ids.contains(entry_id(entry)));
             nodes.extend(missing.collect::<Vec<_>>());
         }
         if !nodes.is_empty() || !list(self).is_empty() {
-            object_in(self.root_mut(), "nodes").insert(forest.to_owned(), Value::Array(nodes));
+            ensure_object(self.root_mut(), "nodes").insert(forest.to_owned(), Value::Array(nodes));
         }
     }
 }
 
 /// Returns whether the records belong to different forests with the same name.
-fn is_another(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
-    let planted =
+fn is_different_forest(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
+    let created_at =
         |record: &Map<String, Value>| record.get("created_at").and_then(Value::as_str).map(str::to_owned);
-    matches!((planted(one), planted(other)), (Some(one), Some(other)) if one != other)
+    matches!((created_at(one), created_at(other)), (Some(one), Some(other)) if one != other)
 }
 
 /// Returns the newer record plus the keys and tombstones that only the older one has, and the higher `next_node`.
-fn merged(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<String, Value> {
+fn merge_records(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<String, Value> {
     let mut next = newer.clone();
     for (key, value) in older {
         next.entry(key.clone()).or_insert_with(|| value.clone());
@@ -124,22 +124,22 @@ fn merged(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<String,
     if let Some(highest) = count(newer).max(count(older)) {
         next.insert("next_node".to_owned(), highest.into());
     }
-    if removed(older).next().is_some() {
-        let tombstones = object_in(&mut next, "removed");
-        for (node, since) in removed(older) {
-            tombstones.entry(node.clone()).or_insert_with(|| since.clone());
+    if tombstones(older).next().is_some() {
+        let merged_tombstones = ensure_object(&mut next, "removed");
+        for (node, since) in tombstones(older) {
+            merged_tombstones.entry(node.clone()).or_insert_with(|| since.clone());
         }
     }
     next
 }
 
 /// Iterates over the tombstones of a record.
-fn removed(record: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
-    let tombstones = record.get("removed").and_then(Value::as_object).into_iter().flatten();
-    tombstones.filter(|(_, since)| !since.is_null())
+fn tombstones(record: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
+    let entries = record.get("removed").and_then(Value::as_object).into_iter().flatten();
+    entries.filter(|(_, since)| !since.is_null())
 }
 
-fn id(entry: &Value) -> &str {
+fn entry_id(entry: &Value) -> &str {
     entry.get("id").and_then(Value::as_str).unwrap_or_default()
 }
 

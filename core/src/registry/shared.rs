@@ -2,20 +2,20 @@
 
 use serde_json::{Value, json};
 
-use super::claim::{Claim, claim};
-use super::document::{Corrupt, Document, fits};
-use super::model::{Registry, check, wrong};
-use super::revision::count_on;
+use super::claim::{Registration, register};
+use super::document::{CorruptDocument, SharedDocument, check_size};
+use super::model::{Registry, validate, type_mismatch};
+use super::revision::increment_revision;
 
-impl Document for Registry {
-    fn parse(bytes: &[u8]) -> Result<Self, Corrupt> {
-        fits(bytes)?;
-        let value = serde_json::from_slice(bytes).map_err(|err| Corrupt(format!("invalid JSON: {err}")))?;
+impl SharedDocument for Registry {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument> {
+        check_size(bytes)?;
+        let value = serde_json::from_slice(bytes).map_err(|err| CorruptDocument(format!("invalid JSON: {err}")))?;
         let Value::Object(root) = value else {
-            return Err(wrong("the file", "an object", &value));
+            return Err(type_mismatch("the file", "an object", &value));
         };
-        check(&root)?;
-        Ok(Self::of(root))
+        validate(&root)?;
+        Ok(Self::from_validated(root))
     }
 
     fn render(&self) -> String {
@@ -27,26 +27,26 @@ impl Document for Registry {
         else {
             unreachable!("the literal is an object")
         };
-        Self::of(root)
+        Self::from_validated(root)
     }
 
-    fn counted(mut self, before: &Self) -> Self {
-        count_on(self.root_mut(), before.root());
+    fn with_next_revision(mut self, previous: &Self) -> Self {
+        increment_revision(self.root_mut(), previous.root());
         self
     }
 
-    fn recalled(&self, copy: &Self) -> Option<Self> {
-        Registry::recalled(self, copy)
+    fn repaired_from(&self, copy: &Self) -> Option<Self> {
+        Registry::repaired_from(self, copy)
     }
 
-    fn may_be_cut(&self) -> bool {
-        self.is_uncounted()
+    fn may_have_lost_keys(&self) -> bool {
+        self.lacks_revision()
     }
 
-    /// Applies a serialized registration ([`Claim`]). One that fails or needs probes is left to the node itself.
-    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, Corrupt> {
-        let wanted: Claim =
-            serde_json::from_slice(intent).map_err(|err| Corrupt(format!("invalid registration intent: {err}")))?;
-        Ok(claim(self, &wanted).ok().and_then(|change| change.registry))
+    /// Applies a serialized registration ([`Registration`]). One that fails or needs probes is left to the node itself.
+    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
+        let registration: Registration =
+            serde_json::from_slice(intent).map_err(|err| CorruptDocument(format!("invalid registration intent: {err}")))?;
+        Ok(register(self, &registration).ok().and_then(|change| change.registry))
     }
 }

@@ -4,62 +4,62 @@
 use jiff::Timestamp;
 
 use super::document::join;
-use super::door::{Door, DoorError, optional};
-use super::fs::OLD;
-use super::intent::INTENT;
-use super::lease::{Context, GONE, PREPARED};
-use super::restore::NEW;
+use super::door::{Backend, BackendError, ignore_not_found};
+use super::fs::REPLACED_PREFIX;
+use super::intent::INTENT_PREFIX;
+use super::lease::{UpdateContext, MOVED_OUT_PREFIX, PREPARED_PREFIX};
+use super::restore::QUARANTINE_TEMP_PREFIX;
 
 /// Maximum number of leftovers to examine in one pass, because other updaters are waiting for the lease.
-const MOST_CLEARED: usize = 100;
+const MAX_LEFTOVERS_PER_PASS: usize = 100;
 /// Maximum depth of recursive removal. A lease directory has only one level.
-const DEEPEST: usize = 4;
+const MAX_REMOVAL_DEPTH: usize = 4;
 
 /// Removes old leftovers. Runs under the lease, after a commit. `listing` is a recent directory listing, if there is one.
 /// A failed removal is left to the next pass.
-pub(super) fn sweep(cx: &Context<'_>, known: Option<Vec<String>>) {
-    let names = known.unwrap_or_else(|| cx.door.list("").unwrap_or_default());
-    let ours =
-        |name: &&String| [PREPARED, GONE, NEW, OLD, INTENT].iter().any(|prefix| name.starts_with(prefix));
-    for name in names.iter().filter(ours).take(MOST_CLEARED) {
-        if let Err(err) = clear(cx, name) {
+pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<String>>) {
+    let names = listing.unwrap_or_else(|| cx.backend.list("").unwrap_or_default());
+    let is_leftover =
+        |name: &&String| [PREPARED_PREFIX, MOVED_OUT_PREFIX, QUARANTINE_TEMP_PREFIX, REPLACED_PREFIX, INTENT_PREFIX].iter().any(|prefix| name.starts_with(prefix));
+    for name in names.iter().filter(is_leftover).take(MAX_LEFTOVERS_PER_PASS) {
+        if let Err(err) = remove_if_expired(cx, name) {
             tracing::debug!(%err, name, "failed to remove a leftover file of a dead lease holder");
         }
     }
 }
 
-fn clear(cx: &Context<'_>, name: &str) -> Result<(), DoorError> {
-    let Some(modified) = optional(cx.door.modified(name))? else {
+fn remove_if_expired(cx: &UpdateContext<'_>, name: &str) -> Result<(), BackendError> {
+    let Some(modified) = ignore_not_found(cx.backend.modified(name))? else {
         return Ok(());
     };
-    if !is_old(modified, cx) {
+    if !is_expired(modified, cx) {
         return Ok(());
     }
     tracing::info!(name, "removing a leftover file of a dead lease holder");
-    clear_any(cx.door, name)
+    remove_recursively(cx.backend, name)
 }
 
-fn is_old(modified: Timestamp, cx: &Context<'_>) -> bool {
+fn is_expired(modified: Timestamp, cx: &UpdateContext<'_>) -> bool {
     let age = cx.clock.now().duration_since(modified);
-    age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.limits.stranded)
+    age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.timeouts.leftover_ttl)
 }
 
 /// Removes a file or a directory tree. Backends report different errors when asked to remove a directory as a file, so
 /// a successful listing identifies a directory.
-pub(super) fn clear_any(door: &dyn Door, path: &str) -> Result<(), DoorError> {
-    match optional(door.remove(path)) {
-        Err(err) if door.list(path).is_err() => Err(err),
-        Err(_) => clear_dir(door, path),
+pub(super) fn remove_recursively(backend: &dyn Backend, path: &str) -> Result<(), BackendError> {
+    match ignore_not_found(backend.remove(path)) {
+        Err(err) if backend.list(path).is_err() => Err(err),
+        Err(_) => remove_dir_tree(backend, path),
         Ok(_) => Ok(()),
     }
 }
 
-fn clear_dir(door: &dyn Door, dir: &str) -> Result<(), DoorError> {
+fn remove_dir_tree(backend: &dyn Backend, dir: &str) -> Result<(), BackendError> {
     // Deeper trees were not created by an updater and stay in place.
-    let is_deep = dir.matches('/').count() >= DEEPEST;
-    let names = if is_deep { None } else { optional(door.list(dir))? };
+    let is_deep = dir.matches('/').count() >= MAX_REMOVAL_DEPTH;
+    let names = if is_deep { None } else { ignore_not_found(backend.list(dir))? };
     for name in names.unwrap_or_default() {
-        clear_any(door, &join(dir, &name))?;
+        remove_recursively(backend, &join(dir, &name))?;
     }
-    optional(door.rmdir(dir)).map(drop)
+    ignore_not_found(backend.rmdir(dir)).map(drop)
 }

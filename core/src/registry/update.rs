@@ -14,25 +14,25 @@
 use std::time::Duration;
 
 use super::clock::Clock;
-use super::commit::put;
-use super::document::{Corrupt, Document, Files, fits};
-use super::door::{Base, Door, DoorError, Kind, Op, optional};
-use super::fs::{OLD, old_suffix};
-use super::intent::{Others, Word};
-use super::lease::{Context, Holder, Lease};
-use super::limits::Limits;
-use super::owner::Owner;
-use super::read::{Absent, Bad, Found, LastGood, Snapshot, Stands, last_good, look_anew, whole};
-use super::restore::{Restored, Suspicion, quarantine, set_aside};
-use super::sweep::sweep;
-use super::waiter::{self, TakeError};
+use super::commit::commit_document;
+use super::document::{CorruptDocument, SharedDocument, DocumentPaths, check_size};
+use super::door::{CommitBase, Backend, BackendError, BackendErrorKind, BackendOp, ignore_not_found};
+use super::fs::{REPLACED_PREFIX, temp_file_suffix};
+use super::intent::{IntentBatch, IntentState};
+use super::lease::{UpdateContext, LeaseHolder, Lease};
+use super::limits::RegistryTimeouts;
+use super::owner::ProcessIdentity;
+use super::read::{MissingDocument, InvalidContent, ParsedContent, LastGoodCopy, DocumentSnapshot, RawContent, read_last_good, read_latest, repair_from_last_good};
+use super::restore::{RestoreDetails, CorruptionTimer, quarantine, quarantine_by_rename};
+use super::sweep::remove_leftovers;
+use super::waiter::{self, AcquireError};
 use crate::reason::Reason;
 
 /// The document to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpdateOptions {
     /// The document's files.
-    pub files: Files,
+    pub files: DocumentPaths,
     /// Whether to create a missing document. Set this only if the directory is certainly the right one.
     pub create_missing: bool,
     /// The change in the serialized form that [`with_intent`](Document::with_intent) reads, so that the lease holder
@@ -42,13 +42,13 @@ pub struct UpdateOptions {
 
 /// The result of a successful update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Outcome {
+pub enum UpdateOutcome {
     /// The document was already up to date.
     Unchanged,
     /// The document was written.
     Committed {
         /// Set if the last good copy had to be restored first.
-        restored: Option<Restored>,
+        restored: Option<RestoreDetails>,
     },
 }
 
@@ -65,23 +65,23 @@ pub enum UpdateError<E: std::error::Error + 'static> {
     })]
     LeaseHeld {
         /// The holder, if known.
-        holder: Option<Box<Holder>>,
+        holder: Option<Box<LeaseHolder>>,
         /// The update's timeout.
         waited: Duration,
     },
     /// The update timed out, because it repeatedly lost the lease or read back another writer's content.
     #[error("timed out writing {0}: the registry lease was lost before each commit completed")]
-    Lost(String),
+    LeaseLost(String),
     /// The document is missing and may not be created.
     #[error("{0}")]
-    Missing(Absent),
+    Missing(MissingDocument),
     /// The document is corrupt, but has not been unchanged for long enough to restore the last good copy.
     #[error("{file} is corrupt")]
     Corrupt {
         /// The file's full path or URL.
         file: String,
         /// The location and nature of the corruption.
-        source: Corrupt,
+        source: CorruptDocument,
     },
     /// The document is corrupt and has no valid copy.
     #[error("{file} is corrupt and has no last good copy")]
@@ -89,11 +89,11 @@ pub enum UpdateError<E: std::error::Error + 'static> {
         /// The file's full path or URL.
         file: String,
         /// The location and nature of the corruption.
-        source: Corrupt,
+        source: CorruptDocument,
     },
     /// A backend operation failed.
     #[error(transparent)]
-    Door(#[from] DoorError),
+    Backend(#[from] BackendError),
 }
 
 impl<E: std::error::Error + 'static> UpdateError<E> {
@@ -103,11 +103,11 @@ impl<E: std::error::Error + 'static> UpdateError<E> {
         Some(match self {
             Self::Change(_) => return None,
             Self::LeaseHeld { .. } => Reason::RegistryLeaseHeld,
-            Self::Lost(_) => Reason::RegistryWrite,
+            Self::LeaseLost(_) => Reason::RegistryWrite,
             Self::Missing(_) => Reason::RegistryMissing,
             Self::Corrupt { .. } => Reason::RegistryCorrupt,
             Self::NoCopy { .. } => Reason::RegistryNoCopy,
-            Self::Door(err) => err.reason(),
+            Self::Backend(err) => err.reason(),
         })
     }
 }
@@ -120,15 +120,15 @@ impl<E: std::error::Error + 'static> UpdateError<E> {
 ///
 /// # Errors
 /// Returns [`UpdateError`]. The change may or may not have been written.
-pub fn update<D: Document, E: std::error::Error + 'static>(
-    door: &dyn Door,
+pub fn update<D: SharedDocument, E: std::error::Error + 'static>(
+    backend: &dyn Backend,
     clock: &dyn Clock,
-    owner: &Owner,
-    limits: &Limits,
+    owner: &ProcessIdentity,
+    timeouts: &RegistryTimeouts,
     options: &UpdateOptions,
     change: impl FnMut(&D) -> Result<Option<D>, E>,
-) -> Result<Outcome, UpdateError<E>> {
-    update_knowing(door, clock, owner, limits, options, None, change)
+) -> Result<UpdateOutcome, UpdateError<E>> {
+    update_with_cache(backend, clock, owner, timeouts, options, None, change)
 }
 
 /// Updates the document for a caller that has a cached copy, `cached`. Lost data is repaired from it along with the
@@ -136,103 +136,103 @@ pub fn update<D: Document, E: std::error::Error + 'static>(
 ///
 /// # Errors
 /// Fails like [`update`].
-pub fn update_knowing<D: Document, E: std::error::Error + 'static>(
-    door: &dyn Door,
+pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
+    backend: &dyn Backend,
     clock: &dyn Clock,
-    owner: &Owner,
-    limits: &Limits,
+    owner: &ProcessIdentity,
+    timeouts: &RegistryTimeouts,
     options: &UpdateOptions,
-    known: Option<&D>,
+    cached: Option<&D>,
     change: impl FnMut(&D) -> Result<Option<D>, E>,
-) -> Result<Outcome, UpdateError<E>> {
-    let deadline = clock.boottime() + limits.give_up;
-    let cx = Context { door, clock, owner, limits, deadline };
-    let word = if options.intent.is_some() { Word::Unsaid } else { Word::Spent };
-    let mut update = Update {
+) -> Result<UpdateOutcome, UpdateError<E>> {
+    let deadline = clock.boottime() + timeouts.overall;
+    let cx = UpdateContext { backend, clock, owner, timeouts, deadline };
+    let intent_state = if options.intent.is_some() { IntentState::NotSubmitted } else { IntentState::Finished };
+    let mut update = DocumentUpdate {
         cx,
         options,
-        known,
+        cached,
         change,
-        word,
-        settled: false,
-        lying: None,
-        suspicion: None,
-        suspected: false,
+        intent_state,
+        is_applied: false,
+        listing: None,
+        corruption_timer: None,
+        saw_corruption: false,
     };
-    let done = update.until_done();
-    update.word.take_back(door);
-    done
+    let result = update.run();
+    update.intent_state.withdraw(backend);
+    result
 }
 
-enum Attempt {
-    Done(Outcome),
+enum AttemptOutcome {
+    Done(UpdateOutcome),
     /// The lease was lost or the document changed, so the update must start over.
-    Lost,
+    Retry,
     /// The document is corrupt. Retry once it changes or has been unchanged for this long.
-    Bad(Corrupt, Duration),
+    Corrupt(CorruptDocument, Duration),
 }
 
-struct Update<'a, D, F> {
-    cx: Context<'a>,
+struct DocumentUpdate<'a, D, F> {
+    cx: UpdateContext<'a>,
     options: &'a UpdateOptions,
-    known: Option<&'a D>,
+    cached: Option<&'a D>,
     change: F,
-    word: Word,
+    intent_state: IntentState,
     /// Whether another updater has applied this update's intent.
-    settled: bool,
+    is_applied: bool,
     /// The last directory listing made under the lease.
-    lying: Option<Vec<String>>,
-    suspicion: Option<Suspicion>,
+    listing: Option<Vec<String>>,
+    corruption_timer: Option<CorruptionTimer>,
     /// Whether this update has seen a corrupt document at any point.
-    suspected: bool,
+    saw_corruption: bool,
 }
 
-impl<D, E, F> Update<'_, D, F>
+impl<D, E, F> DocumentUpdate<'_, D, F>
 where
-    D: Document,
+    D: SharedDocument,
     E: std::error::Error + 'static,
     F: FnMut(&D) -> Result<Option<D>, E>,
 {
-    fn until_done(&mut self) -> Result<Outcome, UpdateError<E>> {
+    fn run(&mut self) -> Result<UpdateOutcome, UpdateError<E>> {
         let mut backoff = self.cx.backoff();
         loop {
             match self.attempt() {
-                Err(UpdateError::Door(err)) if err.passes() && !self.cx.late() => {
+                Err(UpdateError::Backend(err)) if err.is_retryable() && !self.cx.is_past_deadline() => {
                     tracing::debug!(%err, "registry update failed with a transient error, retrying");
                     backoff.wait(self.cx.clock);
                 }
                 Err(err) => return Err(err),
-                Ok(Attempt::Done(outcome)) => return Ok(outcome),
-                Ok(Attempt::Lost) if self.cx.late() => return Err(UpdateError::Lost(self.file())),
-                Ok(Attempt::Lost) => backoff.wait(self.cx.clock),
-                Ok(Attempt::Bad(source, _)) if self.cx.late() => {
-                    return Err(UpdateError::Corrupt { file: self.file(), source });
+                Ok(AttemptOutcome::Done(outcome)) => return Ok(outcome),
+                Ok(AttemptOutcome::Retry) if self.cx.is_past_deadline() => return Err(UpdateError::LeaseLost(self.display_path())),
+                Ok(AttemptOutcome::Retry) => backoff.wait(self.cx.clock),
+                Ok(AttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
+                    return Err(UpdateError::Corrupt { file: self.display_path(), source });
                 }
-                Ok(Attempt::Bad(_, patience)) => self.wait(patience)?,
+                Ok(AttemptOutcome::Corrupt(_, timeout)) => self.wait_for_change(timeout)?,
             }
         }
     }
 
     /// Returns the document's full path or URL, for messages.
-    fn file(&self) -> String {
-        self.cx.door.shown(&self.options.files.file)
+    fn display_path(&self) -> String {
+        self.cx.backend.display_path(&self.options.files.file)
     }
 
-    fn attempt(&mut self) -> Result<Attempt, UpdateError<E>> {
+    fn attempt(&mut self) -> Result<AttemptOutcome, UpdateError<E>> {
         let cx = self.cx;
-        cx.door.prove()?;
-        let _turn = cx.door.queue(cx.clock, cx.limits, &cx.owner.label, &mut || self.is_settled());
-        let lease = if self.settled { Ok(None) } else { waiter::take(cx, &mut || self.is_settled()) };
+        cx.backend.verify_exclusion()?;
+        let _queue_guard = cx.backend.wait_in_queue(cx.clock, cx.timeouts, &cx.owner.label, &mut || self.poll_intent());
+        let lease = if self.is_applied { Ok(None) } else { waiter::acquire(cx, &mut || self.poll_intent()) };
         let lease = lease.map_err(|err| match err {
-            TakeError::Held(holder) => UpdateError::LeaseHeld { holder, waited: cx.limits.give_up },
-            TakeError::Door(err) => err.into(),
+            AcquireError::Held(holder) => UpdateError::LeaseHeld { holder, waited: cx.timeouts.overall },
+            AcquireError::Backend(err) => err.into(),
         })?;
         let Some(lease) = lease else {
-            return Ok(Attempt::Done(Outcome::Committed { restored: None }));
+            return Ok(AttemptOutcome::Done(UpdateOutcome::Committed { restored: None }));
         };
-        let attempt = self.under(&lease);
-        if let Ok(Attempt::Done(Outcome::Committed { .. })) = attempt {
-            sweep(&cx, self.lying.take());
+        let attempt = self.update_under_lease(&lease);
+        if let Ok(AttemptOutcome::Done(UpdateOutcome::Committed { .. })) = attempt {
+            remove_leftovers(&cx, self.listing.take());
         }
         lease.release();
         attempt
@@ -240,109 +240,109 @@ where
 
     /// Returns whether another updater has applied this change. Called on each poll while waiting, and submits the
     /// intent on the first call.
-    fn is_settled(&mut self) -> bool {
+    fn poll_intent(&mut self) -> bool {
         let cx = self.cx;
-        match (&self.word, &self.options.intent) {
-            (Word::Unsaid, Some(intent)) => {
-                self.word = match self.wanted() {
+        match (&self.intent_state, &self.options.intent) {
+            (IntentState::NotSubmitted, Some(intent)) => {
+                self.intent_state = match self.dry_run_change() {
                     // The document is missing or incomplete, so try again on a later poll.
                     None => return false,
-                    Some(Ok(Some(_))) => Word::leave(&cx, &self.options.files, intent),
+                    Some(Ok(Some(_))) => IntentState::submit(&cx, &self.options.files, intent),
                     // No intent is needed. Errors and required probes are handled under the lease.
-                    Some(_) => Word::Spent,
+                    Some(_) => IntentState::Finished,
                 };
             }
-            (Word::Left(_), _) if self.word.is_taken_up(cx.door) => {
-                self.word = Word::Spent;
+            (IntentState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
+                self.intent_state = IntentState::Finished;
                 // The change may be visible before it is durable, so sync it.
-                self.settled =
-                    matches!(self.wanted(), Some(Ok(None))) && cx.door.sync(&self.options.files.file).is_ok();
+                self.is_applied =
+                    matches!(self.dry_run_change(), Some(Ok(None))) && cx.backend.sync(&self.options.files.file).is_ok();
             }
             _ => {}
         }
-        self.settled
+        self.is_applied
     }
 
     /// Runs the change function on the current document without writing. Returns `None` if the document is unreadable
     /// or needs repair.
-    fn wanted(&mut self) -> Option<Result<Option<D>, E>> {
-        let Ok(Found::Good(Snapshot { doc, .. })) = look_anew::<D>(self.cx.door, &self.options.files) else {
+    fn dry_run_change(&mut self) -> Option<Result<Option<D>, E>> {
+        let Ok(ParsedContent::Valid(DocumentSnapshot { doc, .. })) = read_latest::<D>(self.cx.backend, &self.options.files) else {
             return None;
         };
-        let is_whole = self.whole(&doc).is_ok_and(|whole| whole.is_none());
-        is_whole.then(|| (self.change)(&doc))
+        let is_intact = self.repair(&doc).is_ok_and(|repaired| repaired.is_none());
+        is_intact.then(|| (self.change)(&doc))
     }
 
     /// Runs steps 3 to 5 under the lease.
-    fn under(&mut self, lease: &Lease<'_>) -> Result<Attempt, UpdateError<E>> {
+    fn update_under_lease(&mut self, lease: &Lease<'_>) -> Result<AttemptOutcome, UpdateError<E>> {
         let files = &self.options.files;
-        let Bad { stands, tag, what } = match self.cx.read(|| look_anew::<D>(self.cx.door, files))? {
-            Found::Good(Snapshot { doc, tag, .. }) => {
-                self.suspicion = None;
-                let whole = self.whole(&doc)?;
-                return self.apply(lease, &doc, whole, &Base::Tag(tag));
+        let InvalidContent { content, tag, cause } = match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
+            ParsedContent::Valid(DocumentSnapshot { doc, tag, .. }) => {
+                self.corruption_timer = None;
+                let repaired = self.repair(&doc)?;
+                return self.apply(lease, &doc, repaired, &CommitBase::Tag(tag));
             }
-            Found::Bad(bad) => bad,
+            ParsedContent::Invalid(invalid) => invalid,
         };
-        let missing = stands == Stands::Nothing;
-        let base = if missing { Base::Absent } else { Base::Tag(tag) };
-        let copy = self.cx.read(|| last_good::<D>(self.cx.door, files))?;
-        if stands.is_blank() && matches!(copy, LastGood::None) {
+        let is_missing = content == RawContent::Missing;
+        let base = if is_missing { CommitBase::Absent } else { CommitBase::Tag(tag) };
+        let copy = self.cx.retry_read(|| read_last_good::<D>(self.cx.backend, files))?;
+        if content.is_blank() && matches!(copy, LastGoodCopy::Missing) {
             return if self.options.create_missing {
-                let nothing = D::empty();
-                let whole = self.known.and_then(|known| nothing.recalled(known));
-                self.apply(lease, &nothing, whole, &base)
+                let empty = D::empty();
+                let repaired = self.cached.and_then(|cached| empty.repaired_from(cached));
+                self.apply(lease, &empty, repaired, &base)
             } else {
-                let file = self.cx.door.shown(&files.file);
-                Err(UpdateError::Missing(Absent { file, empty: !missing, copy: false }))
+                let file = self.cx.backend.display_path(&files.file);
+                Err(UpdateError::Missing(MissingDocument { file, empty: !is_missing, copy: false }))
             };
         }
-        let copy = match (copy, self.known) {
-            (LastGood::Bad | LastGood::None, Some(known)) => LastGood::Good(known.clone()),
+        let copy = match (copy, self.cached) {
+            (LastGoodCopy::Invalid | LastGoodCopy::Missing, Some(cached)) => LastGoodCopy::Valid(cached.clone()),
             (copy, _) => copy,
         };
-        let Limits { stale, torn, give_up, .. } = *self.cx.limits;
-        if !std::mem::replace(&mut self.suspected, true) {
+        let RegistryTimeouts { stale_after, torn_read, overall, .. } = *self.cx.timeouts;
+        if !std::mem::replace(&mut self.saw_corruption, true) {
             // Confirming corruption is not part of waiting for the lease, so extend the deadline once.
-            self.cx.deadline = self.cx.clock.boottime() + stale + give_up;
+            self.cx.deadline = self.cx.clock.boottime() + stale_after + overall;
         }
-        let age = Suspicion::note(&mut self.suspicion, &stands, self.cx.clock.boottime());
+        let age = CorruptionTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
         match copy {
-            LastGood::Good(doc) if age >= stale || missing && self.died_replacing()? => {
-                self.restore(lease, &doc, &stands, base)
+            LastGoodCopy::Valid(doc) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
+                self.restore(lease, &doc, &content, base)
             }
-            LastGood::Good(_) => Ok(Attempt::Bad(what, stale)),
-            _ if age >= torn => {
-                Err(UpdateError::NoCopy { file: self.cx.door.shown(&files.file), source: what })
+            LastGoodCopy::Valid(_) => Ok(AttemptOutcome::Corrupt(cause, stale_after)),
+            _ if age >= torn_read => {
+                Err(UpdateError::NoCopy { file: self.cx.backend.display_path(&files.file), source: cause })
             }
-            _ => Ok(Attempt::Bad(what, torn)),
+            _ => Ok(AttemptOutcome::Corrupt(cause, torn_read)),
         }
     }
 
     /// Returns whether a holder died between the two renames that replace a file on CIFS. No live holder can be between
     /// them while this process has the lease, so there is no need to wait.
-    fn died_replacing(&self) -> Result<bool, DoorError> {
-        let suffix = old_suffix(&self.options.files.file);
-        let names = self.cx.read(|| optional(self.cx.door.list("")))?.unwrap_or_default();
-        Ok(names.iter().any(|name| name.starts_with(OLD) && name.ends_with(&suffix)))
+    fn was_replace_interrupted(&self) -> Result<bool, BackendError> {
+        let suffix = temp_file_suffix(&self.options.files.file);
+        let names = self.cx.retry_read(|| ignore_not_found(self.cx.backend.list("")))?.unwrap_or_default();
+        Ok(names.iter().any(|name| name.starts_with(REPLACED_PREFIX) && name.ends_with(&suffix)))
     }
 
     /// Waits until the corrupt content changes or has been unchanged for `timeout`.
-    fn wait(&mut self, patience: Duration) -> Result<(), DoorError> {
-        if let Some(suspicion) = &self.suspicion
-            && !suspicion.lasts(&self.cx, &self.options.files, patience)?
+    fn wait_for_change(&mut self, timeout: Duration) -> Result<(), BackendError> {
+        if let Some(timer) = &self.corruption_timer
+            && !timer.wait_while_unchanged(&self.cx, &self.options.files, timeout)?
         {
-            self.suspicion = None;
+            self.corruption_timer = None;
         }
         Ok(())
     }
 
     /// Repairs lost data from the last good copy and the cached copy. Returns `None` if nothing was lost.
-    fn whole(&self, doc: &D) -> Result<Option<D>, DoorError> {
+    fn repair(&self, doc: &D) -> Result<Option<D>, BackendError> {
         let files = &self.options.files;
-        let whole = self.cx.read(|| whole(self.cx.door, files, doc))?;
-        let known = self.known.and_then(|known| whole.as_ref().unwrap_or(doc).recalled(known));
-        Ok(known.or(whole))
+        let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, doc))?;
+        let cached = self.cached.and_then(|cached| repaired.as_ref().unwrap_or(doc).repaired_from(cached));
+        Ok(cached.or(repaired))
     }
 
     /// Applies the pending intents and then the change to `current`, and commits the result. If there is a repaired
@@ -350,29 +350,29 @@ where
     fn apply(
         &mut self,
         lease: &Lease<'_>,
-        found: &D,
-        whole: Option<D>,
-        base: &Base,
-    ) -> Result<Attempt, UpdateError<E>> {
-        let start = whole.as_ref().unwrap_or(found);
-        let mut others = Others::of(lease, &self.cx, &self.options.files, &self.word, start);
-        self.lying = Some(std::mem::take(&mut others.lying));
-        let next = (self.change)(others.doc.as_ref().unwrap_or(start)).map_err(UpdateError::Change)?;
-        let is_own = next.is_some() || whole.is_some();
-        if whole.is_some() {
+        current: &D,
+        repaired: Option<D>,
+        base: &CommitBase,
+    ) -> Result<AttemptOutcome, UpdateError<E>> {
+        let start = repaired.as_ref().unwrap_or(current);
+        let mut batch = IntentBatch::apply_pending(lease, &self.cx, &self.options.files, &self.intent_state, start);
+        self.listing = Some(std::mem::take(&mut batch.other_files));
+        let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(UpdateError::Change)?;
+        let has_own_change = next.is_some() || repaired.is_some();
+        if repaired.is_some() {
             tracing::warn!(file = self.options.files.file, "restoring lost data from a copy");
         }
-        let attempt = match next.or_else(|| others.doc.take()).or(whole) {
-            None => Attempt::Done(Outcome::Unchanged),
-            Some(next) => self.commit(lease, &next.counted(found), base, None)?,
+        let attempt = match next.or_else(|| batch.doc.take()).or(repaired) {
+            None => AttemptOutcome::Done(UpdateOutcome::Unchanged),
+            Some(next) => self.commit(lease, &next.with_next_revision(current), base, None)?,
         };
-        if matches!(attempt, Attempt::Done(_)) {
-            others.clear(self.cx.door);
+        if matches!(attempt, AttemptOutcome::Done(_)) {
+            batch.remove_files(self.cx.backend);
         }
-        Ok(if is_own || matches!(attempt, Attempt::Lost) {
+        Ok(if has_own_change || matches!(attempt, AttemptOutcome::Retry) {
             attempt
         } else {
-            Attempt::Done(Outcome::Unchanged)
+            AttemptOutcome::Done(UpdateOutcome::Unchanged)
         })
     }
 
@@ -380,30 +380,30 @@ where
     fn restore(
         &mut self,
         lease: &Lease<'_>,
-        good: &D,
-        bad: &Stands,
-        mut base: Base,
-    ) -> Result<Attempt, UpdateError<E>> {
+        last_good: &D,
+        corrupt_content: &RawContent,
+        mut base: CommitBase,
+    ) -> Result<AttemptOutcome, UpdateError<E>> {
         let files = &self.options.files;
-        let quarantined = match bad {
-            Stands::Nothing => None,
-            Stands::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
-            Stands::Unfit(_) if !lease.stands()? => return Ok(Attempt::Lost),
-            Stands::Unfit(_) => {
-                let Some(name) = set_aside(&self.cx, files)? else {
-                    return Ok(Attempt::Lost);
+        let quarantined = match corrupt_content {
+            RawContent::Missing => None,
+            RawContent::Bytes(bytes) => Some(quarantine(&self.cx, files, bytes)?),
+            RawContent::Unreadable(_) if !lease.is_held()? => return Ok(AttemptOutcome::Retry),
+            RawContent::Unreadable(_) => {
+                let Some(name) = quarantine_by_rename(&self.cx, files)? else {
+                    return Ok(AttemptOutcome::Retry);
                 };
-                base = Base::Absent;
+                base = CommitBase::Absent;
                 Some(name)
             }
         };
         tracing::warn!(file = files.file, ?quarantined, "restoring the last good copy");
-        let restored = Some(Restored { quarantined });
-        match (self.change)(good) {
-            Ok(Some(next)) => Ok(self.commit(lease, &next.counted(good), &base, restored)?),
-            Ok(None) => Ok(self.commit(lease, good, &base, restored)?),
+        let restored = Some(RestoreDetails { quarantined });
+        match (self.change)(last_good) {
+            Ok(Some(next)) => Ok(self.commit(lease, &next.with_next_revision(last_good), &base, restored)?),
+            Ok(None) => Ok(self.commit(lease, last_good, &base, restored)?),
             Err(err) => {
-                self.commit(lease, good, &base, restored)?;
+                self.commit(lease, last_good, &base, restored)?;
                 Err(UpdateError::Change(err))
             }
         }
@@ -413,17 +413,17 @@ where
         &self,
         lease: &Lease<'_>,
         doc: &D,
-        base: &Base,
-        restored: Option<Restored>,
-    ) -> Result<Attempt, DoorError> {
+        base: &CommitBase,
+        restored: Option<RestoreDetails>,
+    ) -> Result<AttemptOutcome, BackendError> {
         let (files, text) = (&self.options.files, doc.render());
-        fits(text.as_bytes()).map_err(|what| DoorError {
-            op: Op::Stage,
-            path: self.cx.door.shown(&files.file),
-            kind: Kind::TooBig,
-            source: what.into(),
+        check_size(text.as_bytes()).map_err(|cause| BackendError {
+            op: BackendOp::Stage,
+            path: self.cx.backend.display_path(&files.file),
+            kind: BackendErrorKind::TooLarge,
+            source: cause.into(),
         })?;
-        let committed = put(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())?;
-        Ok(if committed { Attempt::Done(Outcome::Committed { restored }) } else { Attempt::Lost })
+        let committed = commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())?;
+        Ok(if committed { AttemptOutcome::Done(UpdateOutcome::Committed { restored }) } else { AttemptOutcome::Retry })
     }
 }

@@ -4,130 +4,130 @@
 use std::time::Duration;
 
 use super::document::join;
-use super::door::{Door, DoorError, Kind, optional};
+use super::door::{Backend, BackendError, BackendErrorKind, ignore_not_found};
 use super::lease::{
-    Context, Holder, LEASE, Lease, PREPARED, Record, is_nonce, leave, new_nonce, release, take_away, was_left,
+    UpdateContext, LeaseHolder, LEASE_DIR, Lease, PREPARED_PREFIX, LeaseRecord, is_nonce, mark_abandoned, new_nonce, release, break_lease, is_abandoned,
 };
 use crate::time::rfc3339;
 
 /// Error returned when the lease cannot be acquired.
 #[derive(Debug)]
-pub(super) enum TakeError {
-    Held(Option<Box<Holder>>),
-    Door(DoorError),
+pub(super) enum AcquireError {
+    Held(Option<Box<LeaseHolder>>),
+    Backend(BackendError),
 }
 
-impl From<DoorError> for TakeError {
-    fn from(err: DoorError) -> Self {
-        Self::Door(err)
+impl From<BackendError> for AcquireError {
+    fn from(err: BackendError) -> Self {
+        Self::Backend(err)
     }
 }
 
 /// Waits for the lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that finds the lease
 /// held, and returns `None` once that is true.
-pub(super) fn take<'a>(
-    cx: Context<'a>,
-    settled: &mut dyn FnMut() -> bool,
-) -> Result<Option<Lease<'a>>, TakeError> {
-    let mut waiter = Waiter { cx, prepared: None, seen: None };
+pub(super) fn acquire<'a>(
+    cx: UpdateContext<'a>,
+    should_stop: &mut dyn FnMut() -> bool,
+) -> Result<Option<Lease<'a>>, AcquireError> {
+    let mut waiter = LeaseWaiter { cx, prepared: None, observed: None };
     let mut backoff = cx.backoff();
     let result = loop {
-        match waiter.look() {
+        match waiter.poll() {
             Ok(Some(lease)) => return Ok(Some(lease)),
-            Ok(None) if settled() => break Ok(None),
-            Ok(None) if cx.late() => {
-                break Err(TakeError::Held(waiter.seen.map(|seen| seen.holder().into())));
+            Ok(None) if should_stop() => break Ok(None),
+            Ok(None) if cx.is_past_deadline() => {
+                break Err(AcquireError::Held(waiter.observed.map(|observed| observed.holder().into())));
             }
-            Err(err) if cx.late() || !err.passes() => break Err(err.into()),
+            Err(err) if cx.is_past_deadline() || !err.is_retryable() => break Err(err.into()),
             // After a transient error the state of the lease is unknown, so poll again.
             Ok(None) | Err(_) => backoff.wait(cx.clock),
         }
     };
     if let Some(prepared) = waiter.prepared {
-        abandon(cx.door, prepared);
+        abandon(cx.backend, prepared);
     }
     result
 }
 
 /// A lease that is ready to be moved into place.
-struct Prepared {
+struct PreparedLease {
     nonce: String,
     record: Vec<u8>,
     /// The time of preparation.
-    at: Duration,
+    prepared_at: Duration,
     /// The time of the last rename request.
-    asked: Duration,
+    requested_at: Duration,
 }
 
-impl Prepared {
+impl PreparedLease {
     fn dir(&self) -> String {
-        format!("{PREPARED}{}", self.nonce)
+        format!("{PREPARED_PREFIX}{}", self.nonce)
     }
 
-    fn into_lease(self, cx: Context<'_>) -> Lease<'_> {
-        let Self { nonce, record, asked: taken, .. } = self;
-        Lease::new(cx, nonce, record, taken)
+    fn into_lease(self, cx: UpdateContext<'_>) -> Lease<'_> {
+        let Self { nonce, record, requested_at: acquired_at, .. } = self;
+        Lease::new(cx, nonce, record, acquired_at)
     }
 }
 
 /// Removes a prepared lease that is no longer needed. It may have become the active lease if the response to a rename
 /// was lost.
-fn abandon(door: &dyn Door, prepared: Prepared) {
-    discard(door, &prepared);
-    let _ = release(door, &prepared.nonce);
-    leave(prepared.nonce);
+fn abandon(backend: &dyn Backend, prepared: PreparedLease) {
+    discard(backend, &prepared);
+    let _ = release(backend, &prepared.nonce);
+    mark_abandoned(prepared.nonce);
 }
 
 /// Removes a prepared lease directory under its temporary name.
-fn discard(door: &dyn Door, prepared: &Prepared) {
+fn discard(backend: &dyn Backend, prepared: &PreparedLease) {
     let dir = prepared.dir();
     for suffix in ["", ".json", ".good"] {
-        let _ = door.remove(&format!("{dir}/{}{suffix}", prepared.nonce));
+        let _ = backend.remove(&format!("{dir}/{}{suffix}", prepared.nonce));
     }
-    let _ = door.rmdir(&dir);
+    let _ = backend.rmdir(&dir);
 }
 
 /// Another updater's lease, and the time at which this waiter first saw it.
-struct Seen {
+struct ObservedLease {
     nonce: String,
     since: Duration,
     /// `None` until the nonce file has been read.
-    holder: Option<Holder>,
+    holder: Option<LeaseHolder>,
 }
 
-impl Seen {
-    fn holder(self) -> Holder {
+impl ObservedLease {
+    fn holder(self) -> LeaseHolder {
         self.holder.unwrap_or_default()
     }
 }
 
 /// The state of one waiter. It keeps its prepared lease between polls, so that it recognizes a rename whose response
 /// was lost, whenever that rename takes effect.
-struct Waiter<'a> {
-    cx: Context<'a>,
-    prepared: Option<Prepared>,
-    seen: Option<Seen>,
+struct LeaseWaiter<'a> {
+    cx: UpdateContext<'a>,
+    prepared: Option<PreparedLease>,
+    observed: Option<ObservedLease>,
 }
 
-impl<'a> Waiter<'a> {
+impl<'a> LeaseWaiter<'a> {
     /// Polls the lease once, and tries to acquire it if it is free or stale.
-    fn look(&mut self) -> Result<Option<Lease<'a>>, DoorError> {
-        let Some(files) = optional(self.cx.read(|| self.cx.door.list(LEASE)))? else {
-            return self.try_move();
+    fn poll(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
+        let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
+            return self.try_acquire();
         };
         if let Some(nonce) = files.iter().find(|name| is_nonce(name)) {
             if let Some(prepared) = self.prepared.take_if(|prepared| prepared.nonce == *nonce) {
                 return Ok(Some(prepared.into_lease(self.cx)));
             }
-            if !self.stale(nonce) {
+            if !self.is_stale(nonce) {
                 return Ok(None);
             }
-            let holder = self.seen.as_ref().and_then(|seen| seen.holder.as_ref()).map(Holder::to_string);
+            let holder = self.observed.as_ref().and_then(|observed| observed.holder.as_ref()).map(LeaseHolder::to_string);
             tracing::warn!(holder, "breaking a stale registry lease");
         }
         // Break the lease. One without a nonce file has no holder, whatever else it contains.
-        take_away(self.cx.door, &files)?;
-        self.try_move()
+        break_lease(self.cx.backend, &files)?;
+        self.try_acquire()
     }
 
     /// Returns whether the lease `nonce` is stale: this process abandoned it, its holder has exited, or it has been
@@ -135,94 +135,94 @@ impl<'a> Waiter<'a> {
     ///
     /// The timeout uses this waiter's own clock, because other machines' clocks and file times are unreliable. It also
     /// applies if the nonce file is unreadable.
-    fn stale(&mut self, nonce: &str) -> bool {
-        if was_left(nonce) {
+    fn is_stale(&mut self, nonce: &str) -> bool {
+        if is_abandoned(nonce) {
             return true;
         }
         let cx = self.cx;
         let now = cx.clock.boottime();
-        let known = self.seen.take().filter(|seen| seen.nonce == nonce);
-        let seen = self.seen.insert(known.unwrap_or_else(|| Seen {
+        let previous = self.observed.take().filter(|observed| observed.nonce == nonce);
+        let observed = self.observed.insert(previous.unwrap_or_else(|| ObservedLease {
             nonce: nonce.to_owned(),
             since: now,
             holder: None,
         }));
-        if seen.holder.is_none() {
-            match optional(cx.read(|| cx.door.read(&join(LEASE, nonce)))) {
+        if observed.holder.is_none() {
+            match ignore_not_found(cx.retry_read(|| cx.backend.read(&join(LEASE_DIR, nonce)))) {
                 Ok(None) => return false,
                 Ok(Some((bytes, _))) => {
-                    seen.holder = Some(Holder::read(&bytes));
+                    observed.holder = Some(LeaseHolder::parse(&bytes));
                 }
                 Err(err) => tracing::debug!(%err, "failed to read the holder of the registry lease"),
             }
         }
-        let owner = seen.holder.as_ref().and_then(|holder| holder.owner.as_ref());
-        let gone = owner.is_some_and(|owner| owner.is_gone(cx.owner));
-        gone || cx.clock.boottime().saturating_sub(seen.since) >= cx.limits.stale
+        let owner = observed.holder.as_ref().and_then(|holder| holder.owner.as_ref());
+        let has_exited = owner.is_some_and(|owner| owner.has_exited(cx.owner));
+        has_exited || cx.clock.boottime().saturating_sub(observed.since) >= cx.timeouts.stale_after
     }
 
-    fn try_move(&mut self) -> Result<Option<Lease<'a>>, DoorError> {
+    fn try_acquire(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
         let cx = self.cx;
         // Replace an old prepared lease, so that its `since` is close to the time of acquisition.
-        if let Some(old) =
-            self.prepared.take_if(|prepared| cx.clock.boottime() >= prepared.at + cx.limits.hold)
+        if let Some(expired) =
+            self.prepared.take_if(|prepared| cx.clock.boottime() >= prepared.prepared_at + cx.timeouts.lease_hold)
         {
-            abandon(cx.door, old);
+            abandon(cx.backend, expired);
         }
         let mut prepared = match self.prepared.take() {
             Some(prepared) => prepared,
             None => self.prepare()?,
         };
-        prepared.asked = cx.clock.boottime();
-        let moved = cx.door.move_dir(&prepared.dir(), LEASE, &prepared.nonce);
-        let Err(err) = moved else {
+        prepared.requested_at = cx.clock.boottime();
+        let result = cx.backend.move_dir(&prepared.dir(), LEASE_DIR, &prepared.nonce);
+        let Err(err) = result else {
             return Ok(Some(prepared.into_lease(cx)));
         };
         // The rename may have succeeded despite the error, which only a listing can show.
         let kind = err.kind;
-        let mine = cx.door.list(LEASE).is_ok_and(|files| files.contains(&prepared.nonce));
-        if mine {
+        let is_acquired = cx.backend.list(LEASE_DIR).is_ok_and(|files| files.contains(&prepared.nonce));
+        if is_acquired {
             return Ok(Some(prepared.into_lease(cx)));
         }
         // The directory was writable a moment ago, so a denial is probably transient: on an SMB server, a reader in
         // either directory blocks the rename.
-        let is_held_up = kind == Kind::Denied && cx.clock.boottime() < prepared.at + cx.limits.hold / 2;
+        let is_transient_denial = kind == BackendErrorKind::Denied && cx.clock.boottime() < prepared.prepared_at + cx.timeouts.lease_hold / 2;
         match kind {
             // The prepared lease was cleaned up, or was acquired and broken unnoticed. The next attempt prepares a new
             // one.
-            Kind::NotFound => abandon(cx.door, prepared),
+            BackendErrorKind::NotFound => abandon(cx.backend, prepared),
             _ => self.prepared = Some(prepared),
         }
         match kind {
-            Kind::Exists | Kind::NotEmpty | Kind::NotFound | Kind::Ambiguous => Ok(None),
-            _ if is_held_up => Ok(None),
+            BackendErrorKind::Exists | BackendErrorKind::NotEmpty | BackendErrorKind::NotFound | BackendErrorKind::Ambiguous => Ok(None),
+            _ if is_transient_denial => Ok(None),
             _ => Err(err),
         }
     }
 
-    fn prepare(&self) -> Result<Prepared, DoorError> {
+    fn prepare(&self) -> Result<PreparedLease, BackendError> {
         let cx = self.cx;
-        let record = Record { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
+        let record = LeaseRecord { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
         let now = cx.clock.boottime();
-        let prepared = Prepared {
+        let prepared = PreparedLease {
             nonce: new_nonce(),
             record: serde_json::to_vec(&record).unwrap_or_default(),
-            at: now,
-            asked: now,
+            prepared_at: now,
+            requested_at: now,
         };
-        let fill = || {
+        let create_files = || {
             let dir = prepared.dir();
-            cx.door.mkdir(&dir)?;
+            cx.backend.mkdir(&dir)?;
             for suffix in [".json", ".good"] {
-                cx.door.write_new(&format!("{dir}/{}{suffix}", prepared.nonce), b"")?;
+                cx.backend.write_new(&format!("{dir}/{}{suffix}", prepared.nonce), b"")?;
             }
-            cx.door.write_new(&join(&dir, &prepared.nonce), &prepared.record)
+            cx.backend.write_new(&join(&dir, &prepared.nonce), &prepared.record)
         };
-        if let Err(mut err) = fill() {
-            discard(cx.door, &prepared);
+        if let Err(mut err) = create_files() {
+            discard(cx.backend, &prepared);
             // The nonce is unique, so an existing file means that a request was sent twice.
-            if err.kind == Kind::Exists {
-                err.kind = Kind::Ambiguous;
+            if err.kind == BackendErrorKind::Exists {
+                err.kind = BackendErrorKind::Ambiguous;
             }
             return Err(err);
         }

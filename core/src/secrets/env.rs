@@ -3,31 +3,31 @@
 
 use serde_json::{Map, Value};
 
-use super::Secrets;
+use super::ClusterDocument;
 use crate::secret::Secret;
 use crate::variable;
 
-pub(super) const KEY: &str = "env";
+pub(super) const ENV_KEY: &str = "env";
 
-impl Secrets {
+impl ClusterDocument {
     /// Returns the value of a variable.
     #[must_use]
-    pub fn variable(&self, name: &str) -> Option<Secret> {
-        self.text.get(KEY)?.get(name)?.as_str().map(Secret::from)
+    pub fn env_var(&self, name: &str) -> Option<Secret> {
+        self.json.get(ENV_KEY)?.get(name)?.as_str().map(Secret::from)
     }
 
     /// Returns the valid names of all variables.
-    pub fn variables(&self) -> impl Iterator<Item = &str> {
-        let all = self.text.get(KEY).and_then(Value::as_object);
-        all.into_iter().flatten().map(|(name, _)| name.as_str()).filter(|name| variable::is_name(name))
+    pub fn env_var_names(&self) -> impl Iterator<Item = &str> {
+        let env = self.json.get(ENV_KEY).and_then(Value::as_object);
+        env.into_iter().flatten().map(|(name, _)| name.as_str()).filter(|name| variable::is_valid_name(name))
     }
 
     /// Sets these variables and removes those whose value is `None`. Returns `None` if nothing changes. This also works
     /// before the forest is bootstrapped.
     #[must_use]
-    pub fn with_variables(&self, changes: &[(String, Option<Secret>)]) -> Option<Self> {
-        let mut text = self.text.clone();
-        let env = text.entry(KEY).or_insert_with(|| Value::Object(Map::new()));
+    pub fn with_env_vars(&self, changes: &[(String, Option<Secret>)]) -> Option<Self> {
+        let mut json = self.json.clone();
+        let env = json.entry(ENV_KEY).or_insert_with(|| Value::Object(Map::new()));
         if !env.is_object() {
             *env = Value::Object(Map::new());
         }
@@ -39,9 +39,9 @@ impl Secrets {
             }
         }
         if env.is_empty() {
-            text.shift_remove(KEY);
+            json.shift_remove(ENV_KEY);
         }
-        (text != self.text).then(|| Self::of(text).ok()).flatten()
+        (json != self.json).then(|| Self::from_json(json).ok()).flatten()
     }
 }
 
@@ -50,7 +50,7 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::registry::Document as _;
+    use crate::registry::SharedDocument as _;
 
     fn set(name: &str, value: &str) -> (String, Option<Secret>) {
         (name.to_owned(), Some(value.into()))
@@ -58,26 +58,26 @@ mod tests {
 
     #[test]
     fn variables_can_be_set_before_bootstrap_and_survive_it() {
-        let planned = Secrets::empty().with_variables(&[set("A", "s3cret"), set("B", "b")]).unwrap();
-        assert_eq!(planned.record(), None);
-        let founded = planned.found(&"n1".parse().unwrap(), "boot-1", Timestamp::UNIX_EPOCH).unwrap();
-        let turned = founded.take_turn(&"n2".parse().unwrap(), None, &[]).unwrap();
-        assert_eq!(turned.variable("A"), Some("s3cret".into()));
-        assert_eq!(turned.with_variables(&[set("A", "s3cret")]), None);
-        let less = turned.with_variables(&[("A".to_owned(), None)]).unwrap();
-        assert_eq!(less.variables().collect::<Vec<_>>(), ["B"]);
-        assert!(!format!("{turned:?}").contains("s3cret"));
-        let none = less.with_variables(&[("B".to_owned(), None)]).unwrap();
-        assert!(!none.render().contains("env"));
+        let initial = ClusterDocument::empty().with_env_vars(&[set("A", "s3cret"), set("B", "b")]).unwrap();
+        assert_eq!(initial.record(), None);
+        let bootstrapped = initial.bootstrap(&"n1".parse().unwrap(), "boot-1", Timestamp::UNIX_EPOCH).unwrap();
+        let joined = bootstrapped.acquire_join_slot(&"n2".parse().unwrap(), None, &[]).unwrap();
+        assert_eq!(joined.env_var("A"), Some("s3cret".into()));
+        assert_eq!(joined.with_env_vars(&[set("A", "s3cret")]), None);
+        let without_a = joined.with_env_vars(&[("A".to_owned(), None)]).unwrap();
+        assert_eq!(without_a.env_var_names().collect::<Vec<_>>(), ["B"]);
+        assert!(!format!("{joined:?}").contains("s3cret"));
+        let without_any = without_a.with_env_vars(&[("B".to_owned(), None)]).unwrap();
+        assert!(!without_any.render().contains("env"));
     }
 
     #[test]
     fn malformed_variables_are_ignored_and_can_be_overwritten() {
         for text in [r#"{"env": 7}"#, r#"{"env": {"A": [1], "": "x", "b c": "y"}}"#] {
-            let secrets = Secrets::parse(text.as_bytes()).unwrap();
-            assert_eq!(secrets.variable("A"), None);
-            assert_eq!(secrets.variables().filter(|name| *name != "A").count(), 0);
-            assert_eq!(secrets.with_variables(&[set("A", "1")]).unwrap().variable("A"), Some("1".into()));
+            let document = ClusterDocument::parse(text.as_bytes()).unwrap();
+            assert_eq!(document.env_var("A"), None);
+            assert_eq!(document.env_var_names().filter(|name| *name != "A").count(), 0);
+            assert_eq!(document.with_env_vars(&[set("A", "1")]).unwrap().env_var("A"), Some("1".into()));
         }
     }
 }

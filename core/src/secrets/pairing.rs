@@ -11,59 +11,59 @@
 
 use serde_json::{Map, Value};
 
-use super::{Record, Secrets, turns};
+use super::{ClusterRecord, ClusterDocument, turns};
 use crate::id::NodeId;
 
 /// Set to `true` until the pair has elected a leader or the founder has started a witness.
-pub(super) const KEY: &str = "bootstrap_pair";
+pub(super) const BOOTSTRAP_PAIR_KEY: &str = "bootstrap_pair";
 
 /// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
-pub(super) fn read(text: &Map<String, Value>) -> bool {
-    text.get(KEY) == Some(&Value::Bool(true))
+pub(super) fn is_pair_bootstrap(json: &Map<String, Value>) -> bool {
+    json.get(BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true))
 }
 
-impl Record {
+impl ClusterRecord {
     /// Returns the bootstrap peer while it is forming the meta group with the founder.
     #[must_use]
-    pub fn partner(&self) -> Option<&str> {
-        self.joining.first().filter(|_| self.is_pairing).map(|turn| turn.node.as_str())
+    pub fn bootstrap_peer(&self) -> Option<&str> {
+        self.join_slots.first().filter(|_| self.is_pair_bootstrap).map(|slot| slot.node.as_str())
     }
 
     /// Returns whether the founder has neither a bootstrap peer nor a witness yet.
     #[must_use]
-    pub fn seeks_partner(&self) -> bool {
-        self.is_pairing && self.joining.is_empty()
+    pub fn needs_bootstrap_peer(&self) -> bool {
+        self.is_pair_bootstrap && self.join_slots.is_empty()
     }
 }
 
-impl Secrets {
-    /// Changes the result of [`Self::found`] to wait for a bootstrap peer instead of starting the first witness.
+impl ClusterDocument {
+    /// Changes the result of [`Self::bootstrap`] to wait for a bootstrap peer instead of starting the first witness.
     #[must_use]
-    pub fn seeking_partner(&self) -> Option<Self> {
-        let mut text = self.text.clone();
-        text.insert("witness".to_owned(), Value::Null);
-        text.insert("witness_epoch".to_owned(), 0.into());
-        text.insert(KEY.to_owned(), true.into());
-        Self::of(text).ok()
+    pub fn with_pair_bootstrap(&self) -> Option<Self> {
+        let mut json = self.json.clone();
+        json.insert("witness".to_owned(), Value::Null);
+        json.insert("witness_epoch".to_owned(), 0.into());
+        json.insert(BOOTSTRAP_PAIR_KEY.to_owned(), true.into());
+        Self::from_json(json).ok()
     }
 
     /// Makes `node` the bootstrap peer. Returns `None` if no peer is needed any more, or if `node` is the founder.
     #[must_use]
-    pub fn pair_with(&self, node: &NodeId) -> Option<Self> {
-        self.record().filter(|record| record.seeks_partner() && record.founder != node.as_str())?;
-        let mut text = self.take_turn(node, None, &[])?.text;
-        text.insert(KEY.to_owned(), true.into());
-        Self::of(text).ok()
+    pub fn set_bootstrap_peer(&self, node: &NodeId) -> Option<Self> {
+        self.record().filter(|record| record.needs_bootstrap_peer() && record.founder != node.as_str())?;
+        let mut json = self.acquire_join_slot(node, None, &[])?.json;
+        json.insert(BOOTSTRAP_PAIR_KEY.to_owned(), true.into());
+        Self::from_json(json).ok()
     }
 
     /// Makes the `founder` use a witness instead of the bootstrap peer `peer`, or instead of waiting for one.
     /// Returns `None` if the peer has changed or the bootstrap has finished.
     #[must_use]
-    pub fn fall_back(&self, founder: &NodeId, partner: Option<&str>) -> Option<Self> {
-        self.record().filter(|record| record.is_pairing && record.partner() == partner)?;
-        let mut text = self.text.clone();
-        turns::write(&mut text, &[]);
-        Self::of(text).ok()?.take_witness(founder)
+    pub fn fall_back_to_witness(&self, founder: &NodeId, peer: Option<&str>) -> Option<Self> {
+        self.record().filter(|record| record.is_pair_bootstrap && record.bootstrap_peer() == peer)?;
+        let mut json = self.json.clone();
+        turns::write_slots(&mut json, &[]);
+        Self::from_json(json).ok()?.assign_witness(founder)
     }
 }
 
@@ -72,39 +72,39 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::registry::Document as _;
+    use crate::registry::SharedDocument as _;
 
     fn node(number: u8) -> NodeId {
         format!("n{number}").parse().unwrap()
     }
 
-    fn seeking() -> Secrets {
-        Secrets::empty().found(&node(1), "f", Timestamp::UNIX_EPOCH).unwrap().seeking_partner().unwrap()
+    fn awaiting_peer() -> ClusterDocument {
+        ClusterDocument::empty().bootstrap(&node(1), "f", Timestamp::UNIX_EPOCH).unwrap().with_pair_bootstrap().unwrap()
     }
 
     #[test]
     fn only_one_bootstrap_peer_or_witness_gets_the_second_vote() {
-        assert_eq!(seeking().pair_with(&node(1)), None);
-        let paired = seeking().pair_with(&node(2)).unwrap();
-        assert_eq!(paired.record().unwrap().partner(), Some("n2"));
-        assert_eq!(paired.pair_with(&node(3)), None);
-        assert_eq!(paired.take_turn(&node(3), Some(14), &[]), None);
-        assert_eq!(paired.take_witness(&node(1)), None);
-        assert_eq!(paired.fall_back(&node(1), None), None, "a bootstrap peer arrived in the meantime");
-        assert_eq!(paired.fall_back(&node(1), Some("n2")).unwrap().record().unwrap().joining, []);
+        assert_eq!(awaiting_peer().set_bootstrap_peer(&node(1)), None);
+        let paired = awaiting_peer().set_bootstrap_peer(&node(2)).unwrap();
+        assert_eq!(paired.record().unwrap().bootstrap_peer(), Some("n2"));
+        assert_eq!(paired.set_bootstrap_peer(&node(3)), None);
+        assert_eq!(paired.acquire_join_slot(&node(3), Some(14), &[]), None);
+        assert_eq!(paired.assign_witness(&node(1)), None);
+        assert_eq!(paired.fall_back_to_witness(&node(1), None), None, "a bootstrap peer arrived in the meantime");
+        assert_eq!(paired.fall_back_to_witness(&node(1), Some("n2")).unwrap().record().unwrap().join_slots, []);
 
-        let witnessed = seeking().fall_back(&node(1), None).unwrap();
-        assert_eq!(witnessed.record().unwrap().witness.as_ref().unwrap().name, "w-n1-1");
-        assert_eq!(witnessed.pair_with(&node(2)), None);
+        let with_witness = awaiting_peer().fall_back_to_witness(&node(1), None).unwrap();
+        assert_eq!(with_witness.record().unwrap().witness.as_ref().unwrap().name, "w-n1-1");
+        assert_eq!(with_witness.set_bootstrap_peer(&node(2)), None);
     }
 
     #[test]
     fn releasing_the_bootstrap_peers_slot_ends_the_bootstrap_permanently() {
-        let founded = seeking().pair_with(&node(2)).unwrap().end_turn(&node(2)).unwrap();
-        assert_eq!(Secrets::parse(founded.render().as_bytes()).unwrap(), founded);
-        assert_eq!(founded.pair_with(&node(2)), None);
-        assert_eq!(founded.fall_back(&node(1), None), None);
-        let later = founded.take_turn(&node(2), None, &[]).unwrap();
-        assert_eq!(later.record().unwrap().partner(), None);
+        let bootstrapped = awaiting_peer().set_bootstrap_peer(&node(2)).unwrap().release_join_slot(&node(2)).unwrap();
+        assert_eq!(ClusterDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);
+        assert_eq!(bootstrapped.set_bootstrap_peer(&node(2)), None);
+        assert_eq!(bootstrapped.fall_back_to_witness(&node(1), None), None);
+        let later = bootstrapped.acquire_join_slot(&node(2), None, &[]).unwrap();
+        assert_eq!(later.record().unwrap().bootstrap_peer(), None);
     }
 }

@@ -25,15 +25,15 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::{Credentials, Record, Secrets, credentials, read_authority};
-use crate::authority::Authority;
-use crate::registry::Corrupt;
+use super::{Credentials, ClusterRecord, ClusterDocument, parse_credentials, parse_ca};
+use crate::authority::CertificateAuthority;
+use crate::registry::CorruptDocument;
 use crate::time::rfc3339;
 
 /// The stage of a rotation. Stages only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Stage {
+pub enum RotationStage {
     /// New credentials exist alongside the old ones.
     Offered,
     /// Servers accept routes only with the new password, and the system account has only the new credentials.
@@ -42,13 +42,13 @@ pub enum Stage {
     Done,
 }
 
-impl Stage {
+impl RotationStage {
     /// All stages, in order.
     pub const ALL: [Self; 3] = [Self::Offered, Self::Accepted, Self::Done];
 
     /// Returns the name used in JSON and messages.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub fn as_str(self) -> &'static str {
         match self {
             Self::Offered => "offered",
             Self::Accepted => "accepted",
@@ -65,182 +65,182 @@ impl Stage {
 
 /// A rotation's number and stage. A forest that was never rotated is at epoch 0, stage `done`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Progress {
+pub struct RotationProgress {
     /// The rotation's sequence number in the forest.
     pub epoch: u64,
     /// The stage reached.
-    pub stage: Stage,
+    pub stage: RotationStage,
 }
 
-impl Progress {
+impl RotationProgress {
     /// The progress of a forest that was never rotated.
-    pub const NONE: Self = Self { epoch: 0, stage: Stage::Done };
+    pub const NONE: Self = Self { epoch: 0, stage: RotationStage::Done };
 }
 
 /// A rotation in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rotation {
+pub struct CredentialRotation {
     /// The epoch and stage. The stage is never `done`.
-    pub progress: Progress,
+    pub progress: RotationProgress,
     /// The new route credentials.
     pub route: Credentials,
     /// The new credentials of the system account.
     pub sys: Credentials,
     /// The new CA, or `None` if the CA does not change.
-    pub authority: Option<Authority>,
+    pub ca: Option<CertificateAuthority>,
 }
 
 /// The currently active credentials.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct InForce<'a> {
+pub struct ActiveCredentials<'a> {
     /// The credentials with which a server accepts and dials routes.
     pub accept: &'a Credentials,
     /// Additional credentials with which it dials routes during a rotation.
-    pub beside: Option<&'a Credentials>,
+    pub also_dial: Option<&'a Credentials>,
     /// The user of the system account.
     pub sys: &'a Credentials,
 }
 
 /// The CAs that servers currently use and trust.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Trust<'a> {
+pub struct TrustedCas<'a> {
     /// The CA that issues this node's certificate.
-    pub issuer: &'a Authority,
+    pub issuer: &'a CertificateAuthority,
     /// The new CA, trusted before it starts to issue certificates.
-    pub next: Option<&'a Authority>,
+    pub next: Option<&'a CertificateAuthority>,
     /// The previous CA, trusted because other nodes may still present its certificates.
-    pub before: Option<&'a Authority>,
+    pub previous: Option<&'a CertificateAuthority>,
 }
 
-impl Trust<'_> {
+impl TrustedCas<'_> {
     /// Returns the concatenated PEM certificates of all trusted CAs.
     #[must_use]
     pub fn certificates(&self) -> String {
-        let all = [Some(self.issuer), self.next, self.before].into_iter().flatten();
-        all.map(|authority| authority.certificate.as_str()).collect()
+        let cas = [Some(self.issuer), self.next, self.previous].into_iter().flatten();
+        cas.map(|ca| ca.certificate.as_str()).collect()
     }
 }
 
-impl Record {
+impl ClusterRecord {
     /// Returns the active CAs, or `None` if routes are unencrypted.
     #[must_use]
-    pub fn trust(&self) -> Option<Trust<'_>> {
-        let new = self.rotation.as_ref().and_then(|rotation| rotation.authority.as_ref());
-        let (old, stage) = (self.authority.as_ref(), self.progress().stage);
+    pub fn trusted_cas(&self) -> Option<TrustedCas<'_>> {
+        let new = self.rotation.as_ref().and_then(|rotation| rotation.ca.as_ref());
+        let (old, stage) = (self.ca.as_ref(), self.rotation_progress().stage);
         match new {
-            Some(new) if stage >= Stage::Accepted => Some(Trust { issuer: new, next: None, before: old }),
-            _ => old.map(|issuer| Trust { issuer, next: new, before: None }),
+            Some(new) if stage >= RotationStage::Accepted => Some(TrustedCas { issuer: new, next: None, previous: old }),
+            _ => old.map(|issuer| TrustedCas { issuer, next: new, previous: None }),
         }
     }
 
     /// Returns the progress of the latest rotation.
     #[must_use]
-    pub fn progress(&self) -> Progress {
+    pub fn rotation_progress(&self) -> RotationProgress {
         match &self.rotation {
             Some(rotation) => rotation.progress,
-            None => Progress { epoch: self.rotations, stage: Stage::Done },
+            None => RotationProgress { epoch: self.rotations, stage: RotationStage::Done },
         }
     }
 
     /// Returns the currently active credentials.
     #[must_use]
-    pub fn in_force(&self) -> InForce<'_> {
-        let old = InForce { accept: &self.route, beside: None, sys: &self.sys };
+    pub fn active_credentials(&self) -> ActiveCredentials<'_> {
+        let old = ActiveCredentials { accept: &self.route, also_dial: None, sys: &self.sys };
         match &self.rotation {
             None => old,
-            Some(Rotation { progress, route, sys, .. }) => match progress.stage {
-                Stage::Offered => InForce { beside: Some(route), ..old },
-                Stage::Accepted | Stage::Done => InForce { accept: route, beside: Some(&self.route), sys },
+            Some(CredentialRotation { progress, route, sys, .. }) => match progress.stage {
+                RotationStage::Offered => ActiveCredentials { also_dial: Some(route), ..old },
+                RotationStage::Accepted | RotationStage::Done => ActiveCredentials { accept: route, also_dial: Some(&self.route), sys },
             },
         }
     }
 }
 
-impl Secrets {
+impl ClusterDocument {
     /// Starts a rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
     /// progress, a node is leaving or joining, or the forest is not bootstrapped.
     #[must_use]
-    pub fn begin_rotation(&self, authority: Option<&Authority>, now: Timestamp) -> Option<Self> {
+    pub fn begin_rotation(&self, ca: Option<&CertificateAuthority>, now: Timestamp) -> Option<Self> {
         let record = self.record()?;
-        if record.is_rotating || record.leaving.is_some() || !record.joining.is_empty() {
+        if record.is_rotating || record.leaving.is_some() || !record.join_slots.is_empty() {
             return None;
         }
         let epoch = record.rotations.saturating_add(1);
         let (route, sys) = (Credentials::generate("route"), Credentials::generate("agent"));
-        let mut text = self.text.clone();
-        text.insert(
+        let mut json = self.json.clone();
+        json.insert(
             "rotation".to_owned(),
             json!({
                 "epoch": epoch,
-                "stage": Stage::Offered.word(),
+                "stage": RotationStage::Offered.as_str(),
                 "since": rfc3339(now),
-                "route": route.json(),
-                "sys": sys.json(),
-                "ca": authority.map(Authority::json),
+                "route": route.to_json(),
+                "sys": sys.to_json(),
+                "ca": ca.map(CertificateAuthority::to_json),
             }),
         );
-        Self::of(text).ok()
+        Self::from_json(json).ok()
     }
 
     /// Advances or finishes the rotation after all nodes have completed `from`. Returns `None` if the record is no
     /// longer at `from`.
     #[must_use]
-    pub fn advance_rotation(&self, from: Progress) -> Option<Self> {
-        let record = self.record().filter(|record| record.is_rotating && record.progress() == from)?;
-        let mut text = self.text.clone();
+    pub fn advance_rotation(&self, from: RotationProgress) -> Option<Self> {
+        let record = self.record().filter(|record| record.is_rotating && record.rotation_progress() == from)?;
+        let mut json = self.json.clone();
         let Some(stage) = from.stage.next() else {
-            text.insert("rotation".to_owned(), Value::Null);
-            return Self::of(text).ok();
+            json.insert("rotation".to_owned(), Value::Null);
+            return Self::from_json(json).ok();
         };
-        if let (Stage::Done, Some(rotation)) = (stage, &record.rotation) {
+        if let (RotationStage::Done, Some(rotation)) = (stage, &record.rotation) {
             for (key, value) in [("route", &rotation.route), ("sys", &rotation.sys)] {
-                replace(&mut text, key, value);
+                replace_credentials(&mut json, key, value);
             }
-            if let Some(authority) = &rotation.authority {
-                text.insert("ca".to_owned(), authority.json());
+            if let Some(ca) = &rotation.ca {
+                json.insert("ca".to_owned(), ca.to_json());
             }
-            text.insert("rotations".to_owned(), from.epoch.into());
+            json.insert("rotations".to_owned(), from.epoch.into());
         }
-        let rotation = text.get_mut("rotation").and_then(Value::as_object_mut)?;
-        rotation.insert("stage".to_owned(), stage.word().into());
-        if stage == Stage::Done {
+        let rotation = json.get_mut("rotation").and_then(Value::as_object_mut)?;
+        rotation.insert("stage".to_owned(), stage.as_str().into());
+        if stage == RotationStage::Done {
             rotation.retain(|key, _| !["route", "sys", "ca"].contains(&key.as_str()));
         }
-        Self::of(text).ok()
+        Self::from_json(json).ok()
     }
 }
 
 /// Replaces the user and password at `key`, and preserves any other keys there.
-fn replace(text: &mut Map<String, Value>, key: &str, credentials: &Credentials) {
-    match (text.get_mut(key).and_then(Value::as_object_mut), credentials.json()) {
+fn replace_credentials(json: &mut Map<String, Value>, key: &str, credentials: &Credentials) {
+    match (json.get_mut(key).and_then(Value::as_object_mut), credentials.to_json()) {
         (Some(old), Value::Object(new)) => old.extend(new),
-        (None, new) => _ = text.insert(key.to_owned(), new),
+        (None, new) => _ = json.insert(key.to_owned(), new),
         _ => {}
     }
 }
 
-pub(super) fn read(text: &Map<String, Value>) -> Result<(u64, Option<Rotation>, bool), Corrupt> {
-    let number = |value: Option<&Value>, place: &str| match value {
+pub(super) fn parse_rotation(json: &Map<String, Value>) -> Result<(u64, Option<CredentialRotation>, bool), CorruptDocument> {
+    let number = |value: Option<&Value>, key_path: &str| match value {
         None | Some(Value::Null) => Ok(0),
-        Some(value) => value.as_u64().ok_or_else(|| Corrupt(format!("{place} must be a non-negative integer"))),
+        Some(value) => value.as_u64().ok_or_else(|| CorruptDocument(format!("{key_path} must be a non-negative integer"))),
     };
-    let rotations = number(text.get("rotations"), "rotations")?;
-    let value = match text.get("rotation") {
+    let rotations = number(json.get("rotations"), "rotations")?;
+    let value = match json.get("rotation") {
         None | Some(Value::Null) => return Ok((rotations, None, false)),
         Some(value) => value,
     };
     let stage = value.get("stage").and_then(Value::as_str);
-    let stage = Stage::ALL.into_iter().find(|known| Some(known.word()) == stage);
-    let stage = stage.ok_or_else(|| Corrupt("rotation.stage must be offered, accepted or done".to_owned()))?;
-    if stage == Stage::Done {
+    let stage = RotationStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
+    let stage = stage.ok_or_else(|| CorruptDocument("rotation.stage must be offered, accepted or done".to_owned()))?;
+    if stage == RotationStage::Done {
         return Ok((rotations, None, true));
     }
     let epoch = number(value.get("epoch"), "rotation.epoch")?;
-    let rotation = Rotation {
-        progress: Progress { epoch, stage },
-        route: credentials(value.get("route"), "rotation.route")?,
-        sys: credentials(value.get("sys"), "rotation.sys")?,
-        authority: read_authority(value.get("ca"), "rotation.ca")?,
+    let rotation = CredentialRotation {
+        progress: RotationProgress { epoch, stage },
+        route: parse_credentials(value.get("route"), "rotation.route")?,
+        sys: parse_credentials(value.get("sys"), "rotation.sys")?,
+        ca: parse_ca(value.get("ca"), "rotation.ca")?,
     };
     Ok((rotations, Some(rotation), true))
 }

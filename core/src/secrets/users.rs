@@ -6,16 +6,16 @@ use std::str::FromStr;
 
 use serde_json::{Map, Value, json};
 
-use super::Secrets;
+use super::ClusterDocument;
 use crate::program::Sha256;
 
-const KEY: &str = "clients";
+const CLIENTS_KEY: &str = "clients";
 /// The first character of a user's public nkey.
 const NKEY: char = 'U';
 /// Maximum length of a user name, which becomes part of file names.
-const LONGEST_NAME: usize = 64;
+const MAX_NAME_LEN: usize = 64;
 /// Maximum length of a subject, in bytes.
-const LONGEST_SUBJECT: usize = 256;
+const MAX_SUBJECT_LEN: usize = 256;
 /// Default inbox prefix of the NATS client libraries.
 const DEFAULT_INBOX: &str = "_INBOX";
 
@@ -25,7 +25,7 @@ pub struct UserName(String);
 
 /// A NATS subject: dot-separated tokens, where `*` matches one token and a final `>` matches the rest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Subject(String);
+pub struct NatsSubject(String);
 
 /// Prefix of the subjects on which a client receives replies, such as `_INBOX` or `_INBOX_shop`.
 ///
@@ -36,41 +36,41 @@ pub struct InboxPrefix(String);
 
 /// A user's public nkey.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PublicKey(String);
+pub struct PublicNkey(String);
 
 /// Error returned for an invalid user name, subject, inbox prefix or public key.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub struct Malformed(&'static str);
+pub struct InvalidUserField(&'static str);
 
 impl FromStr for UserName {
-    type Err = Malformed;
+    type Err = InvalidUserField;
 
-    fn from_str(text: &str) -> Result<Self, Malformed> {
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-        let fits = (1..=LONGEST_NAME).contains(&text.len()) && text.bytes().all(is_plain);
-        fits.then(|| Self(text.to_owned()))
-            .ok_or(Malformed("a user name must be 1 to 64 letters, digits, - and _"))
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
+        is_valid.then(|| Self(text.to_owned()))
+            .ok_or(InvalidUserField("a user name must be 1 to 64 letters, digits, - and _"))
     }
 }
 
-impl FromStr for Subject {
-    type Err = Malformed;
+impl FromStr for NatsSubject {
+    type Err = InvalidUserField;
 
-    fn from_str(text: &str) -> Result<Self, Malformed> {
-        let words: Vec<_> = text.split('.').collect();
-        let is_word =
-            |word: &str| !word.is_empty() && word.chars().all(|c| !c.is_whitespace() && !c.is_control());
-        let fits = text.len() <= LONGEST_SUBJECT && words.iter().all(|word| is_word(word));
-        let ends = words.iter().position(|word| *word == ">").is_none_or(|at| at + 1 == words.len());
-        (fits && ends).then(|| Self(text.to_owned())).ok_or(Malformed(
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let tokens: Vec<_> = text.split('.').collect();
+        let is_token =
+            |token: &str| !token.is_empty() && token.chars().all(|c| !c.is_whitespace() && !c.is_control());
+        let is_valid = text.len() <= MAX_SUBJECT_LEN && tokens.iter().all(|token| is_token(token));
+        let is_wildcard_last = tokens.iter().position(|token| *token == ">").is_none_or(|index| index + 1 == tokens.len());
+        (is_valid && is_wildcard_last).then(|| Self(text.to_owned())).ok_or(InvalidUserField(
             "a subject must be dot-separated tokens, such as orders.new; * matches one token, and a final > \
              matches the rest",
         ))
     }
 }
 
-impl Subject {
+impl NatsSubject {
     /// Returns `>`, which matches every subject.
     #[must_use]
     pub fn all() -> Self {
@@ -79,15 +79,15 @@ impl Subject {
 }
 
 impl FromStr for InboxPrefix {
-    type Err = Malformed;
+    type Err = InvalidUserField;
 
     /// Parses a prefix. A trailing `.>` is accepted and dropped.
-    fn from_str(text: &str) -> Result<Self, Malformed> {
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
         let prefix = text.strip_suffix(".>").unwrap_or(text);
         let suffix = prefix.strip_prefix(DEFAULT_INBOX);
         let is_inbox = suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '_']));
-        let is_literal = prefix.parse::<Subject>().is_ok() && !prefix.contains(['*', '>']);
-        (is_inbox && is_literal).then(|| Self(prefix.to_owned())).ok_or(Malformed(
+        let is_literal = prefix.parse::<NatsSubject>().is_ok() && !prefix.contains(['*', '>']);
+        (is_inbox && is_literal).then(|| Self(prefix.to_owned())).ok_or(InvalidUserField(
             "an inbox prefix is _INBOX, _INBOX_NAME or a subject below them, without wildcards; allow other reply subjects \
              with --publish",
         ))
@@ -102,13 +102,13 @@ impl InboxPrefix {
     }
 }
 
-impl FromStr for PublicKey {
-    type Err = Malformed;
+impl FromStr for PublicNkey {
+    type Err = InvalidUserField;
 
     /// Validates the key, because one invalid key makes nats-server reject its whole configuration.
-    fn from_str(text: &str) -> Result<Self, Malformed> {
-        let fits = text.starts_with(NKEY) && nkeys::from_public_key(text).is_ok();
-        fits.then(|| Self(text.to_owned())).ok_or(Malformed("not a valid public user nkey"))
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let is_valid = text.starts_with(NKEY) && nkeys::from_public_key(text).is_ok();
+        is_valid.then(|| Self(text.to_owned())).ok_or(InvalidUserField("not a valid public user nkey"))
     }
 }
 
@@ -130,11 +130,11 @@ macro_rules! text {
     )*};
 }
 
-text! { UserName Subject InboxPrefix PublicKey }
+text! { UserName NatsSubject InboxPrefix PublicNkey }
 
 /// A user's permissions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Permissions {
+pub enum UserPermissions {
     /// The user may publish and subscribe to every subject, including the JetStream API.
     Unrestricted,
     /// The user may use only the listed subjects and its own inbox ([`User::inbox`]).
@@ -145,17 +145,17 @@ pub enum Permissions {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowLists {
     /// Subjects that the user may publish to.
-    pub publish: Vec<Subject>,
+    pub publish: Vec<NatsSubject>,
     /// Subjects that the user may subscribe to.
-    pub subscribe: Vec<Subject>,
+    pub subscribe: Vec<NatsSubject>,
     /// Inboxes that the user may publish to, in order to answer requests.
     pub respond: Vec<InboxPrefix>,
 }
 
-impl Permissions {
+impl UserPermissions {
     /// Returns the allow lists, or `None` for an unrestricted user.
     #[must_use]
-    pub fn limits(&self) -> Option<&AllowLists> {
+    pub fn allow_lists(&self) -> Option<&AllowLists> {
         match self {
             Self::Unrestricted => None,
             Self::Limited(lists) => Some(lists),
@@ -166,11 +166,11 @@ impl Permissions {
     /// and printed by `morpheus user`. The lists of an unrestricted user are empty.
     #[must_use]
     pub fn to_json(&self) -> Value {
-        let lists = self.limits().cloned().unwrap_or_default();
+        let lists = self.allow_lists().cloned().unwrap_or_default();
         json!({
             "unrestricted": *self == Self::Unrestricted,
-            "publish": lists.publish.iter().map(Subject::as_str).collect::<Value>(),
-            "subscribe": lists.subscribe.iter().map(Subject::as_str).collect::<Value>(),
+            "publish": lists.publish.iter().map(NatsSubject::as_str).collect::<Value>(),
+            "subscribe": lists.subscribe.iter().map(NatsSubject::as_str).collect::<Value>(),
             "respond": lists.respond.iter().map(InboxPrefix::as_str).collect::<Value>(),
         })
     }
@@ -200,95 +200,95 @@ fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
 
 /// An external client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct User {
+pub struct ExternalUser {
     /// The user name.
     pub name: UserName,
     /// The public nkey that identifies the user.
-    pub key: PublicKey,
+    pub key: PublicNkey,
     /// The user's permissions.
-    pub permissions: Permissions,
+    pub permissions: UserPermissions,
 }
 
-impl User {
+impl ExternalUser {
     /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix, because
     /// a subscription to `_INBOX.>` would also receive the replies to other clients.
     #[must_use]
     pub fn inbox(&self) -> InboxPrefix {
         match self.permissions {
-            Permissions::Unrestricted => InboxPrefix(DEFAULT_INBOX.to_owned()),
-            Permissions::Limited(_) => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
+            UserPermissions::Unrestricted => InboxPrefix(DEFAULT_INBOX.to_owned()),
+            UserPermissions::Limited(_) => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
         }
     }
 }
 
 /// The settings for all external clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Clients {
+pub struct ExternalClients {
     /// The users, sorted by name.
-    pub users: Vec<User>,
+    pub users: Vec<ExternalUser>,
     /// The allowed source networks, or `None` to allow any source.
     pub from: Option<Vec<String>>,
     /// The names of stored entries that are invalid.
-    pub unreadable: Vec<String>,
+    pub invalid_entries: Vec<String>,
 }
 
-impl Clients {
+impl ExternalClients {
     /// Returns a short digest of the users, including their keys and permissions.
     #[must_use]
     pub fn digest(&self) -> String {
-        Sha256::of(users_json(&self.users).to_string()).prefix(8)
+        Sha256::digest(users_to_json(&self.users).to_string()).hex_prefix(8)
     }
 }
 
-impl Secrets {
+impl ClusterDocument {
     /// Returns the external clients. Any client of the share can write this data, so a malformed entry grants no
     /// access.
     #[must_use]
-    pub fn clients(&self) -> Clients {
-        let part = |key: &str| self.text.get(KEY).and_then(|clients| clients.get(key));
-        let (mut users, mut unreadable) = (Vec::<User>::new(), Vec::new());
-        match part("users") {
-            Some(Value::Object(all)) => {
-                for entry in all {
+    pub fn clients(&self) -> ExternalClients {
+        let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
+        let (mut users, mut invalid_entries) = (Vec::<ExternalUser>::new(), Vec::new());
+        match field("users") {
+            Some(Value::Object(entries)) => {
+                for entry in entries {
                     // A server identifies a user by its key, so a duplicate key is invalid.
-                    match read(entry).filter(|user| users.iter().all(|known| known.key != user.key)) {
+                    match parse_user(entry).filter(|user| users.iter().all(|existing| existing.key != user.key)) {
                         Some(user) => users.push(user),
-                        None => unreadable.push(entry.0.clone()),
+                        None => invalid_entries.push(entry.0.clone()),
                     }
                 }
             }
-            None if self.text.get(KEY).is_none_or(Value::is_object) => {}
-            _ => unreadable.push(KEY.to_owned()),
+            None if self.json.get(CLIENTS_KEY).is_none_or(Value::is_object) => {}
+            _ => invalid_entries.push(CLIENTS_KEY.to_owned()),
         }
         users.sort_by(|one, other| one.name.cmp(&other.name));
-        let text = |value: &Value| value.as_str().map(str::to_owned);
-        let from = part("from").filter(|from| !from.is_null());
+        let to_string = |value: &Value| value.as_str().map(str::to_owned);
+        let from = field("from").filter(|from| !from.is_null());
         if from.is_some_and(|from| !from.is_array()) {
-            unreadable.push("from".to_owned());
+            invalid_entries.push("from".to_owned());
         }
-        let from = from.map(|from| from.as_array().into_iter().flatten().filter_map(text).collect());
-        Clients { users, from, unreadable }
+        let from = from.map(|from| from.as_array().into_iter().flatten().filter_map(to_string).collect());
+        ExternalClients { users, from, invalid_entries }
     }
 
     /// Returns whether an entry is stored under `name`, even one that [`Self::clients`] rejects as invalid.
     #[must_use]
     pub fn has_user_entry(&self, name: &UserName) -> bool {
-        self.text.get(KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
+        self.json.get(CLIENTS_KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
     }
 
     /// Adds the user, replacing any user with the same name. Returns `None` if nothing changes.
     #[must_use]
-    pub fn with_user(&self, user: &User) -> Option<Self> {
-        self.changed(|clients| {
-            let users = object(clients.entry("users").or_insert(Value::Null));
-            users.insert(user.name.to_string(), json(user));
+    pub fn with_user(&self, user: &ExternalUser) -> Option<Self> {
+        self.update_clients(|clients| {
+            let users = ensure_object(clients.entry("users").or_insert(Value::Null));
+            users.insert(user.name.to_string(), user_to_json(user));
         })
     }
 
     /// Removes the user `name`, even if its entry is invalid. Returns `None` if there is no such entry.
     #[must_use]
     pub fn without_user(&self, name: &str) -> Option<Self> {
-        self.changed(|clients| {
+        self.update_clients(|clients| {
             if let Some(users) = clients.get_mut("users").and_then(Value::as_object_mut) {
                 users.shift_remove(name);
             }
@@ -299,24 +299,24 @@ impl Secrets {
     /// changes.
     #[must_use]
     pub fn with_clients_from(&self, networks: Option<&[String]>) -> Option<Self> {
-        self.changed(|clients| match networks {
+        self.update_clients(|clients| match networks {
             Some(networks) => _ = clients.insert("from".to_owned(), networks.into()),
             None => _ = clients.shift_remove("from"),
         })
     }
 
-    fn changed(&self, change: impl FnOnce(&mut Map<String, Value>)) -> Option<Self> {
-        let mut text = self.text.clone();
-        change(object(text.entry(KEY).or_insert(Value::Null)));
-        if text.get(KEY).and_then(Value::as_object).is_some_and(Map::is_empty) {
-            text.shift_remove(KEY);
+    fn update_clients(&self, change: impl FnOnce(&mut Map<String, Value>)) -> Option<Self> {
+        let mut json = self.json.clone();
+        change(ensure_object(json.entry(CLIENTS_KEY).or_insert(Value::Null)));
+        if json.get(CLIENTS_KEY).and_then(Value::as_object).is_some_and(Map::is_empty) {
+            json.shift_remove(CLIENTS_KEY);
         }
-        (text != self.text).then(|| Self::of(text).ok()).flatten()
+        (json != self.json).then(|| Self::from_json(json).ok()).flatten()
     }
 }
 
 /// Returns `value` as an object, replacing any other value with an empty object.
-fn object(value: &mut Value) -> &mut Map<String, Value> {
+fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
     if !value.is_object() {
         *value = Value::Object(Map::new());
     }
@@ -326,19 +326,19 @@ fn object(value: &mut Value) -> &mut Map<String, Value> {
     }
 }
 
-fn json(user: &User) -> Value {
+fn user_to_json(user: &ExternalUser) -> Value {
     let mut entry = user.permissions.to_json();
     entry["nkey"] = user.key.as_str().into();
     entry
 }
 
-fn users_json(users: &[User]) -> Value {
-    users.iter().map(|user| (user.name.to_string(), json(user))).collect::<Map<_, _>>().into()
+fn users_to_json(users: &[ExternalUser]) -> Value {
+    users.iter().map(|user| (user.name.to_string(), user_to_json(user))).collect::<Map<_, _>>().into()
 }
 
-fn read((name, value): (&String, &Value)) -> Option<User> {
-    let permissions = Permissions::from_json(value)?;
-    Some(User { name: name.parse().ok()?, key: value.get("nkey")?.as_str()?.parse().ok()?, permissions })
+fn parse_user((name, value): (&String, &Value)) -> Option<ExternalUser> {
+    let permissions = UserPermissions::from_json(value)?;
+    Some(ExternalUser { name: name.parse().ok()?, key: value.get("nkey")?.as_str()?.parse().ok()?, permissions })
 }
 
 #[cfg(test)]
@@ -347,7 +347,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::registry::Document as _;
+    use crate::registry::SharedDocument as _;
 
     const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
 
@@ -355,60 +355,60 @@ mod tests {
         nkeys::KeyPair::new_user().public_key()
     }
 
-    fn user(name: &str, publish: &[&str]) -> User {
+    fn user(name: &str, publish: &[&str]) -> ExternalUser {
         let publish = publish.iter().map(|subject| subject.parse().unwrap()).collect();
-        let permissions = Permissions::Limited(AllowLists { publish, ..AllowLists::default() });
-        User { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
+        let permissions = UserPermissions::Limited(AllowLists { publish, ..AllowLists::default() });
+        ExternalUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
     }
 
-    fn founded() -> Secrets {
-        Secrets::empty().found(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
+    fn bootstrapped() -> ClusterDocument {
+        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
     }
 
     #[test]
     fn adding_and_removing_users_leaves_the_rest_of_the_record_unchanged() {
-        let before = founded();
-        let shop = User { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
+        let before = bootstrapped();
+        let shop = ExternalUser { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
         let app = user("app", &[]);
-        let with = before.with_user(&shop).unwrap().with_user(&app).unwrap();
-        assert_eq!(with.with_user(&app), None);
-        let read = Secrets::parse(with.render().as_bytes()).unwrap();
-        assert_eq!(read.clients().users, [app.clone(), shop.clone()]);
-        assert_eq!(read.record(), before.record());
-        let other = with.with_user(&user("app", &["a"])).unwrap();
-        assert_ne!(other.clients().digest(), with.clients().digest());
-        let without = with.without_user("app").unwrap();
-        assert_eq!(without.without_user("app"), None);
-        assert_eq!(without.clients().users, [shop]);
+        let updated = before.with_user(&shop).unwrap().with_user(&app).unwrap();
+        assert_eq!(updated.with_user(&app), None);
+        let parsed = ClusterDocument::parse(updated.render().as_bytes()).unwrap();
+        assert_eq!(parsed.clients().users, [app.clone(), shop.clone()]);
+        assert_eq!(parsed.record(), before.record());
+        let other = updated.with_user(&user("app", &["a"])).unwrap();
+        assert_ne!(other.clients().digest(), updated.clients().digest());
+        let removed = updated.without_user("app").unwrap();
+        assert_eq!(removed.without_user("app"), None);
+        assert_eq!(removed.clients().users, [shop]);
     }
 
     #[test]
     fn source_networks_can_be_set_and_cleared() {
         let nets = ["10.0.0.0/8".to_owned()];
-        let with = founded().with_clients_from(Some(&nets)).unwrap();
-        assert_eq!(with.clients().from.as_deref(), Some(&nets[..]));
-        assert_eq!(with.with_clients_from(None), Some(founded_like(&with)));
-        assert_eq!(founded().with_clients_from(None), None);
+        let updated = bootstrapped().with_clients_from(Some(&nets)).unwrap();
+        assert_eq!(updated.clients().from.as_deref(), Some(&nets[..]));
+        assert_eq!(updated.with_clients_from(None), Some(without_clients(&updated)));
+        assert_eq!(bootstrapped().with_clients_from(None), None);
     }
 
     /// Returns the document without its `clients` key.
-    fn founded_like(secrets: &Secrets) -> Secrets {
-        let mut text = secrets.text.clone();
-        text.shift_remove(KEY);
-        Secrets::of(text).unwrap()
+    fn without_clients(document: &ClusterDocument) -> ClusterDocument {
+        let mut json = document.json.clone();
+        json.shift_remove(CLIENTS_KEY);
+        ClusterDocument::from_json(json).unwrap()
     }
 
     #[test]
     fn malformed_entries_grant_no_access() {
         let users = |users: Value| {
             let text = json!({"clients": {"users": users, "from": "everywhere"}}).to_string();
-            Secrets::parse(text.as_bytes()).unwrap().clients()
+            ClusterDocument::parse(text.as_bytes()).unwrap().clients()
         };
-        let good = json!({"nkey": NKEY});
-        assert_eq!(users(json!({"app": good})).users, [user("app", &[])]);
-        assert_eq!(users(json!({"app": good})).from, Some(Vec::new()), "an invalid list allows no source");
-        for wrong in [
-            json!({"a b": good}),
+        let valid = json!({"nkey": NKEY});
+        assert_eq!(users(json!({"app": valid})).users, [user("app", &[])]);
+        assert_eq!(users(json!({"app": valid})).from, Some(Vec::new()), "an invalid list allows no source");
+        for invalid in [
+            json!({"a b": valid}),
             json!({"app": {"nkey": "SU"}}),
             json!({"app": {"nkey": NKEY.replace("UDX", "UDY")}}),
             json!({"app": {"nkey": NKEY, "publish": ["a b"]}}),
@@ -419,29 +419,29 @@ mod tests {
             json!({"app": {"nkey": NKEY, "unrestricted": true, "publish": ["a"]}}),
             json!(["app"]),
         ] {
-            let found = users(wrong.clone());
-            assert!(found.users.is_empty() && found.unreadable.len() == 2, "{wrong}: {found:?}");
+            let clients = users(invalid.clone());
+            assert!(clients.users.is_empty() && clients.invalid_entries.len() == 2, "{invalid}: {clients:?}");
         }
-        let twice = users(json!({"app": good, "copy": good, "shop": {"nkey": key()}}));
-        assert_eq!((twice.users.len(), &*twice.unreadable[0]), (2, "copy"));
+        let duplicated = users(json!({"app": valid, "copy": valid, "shop": {"nkey": key()}}));
+        assert_eq!((duplicated.users.len(), &*duplicated.invalid_entries[0]), (2, "copy"));
     }
 
     #[test]
     fn permissions_survive_a_round_trip_through_json() {
         let responder = AllowLists { respond: vec!["_INBOX".parse().unwrap()], ..AllowLists::default() };
         for permissions in [
-            Permissions::Unrestricted,
-            Permissions::Limited(AllowLists::default()),
-            Permissions::Limited(responder),
+            UserPermissions::Unrestricted,
+            UserPermissions::Limited(AllowLists::default()),
+            UserPermissions::Limited(responder),
         ] {
-            assert_eq!(Permissions::from_json(&permissions.to_json()), Some(permissions));
+            assert_eq!(UserPermissions::from_json(&permissions.to_json()), Some(permissions));
         }
     }
 
     #[test]
     fn entry_with_a_misspelled_list_grants_nothing() {
-        let permissions = Permissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
-        assert_eq!(permissions, Some(Permissions::Limited(AllowLists::default())));
+        let permissions = UserPermissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
+        assert_eq!(permissions, Some(UserPermissions::Limited(AllowLists::default())));
     }
 
     #[test]
@@ -468,7 +468,7 @@ mod tests {
     proptest! {
         #[test]
         fn valid_subject_has_no_whitespace_and_no_leading_or_trailing_dot(text in "\\PC{0,20}") {
-            if let Ok(subject) = text.parse::<Subject>() {
+            if let Ok(subject) = text.parse::<NatsSubject>() {
                 prop_assert_eq!(subject.as_str().split_whitespace().count(), 1);
                 prop_assert!(!subject.as_str().starts_with('.') && !subject.as_str().ends_with('.'));
             }

@@ -10,14 +10,14 @@ use crate::reason::Reason;
 
 /// A position in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct FilePosition {
     /// The line, starting at 1.
     pub line: u64,
     /// The column in characters, starting at 1.
     pub column: u64,
 }
 
-impl Place {
+impl FilePosition {
     /// The position reported for a problem with the file as a whole.
     pub const START: Self = Self { line: 1, column: 1 };
 }
@@ -30,46 +30,46 @@ impl Place {
 #[error("{}{}", .path.display(), .kind)]
 pub struct ConfigError {
     path: PathBuf,
-    kind: Kind,
+    kind: ConfigErrorKind,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Kind {
-    Unreadable { what: String, remedy: &'static str },
-    Invalid(Problem),
+enum ConfigErrorKind {
+    Unreadable { message: String, remedy: &'static str },
+    Invalid(ConfigProblem),
 }
 
 /// A problem at a position in a file, without the file's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// The position of the problem.
-    pub at: Place,
+    pub position: FilePosition,
     /// The full dotted key, such as `share.source`, or empty if no key is responsible.
     pub key: String,
     /// The description, as a lowercase sentence fragment.
-    pub what: String,
+    pub message: String,
     /// The suggested fix, or empty if `message` already includes it.
     pub remedy: String,
 }
 
 impl ConfigError {
     /// Creates the error for a file that cannot be read.
-    pub fn unreadable(path: &Path, what: impl Into<String>, remedy: &'static str) -> Self {
-        let what = what.into();
-        Self { path: path.to_owned(), kind: Kind::Unreadable { what, remedy } }
+    pub fn unreadable(path: &Path, message: impl Into<String>, remedy: &'static str) -> Self {
+        let message = message.into();
+        Self { path: path.to_owned(), kind: ConfigErrorKind::Unreadable { message, remedy } }
     }
 
     /// Creates the error for a file with invalid content.
-    pub fn invalid(path: &Path, problem: Problem) -> Self {
-        Self { path: path.to_owned(), kind: Kind::Invalid(problem) }
+    pub fn invalid(path: &Path, problem: ConfigProblem) -> Self {
+        Self { path: path.to_owned(), kind: ConfigErrorKind::Invalid(problem) }
     }
 
     /// Returns the stable reason code.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self.kind {
-            Kind::Unreadable { .. } => Reason::ConfigUnreadable,
-            Kind::Invalid(_) => Reason::ConfigInvalid,
+            ConfigErrorKind::Unreadable { .. } => Reason::ConfigUnreadable,
+            ConfigErrorKind::Invalid(_) => Reason::ConfigInvalid,
         }
     }
 
@@ -81,10 +81,10 @@ impl ConfigError {
 
     /// Returns the position of the problem, or `None` if the file could not be read.
     #[must_use]
-    pub fn place(&self) -> Option<Place> {
+    pub fn position(&self) -> Option<FilePosition> {
         match &self.kind {
-            Kind::Unreadable { .. } => None,
-            Kind::Invalid(problem) => Some(problem.at),
+            ConfigErrorKind::Unreadable { .. } => None,
+            ConfigErrorKind::Invalid(problem) => Some(problem.position),
         }
     }
 
@@ -92,35 +92,35 @@ impl ConfigError {
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match &self.kind {
-            Kind::Invalid(problem) if !problem.key.is_empty() => Some(&problem.key),
+            ConfigErrorKind::Invalid(problem) if !problem.key.is_empty() => Some(&problem.key),
             _ => None,
         }
     }
 }
 
-impl Problem {
+impl ConfigProblem {
     /// Creates a problem that belongs to no key.
-    pub(crate) fn of_the_file(at: Place, what: impl Into<String>, remedy: impl Into<String>) -> Self {
-        Self { at, key: String::new(), what: what.into(), remedy: remedy.into() }
+    pub(crate) fn without_key(position: FilePosition, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { position, key: String::new(), message: message.into(), remedy: remedy.into() }
     }
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ConfigErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreadable { what, remedy } => write!(f, ": {what}; {remedy}"),
+            Self::Unreadable { message, remedy } => write!(f, ": {message}; {remedy}"),
             Self::Invalid(problem) => problem.fmt(f),
         }
     }
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConfigProblem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, ":{}:{}: ", self.at.line, self.at.column)?;
+        write!(f, ":{}:{}: ", self.position.line, self.position.column)?;
         if !self.key.is_empty() {
             write!(f, "{}: ", self.key)?;
         }
-        f.write_str(&self.what)?;
+        f.write_str(&self.message)?;
         if !self.remedy.is_empty() {
             write!(f, "; {}", self.remedy)?;
         }

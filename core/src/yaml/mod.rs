@@ -1,7 +1,7 @@
 //! Reads YAML configuration files. Every error names the key, line and column, and never shows another line.
 //!
-//! The text is parsed into an unvalidated tree ([`raw`]). A [`Table`] checks its keys, and each program converts the
-//! fields to its own configuration types. Invalid input yields a [`Problem`], which becomes a [`ConfigError`] once the
+//! The text is parsed into an unvalidated tree ([`raw`]). A [`ConfigTable`] checks its keys, and each program converts the
+//! fields to its own configuration types. Invalid input yields a [`ConfigProblem`], which becomes a [`ConfigError`] once the
 //! file's path is added.
 
 mod error;
@@ -14,19 +14,19 @@ use std::path::Path;
 
 use serde::Serialize;
 
-pub use error::{ConfigError, Place, Problem};
-pub use serde_saphyr::SerializeError as WriteError;
-pub use table::{Field, Table, Vocabulary};
+pub use error::{ConfigError, FilePosition, ConfigProblem};
+pub use serde_saphyr::SerializeError as YamlWriteError;
+pub use table::{ConfigField, ConfigTable, KeySchema};
 
 /// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
-const MAX_FILE: u64 = 1 << 20;
+const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// Reads the file at `path`.
 ///
 /// # Errors
 /// Returns [`ConfigError`] if the file cannot be read, is larger than 1 MiB, or is not UTF-8.
 pub fn load(path: &Path) -> Result<String, ConfigError> {
-    load_if(path, |_| Ok(()))
+    load_checked(path, |_| Ok(()))
 }
 
 /// Reads the file at `path` if `check` accepts its metadata. `check` rejects the file by returning a problem and a
@@ -34,20 +34,20 @@ pub fn load(path: &Path) -> Result<String, ConfigError> {
 ///
 /// # Errors
 /// Fails like [`load`], and if `check` rejects the file.
-pub fn load_if(
+pub fn load_checked(
     path: &Path,
-    look: impl FnOnce(&Metadata) -> Result<(), (String, &'static str)>,
+    check: impl FnOnce(&Metadata) -> Result<(), (String, &'static str)>,
 ) -> Result<String, ConfigError> {
-    let file = File::open(path).map_err(|err| unreadable(path, &err))?;
-    let meta = file.metadata().map_err(|err| unreadable(path, &err))?;
-    look(&meta).map_err(|(what, remedy)| ConfigError::unreadable(path, what, remedy))?;
-    let bytes = read(&file).map_err(|err| unreadable(path, &err))?;
-    if bytes.len() as u64 > MAX_FILE {
+    let file = File::open(path).map_err(|err| read_error(path, &err))?;
+    let meta = file.metadata().map_err(|err| read_error(path, &err))?;
+    check(&meta).map_err(|(message, remedy)| ConfigError::unreadable(path, message, remedy))?;
+    let bytes = read_limited(&file).map_err(|err| read_error(path, &err))?;
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(ConfigError::unreadable(path, "is larger than 1 MiB", "check that this is the right configuration file"));
     }
     String::from_utf8(bytes).map_err(|err| {
         let valid = err.utf8_error().valid_up_to();
-        ConfigError::invalid(path, not_utf8(&err.as_bytes()[..valid]))
+        ConfigError::invalid(path, invalid_utf8_problem(&err.as_bytes()[..valid]))
     })
 }
 
@@ -55,19 +55,19 @@ pub fn load_if(
 /// setting stays on one line.
 ///
 /// # Errors
-/// Returns [`WriteError`] if a value cannot be represented in YAML.
-pub fn write(value: &impl Serialize) -> Result<String, WriteError> {
+/// Returns [`YamlWriteError`] if a value cannot be represented in YAML.
+pub fn to_yaml(value: &impl Serialize) -> Result<String, YamlWriteError> {
     let options = serde_saphyr::ser_options! { folded_wrap_chars: usize::MAX, min_fold_chars: usize::MAX };
     serde_saphyr::to_string_with_options(value, options)
 }
 
-fn read(file: &File) -> io::Result<Vec<u8>> {
+fn read_limited(file: &File) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    file.take(MAX_FILE + 1).read_to_end(&mut bytes)?;
+    file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
-fn unreadable(path: &Path, err: &io::Error) -> ConfigError {
+fn read_error(path: &Path, err: &io::Error) -> ConfigError {
     let remedy = match err.kind() {
         io::ErrorKind::PermissionDenied => "run with sudo",
         io::ErrorKind::NotFound => "create it, or pass another file with --config",
@@ -78,11 +78,11 @@ fn unreadable(path: &Path, err: &io::Error) -> ConfigError {
 }
 
 /// Returns the problem at the position just after `valid`, the prefix of the file that is valid UTF-8.
-fn not_utf8(valid: &[u8]) -> Problem {
+fn invalid_utf8_problem(valid: &[u8]) -> ConfigProblem {
     let text = String::from_utf8_lossy(valid);
     let line = text.rsplit('\n').next().unwrap_or_default();
-    let at = Place { line: text.matches('\n').count() as u64 + 1, column: line.chars().count() as u64 + 1 };
-    Problem::of_the_file(at, "invalid UTF-8", "save the file as UTF-8")
+    let position = FilePosition { line: text.matches('\n').count() as u64 + 1, column: line.chars().count() as u64 + 1 };
+    ConfigProblem::without_key(position, "invalid UTF-8", "save the file as UTF-8")
 }
 
 #[cfg(test)]
@@ -92,7 +92,7 @@ mod tests {
     /// The error is constructed directly, because the tests may run as root, which can read every file.
     #[test]
     fn permission_error_suggests_sudo() {
-        let err = unreadable(Path::new("/etc/morpheus/agent.yaml"), &io::ErrorKind::PermissionDenied.into());
+        let err = read_error(Path::new("/etc/morpheus/agent.yaml"), &io::ErrorKind::PermissionDenied.into());
         let text = "/etc/morpheus/agent.yaml: cannot be read: permission denied; run with sudo";
         assert_eq!(err.to_string(), text);
     }

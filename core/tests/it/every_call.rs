@@ -3,17 +3,17 @@
 //! In each case the registry must parse at all times, an update that returned `Ok` must be present, and the next
 //! updater must succeed and clean up all leftovers.
 
-use forest_core::registry::{Clock, Document, Limits, Op, Owner, Registry};
-use forest_core::testing::{VirtualClock, claimed};
+use forest_core::registry::{Clock, SharedDocument, RegistryTimeouts, BackendOp, ProcessIdentity, Registry};
+use forest_core::testing::{VirtualClock, unique_registration};
 use jiff::Timestamp;
 
-use crate::bench::{Bench, elsewhere, gone, grove, later, mark, marked};
-use crate::faulty::{Fault, FaultyDoor, publishes};
+use crate::bench::{RegistryFixture, remote_owner, dead_owner, grove, leftover_expiry, write_marker, has_marker};
+use crate::faulty::{InjectedFault, FaultyBackend, is_publish_op};
 
 /// The state of the directory before the faulty update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Start {
-    Nothing,
+pub(crate) enum InitialState {
+    Empty,
     Registry,
     /// The registry already contains the change.
     Unchanged,
@@ -29,65 +29,65 @@ pub(crate) enum Start {
     Corrupt,
 }
 
-pub(crate) const STARTS: [Start; 8] = [
-    Start::Nothing,
-    Start::Registry,
-    Start::Unchanged,
-    Start::DeadLease,
-    Start::HalfCommitted,
-    Start::HalfReplaced,
-    Start::Intent,
-    Start::Corrupt,
+pub(crate) const INITIAL_STATES: [InitialState; 8] = [
+    InitialState::Empty,
+    InitialState::Registry,
+    InitialState::Unchanged,
+    InitialState::DeadLease,
+    InitialState::HalfCommitted,
+    InitialState::HalfReplaced,
+    InitialState::Intent,
+    InitialState::Corrupt,
 ];
 
 /// The node in the abandoned intent.
-const LEFT: &str = "left-1";
+const INTENT_NODE: &str = "left-1";
 
-fn prepare(bench: &impl Bench, clock: &dyn Clock, limits: &Limits, start: Start) {
-    let door = bench.other();
-    if start != Start::Nothing {
-        mark(&*door, clock, &Owner::current("first"), limits, "first").unwrap();
+fn prepare(fixture: &impl RegistryFixture, clock: &dyn Clock, timeouts: &RegistryTimeouts, start: InitialState) {
+    let backend = fixture.other_backend();
+    if start != InitialState::Empty {
+        write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "first").unwrap();
     }
     match start {
-        Start::Nothing | Start::Registry => {}
-        Start::Unchanged => drop(mark(&*door, clock, &Owner::current("first"), limits, "second").unwrap()),
-        Start::DeadLease => {
-            die_once(bench, clock, limits, Fault::DeadBefore, || {
-                bench.dir().join(".registry.lease").exists()
+        InitialState::Empty | InitialState::Registry => {}
+        InitialState::Unchanged => drop(write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "second").unwrap()),
+        InitialState::DeadLease => {
+            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
+                fixture.dir().join(".registry.lease").exists()
             });
         }
-        Start::HalfReplaced => {
-            die_once(bench, clock, limits, Fault::DeadBetween, || bench.get("registry.json").is_none());
+        InitialState::HalfReplaced => {
+            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBetweenRenames, || fixture.read_file("registry.json").is_none());
         }
-        Start::HalfCommitted => die_once(bench, clock, limits, Fault::DeadBefore, || {
-            bench.get(".registry.last-good.json") != bench.get("registry.json")
+        InitialState::HalfCommitted => crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
+            fixture.read_file(".registry.last-good.json") != fixture.read_file("registry.json")
         }),
-        Start::Intent => {
+        InitialState::Intent => {
             let name = format!(".registry.intent.{:032x}.registry.json", 7);
-            bench.put(&name, claimed(&grove(), LEFT, clock.now()).intent().as_bytes());
+            fixture.write_file(&name, unique_registration(&grove(), INTENT_NODE, clock.now()).to_intent().as_bytes());
         }
-        Start::Corrupt => bench.put("registry.json", b"{\"forests\": {\"gro"),
+        InitialState::Corrupt => fixture.write_file("registry.json", b"{\"forests\": {\"gro"),
     }
 }
 
 /// Runs updaters that each die one call later than the previous one, until `reached` returns true.
-fn die_once(
-    bench: &impl Bench,
+fn crash_updaters_until(
+    fixture: &impl RegistryFixture,
     clock: &dyn Clock,
-    limits: &Limits,
-    fault: Fault,
+    timeouts: &RegistryTimeouts,
+    fault: InjectedFault,
     reached: impl Fn() -> bool,
 ) {
-    let quiet = || {};
-    for at in 0..200 {
-        let faulty = FaultyDoor::new(bench.other(), at, fault, &quiet);
-        if fault == Fault::DeadBetween {
+    let no_op = || {};
+    for fault_at in 0..200 {
+        let faulty = FaultyBackend::new(fixture.other_backend(), fault_at, fault, &no_op);
+        if fault == InjectedFault::CrashBetweenRenames {
             // Clear the previous updater's lease, which would shift the call numbers.
-            mark(&*bench.other(), clock, &gone("between"), limits, &format!("between-{at}")).unwrap();
+            write_marker(&*fixture.other_backend(), clock, &dead_owner("between"), timeouts, &format!("between-{fault_at}")).unwrap();
         }
         // This fault affects only publish calls, so the update may succeed.
-        let died = mark(&faulty, clock, &gone("dead"), limits, &format!("dead-{at}"));
-        assert!(died.is_err() || fault == Fault::DeadBetween, "at call {at}");
+        let result = write_marker(&faulty, clock, &dead_owner("dead"), timeouts, &format!("dead-{fault_at}"));
+        assert!(result.is_err() || fault == InjectedFault::CrashBetweenRenames, "at call {fault_at}");
         if reached() {
             return;
         }
@@ -96,49 +96,49 @@ fn die_once(
 }
 
 /// Runs an update with a fault at call `fault_at`, then verifies recovery. Returns `false` if the update makes fewer calls.
-fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) -> bool {
-    let bench = new();
-    let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-    prepare(&bench, &clock, &limits, start);
-    let what = format!("{start:?}, {fault:?} at call {at}");
+fn run_with_fault<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: InitialState, fault: InjectedFault, fault_at: usize) -> bool {
+    let fixture = new_fixture();
+    let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+    prepare(&fixture, &clock, &timeouts, start);
+    let case = format!("{start:?}, {fault:?} at call {fault_at}");
 
     // In these cases the registry is restored before its copy is replaced, so only one of the two is always valid.
-    let restores = matches!(start, Start::Corrupt | Start::HalfReplaced);
-    let watch = || {
-        let Some(bytes) = bench.get("registry.json").filter(|_| !restores) else {
+    let restores = matches!(start, InitialState::Corrupt | InitialState::HalfReplaced);
+    let after_call = || {
+        let Some(bytes) = fixture.read_file("registry.json").filter(|_| !restores) else {
             return;
         };
-        let registry = Registry::parse(&bytes).unwrap_or_else(|err| panic!("{what}: {err}"));
-        let Some(copy) = bench.get(".registry.last-good.json") else {
-            assert!(fault == Fault::DeadBetween, "{what}: the last good copy is missing");
+        let registry = Registry::parse(&bytes).unwrap_or_else(|err| panic!("{case}: {err}"));
+        let Some(copy) = fixture.read_file(".registry.last-good.json") else {
+            assert!(fault == InjectedFault::CrashBetweenRenames, "{case}: the last good copy is missing");
             return;
         };
         let copy = Registry::parse(&copy).expect("the last good copy parses");
-        assert!(!marked(&registry, "second") || marked(&copy, "second"), "{what}: the copy is out of date");
+        assert!(!has_marker(&registry, "second") || has_marker(&copy, "second"), "{case}: the copy is out of date");
     };
-    let faulty = bench.faulty(at, fault, &watch);
-    let owner = if at.is_multiple_of(2) { gone("faulty") } else { elsewhere("faulty") };
-    let result = mark(faulty.door(), &clock, &owner, &limits, "second");
-    if !faulty.struck() {
-        result.unwrap_or_else(|err| panic!("{what}: {err}"));
+    let faulty = fixture.faulty_backend(fault_at, fault, &after_call);
+    let owner = if fault_at.is_multiple_of(2) { dead_owner("faulty") } else { remote_owner("faulty") };
+    let result = write_marker(faulty.backend(), &clock, &owner, &timeouts, "second");
+    if !faulty.was_triggered() {
+        result.unwrap_or_else(|err| panic!("{case}: {err}"));
         return false;
     }
     let acknowledged = result.is_ok();
-    let op = faulty.op().expect("the fault was injected");
-    assert!(acknowledged || !passes(fault, op), "{what}: a transient {op:?} fault caused {result:?}");
+    let op = faulty.faulted_op().expect("the fault was injected");
+    assert!(acknowledged || !must_survive(fault, op), "{case}: a transient {op:?} fault caused {result:?}");
     if acknowledged {
-        assert!(marked(&bench.registry(), "second"), "{what}: acknowledged update is missing");
+        assert!(has_marker(&fixture.registry(), "second"), "{case}: acknowledged update is missing");
     }
 
     drop(faulty);
-    let door = bench.other();
-    mark(&*door, &clock, &elsewhere("next"), &limits, "third")
-        .unwrap_or_else(|err| panic!("{what}: the next update failed: {err}"));
-    let registry = bench.registry();
-    assert!(marked(&registry, "third"), "{what}");
-    assert!(!acknowledged || marked(&registry, "second"), "{what}: an update was lost");
-    assert!(start == Start::Nothing || marked(&registry, "first"), "{what}: an update was lost");
-    assert!(start != Start::Intent || marked(&registry, LEFT), "{what}: the intent was not applied");
+    let backend = fixture.other_backend();
+    write_marker(&*backend, &clock, &remote_owner("next"), &timeouts, "third")
+        .unwrap_or_else(|err| panic!("{case}: the next update failed: {err}"));
+    let registry = fixture.registry();
+    assert!(has_marker(&registry, "third"), "{case}");
+    assert!(!acknowledged || has_marker(&registry, "second"), "{case}: an update was lost");
+    assert!(start == InitialState::Empty || has_marker(&registry, "first"), "{case}: an update was lost");
+    assert!(start != InitialState::Intent || has_marker(&registry, INTENT_NODE), "{case}: the intent was not applied");
     let documented = [
         ".registry.lease.",
         ".registry.gone.",
@@ -147,39 +147,39 @@ fn run<B: Bench>(new: &impl Fn() -> B, start: Start, fault: Fault, at: usize) ->
         ".registry.intent.",
         "registry.json.corrupt-",
     ];
-    for name in bench.leftovers() {
-        assert!(documented.iter().any(|prefix| name.starts_with(prefix)), "{what}: unexpected leftover {name}");
+    for name in fixture.leftovers() {
+        assert!(documented.iter().any(|prefix| name.starts_with(prefix)), "{case}: unexpected leftover {name}");
     }
 
-    clock.advance(later(&limits));
-    mark(&*door, &clock, &elsewhere("sweeper"), &limits, "fourth")
-        .unwrap_or_else(|err| panic!("{what}: {err}"));
-    assert_eq!(bench.leftovers(), bench.corrupt_copies(), "{what}: leftovers were not cleaned up");
-    assert_eq!(bench.corrupt_copies().len(), usize::from(start == Start::Corrupt), "{what}");
+    clock.advance(leftover_expiry(&timeouts));
+    write_marker(&*backend, &clock, &remote_owner("sweeper"), &timeouts, "fourth")
+        .unwrap_or_else(|err| panic!("{case}: {err}"));
+    assert_eq!(fixture.leftovers(), fixture.quarantined_files(), "{case}: leftovers were not cleaned up");
+    assert_eq!(fixture.quarantined_files().len(), usize::from(start == InitialState::Corrupt), "{case}");
     true
 }
 
 /// Returns whether an update must survive this fault. It must survive a lost response before publishing, and a failed
 /// read.
-fn passes(fault: Fault, op: Op) -> bool {
+fn must_survive(fault: InjectedFault, op: BackendOp) -> bool {
     match fault {
-        Fault::LostBefore | Fault::LostAfter => !publishes(op),
-        Fault::Refused => op == Op::Read,
+        InjectedFault::RequestLost | InjectedFault::ResponseLost => !is_publish_op(op),
+        InjectedFault::Refused => op == BackendOp::Read,
         // A torn read of the last good copy makes it appear corrupt, so the update may fail.
-        Fault::Torn
-        | Fault::DeadBefore
-        | Fault::DeadAfter
-        | Fault::DeadBetween
-        | Fault::Outage(_)
-        | Fault::Spells
-        | Fault::Occupied(_) => false,
+        InjectedFault::TornRead
+        | InjectedFault::CrashBefore
+        | InjectedFault::CrashAfter
+        | InjectedFault::CrashBetweenRenames
+        | InjectedFault::Outage(_)
+        | InjectedFault::IntermittentOutage
+        | InjectedFault::TargetOpen(_) => false,
     }
 }
 
 /// Runs every fault at every call, from the state `start`.
-pub(crate) fn every_call<B: Bench>(new: &impl Fn() -> B, start: Start) {
-    for fault in Fault::ALL {
-        let calls = (0..).take_while(|at| run(new, start, fault, *at)).count();
+pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: InitialState) {
+    for fault in InjectedFault::ALL {
+        let calls = (0..).take_while(|fault_at| run_with_fault(new_fixture, start, fault, *fault_at)).count();
         assert!((10..200).contains(&calls), "{start:?}, {fault:?}: {calls} calls");
     }
 }

@@ -1,28 +1,28 @@
 //! Fault injection tests of the update algorithm on a file system.
 
-use forest_core::registry::{Clock, Door, Limits, Outcome, Owner, Restored};
+use forest_core::registry::{Clock, Backend, RegistryTimeouts, UpdateOutcome, ProcessIdentity, RestoreDetails};
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 
-use crate::bench::{Bench, Plain, elsewhere, mark, marked};
-use crate::every_call::{STARTS, every_call};
-use crate::faulty::{Fault, Faulty as _, FaultyDoor};
+use crate::bench::{RegistryFixture, TempDirFixture, remote_owner, write_marker, has_marker};
+use crate::every_call::{INITIAL_STATES, inject_faults_at_every_call};
+use crate::faulty::{InjectedFault, FaultInjector as _, FaultyBackend};
 
 /// An abandoned lease is recognized as stale after a minute, however often the share is unresponsive.
 #[test]
 fn stale_lease_is_broken_despite_intermittent_outages() {
-    for spell in [30, 60, 120] {
-        let (bench, quiet) = (Plain::new(), || {});
-        let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-        let door = bench.door();
-        mark(&*door, &clock, &Owner::current("first"), &limits, "first").unwrap();
-        door.mkdir(".registry.lease").unwrap();
-        door.write_new(&format!(".registry.lease/{}", "0".repeat(32)), b"").unwrap();
-        let faulty = FaultyDoor::new(bench.door(), spell, Fault::Spells, &quiet);
-        mark(&faulty, &clock, &elsewhere("me"), &limits, "second")
-            .unwrap_or_else(|err| panic!("{spell}: {err}"));
-        assert!(faulty.op().is_some() && marked(&bench.registry(), "second"));
-        assert!(clock.boottime() >= limits.stale);
+    for outage_len in [30, 60, 120] {
+        let (fixture, no_op) = (TempDirFixture::new(), || {});
+        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let backend = fixture.backend();
+        write_marker(&*backend, &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
+        backend.mkdir(".registry.lease").unwrap();
+        backend.write_new(&format!(".registry.lease/{}", "0".repeat(32)), b"").unwrap();
+        let faulty = FaultyBackend::new(fixture.backend(), outage_len, InjectedFault::IntermittentOutage, &no_op);
+        write_marker(&faulty, &clock, &remote_owner("me"), &timeouts, "second")
+            .unwrap_or_else(|err| panic!("{outage_len}: {err}"));
+        assert!(faulty.faulted_op().is_some() && has_marker(&fixture.registry(), "second"));
+        assert!(clock.boottime() >= timeouts.stale_after);
     }
 }
 
@@ -30,20 +30,20 @@ fn stale_lease_is_broken_despite_intermittent_outages() {
 /// update fails and earlier updates are preserved.
 #[test]
 fn open_file_is_replaced_once_it_is_closed() {
-    for (refusals, done) in [(1, true), (5, true), (10_000, false)] {
-        let (bench, quiet) = (Plain::new(), || {});
-        let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-        mark(&*bench.door(), &clock, &Owner::current("first"), &limits, "first").unwrap();
-        let faulty = FaultyDoor::new(bench.door(), usize::MAX, Fault::Occupied(refusals), &quiet);
-        let begun = clock.boottime();
-        let result = mark(&faulty, &clock, &Owner::current("me"), &limits, "second");
-        assert_eq!(result.is_ok(), done, "{refusals}");
-        assert!(clock.boottime() - begun < 2 * limits.hold, "{refusals}");
-        if done {
-            assert!(marked(&bench.registry(), "first") && marked(&bench.registry(), "second"));
+    for (refusals, should_succeed) in [(1, true), (5, true), (10_000, false)] {
+        let (fixture, no_op) = (TempDirFixture::new(), || {});
+        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
+        let faulty = FaultyBackend::new(fixture.backend(), usize::MAX, InjectedFault::TargetOpen(refusals), &no_op);
+        let started_at = clock.boottime();
+        let result = write_marker(&faulty, &clock, &ProcessIdentity::current("me"), &timeouts, "second");
+        assert_eq!(result.is_ok(), should_succeed, "{refusals}");
+        assert!(clock.boottime() - started_at < 2 * timeouts.lease_hold, "{refusals}");
+        if should_succeed {
+            assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "second"));
         } else {
-            mark(&*bench.door(), &clock, &Owner::current("third"), &limits, "third").unwrap();
-            assert!(marked(&bench.registry(), "first") && marked(&bench.registry(), "third"));
+            write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("third"), &timeouts, "third").unwrap();
+            assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "third"));
         }
     }
 }
@@ -52,27 +52,27 @@ fn open_file_is_replaced_once_it_is_closed() {
 /// retry nor the next update of the process that left it.
 #[test]
 fn process_does_not_wait_for_its_own_abandoned_lease() {
-    let struck = (0..).take_while(|at| {
-        let (bench, quiet) = (Plain::new(), || {});
-        let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-        let door = bench.door();
-        let faulty = FaultyDoor::new(bench.door(), *at, Fault::Outage(20), &quiet);
-        for (name, door) in [("first", &faulty as &dyn Door), ("second", &*door)] {
-            mark(door, &clock, &elsewhere("me"), &limits, name).unwrap_or_else(|err| panic!("{at}: {err}"));
-            assert!(marked(&bench.registry(), name), "{at}");
+    let injected = (0..).take_while(|fault_at| {
+        let (fixture, no_op) = (TempDirFixture::new(), || {});
+        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let backend = fixture.backend();
+        let faulty = FaultyBackend::new(fixture.backend(), *fault_at, InjectedFault::Outage(20), &no_op);
+        for (name, backend) in [("first", &faulty as &dyn Backend), ("second", &*backend)] {
+            write_marker(backend, &clock, &remote_owner("me"), &timeouts, name).unwrap_or_else(|err| panic!("{fault_at}: {err}"));
+            assert!(has_marker(&fixture.registry(), name), "{fault_at}");
         }
-        assert!(clock.boottime() < limits.stale / 2, "at call {at}: {:?}", clock.boottime());
-        faulty.struck()
+        assert!(clock.boottime() < timeouts.stale_after / 2, "at call {fault_at}: {:?}", clock.boottime());
+        faulty.was_triggered()
     });
-    assert!((10..100).contains(&struck.count()));
+    assert!((10..100).contains(&injected.count()));
 }
 
 #[test]
 fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
     std::thread::scope(|scope| {
-        for start in STARTS {
-            scope.spawn(move || every_call(&Plain::new, start));
-            scope.spawn(move || every_call(&Plain::as_on_cifs, start));
+        for start in INITIAL_STATES {
+            scope.spawn(move || inject_faults_at_every_call(&TempDirFixture::new, start));
+            scope.spawn(move || inject_faults_at_every_call(&TempDirFixture::simulating_cifs, start));
         }
     });
 }
@@ -81,20 +81,20 @@ fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
 /// registry without waiting. The dead holder's change is included.
 #[test]
 fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
-    let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-    let (bench, quiet) = (Plain::as_on_cifs(), || {});
-    mark(&*bench.door(), &clock, &Owner::current("first"), &limits, "first").unwrap();
-    for at in 0..200 {
-        mark(&*bench.door(), &clock, &Owner::current("between"), &limits, &format!("between-{at}")).unwrap();
-        let faulty = FaultyDoor::new(bench.door(), at, Fault::DeadBetween, &quiet);
-        let _ = mark(&faulty, &clock, &elsewhere("dead"), &limits, &format!("dead-{at}"));
-        if bench.get("registry.json").is_none() {
-            let begun = clock.boottime();
-            let outcome = mark(&*bench.door(), &clock, &elsewhere("next"), &limits, "next").unwrap();
-            assert!(matches!(outcome, Outcome::Committed { restored: Some(Restored { quarantined: None }) }));
-            assert!(clock.boottime() - begun < limits.stale / 2, "{:?}", clock.boottime() - begun);
-            for name in ["first", &format!("dead-{at}"), "next"] {
-                assert!(marked(&bench.registry(), name), "{name}");
+    let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+    let (fixture, no_op) = (TempDirFixture::simulating_cifs(), || {});
+    write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
+    for fault_at in 0..200 {
+        write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("between"), &timeouts, &format!("between-{fault_at}")).unwrap();
+        let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::CrashBetweenRenames, &no_op);
+        let _ = write_marker(&faulty, &clock, &remote_owner("dead"), &timeouts, &format!("dead-{fault_at}"));
+        if fixture.read_file("registry.json").is_none() {
+            let started_at = clock.boottime();
+            let outcome = write_marker(&*fixture.backend(), &clock, &remote_owner("next"), &timeouts, "next").unwrap();
+            assert!(matches!(outcome, UpdateOutcome::Committed { restored: Some(RestoreDetails { quarantined: None }) }));
+            assert!(clock.boottime() - started_at < timeouts.stale_after / 2, "{:?}", clock.boottime() - started_at);
+            for name in ["first", &format!("dead-{fault_at}"), "next"] {
+                assert!(has_marker(&fixture.registry(), name), "{name}");
             }
             return;
         }
@@ -105,13 +105,13 @@ fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
 /// A commit that took effect is a success, even if its response was lost.
 #[test]
 fn update_succeeds_when_the_response_to_a_completed_call_is_lost() {
-    let outcomes = (0..).map_while(|at| {
-        let bench = Plain::new();
-        let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-        let quiet = || {};
-        let faulty = FaultyDoor::new(bench.door(), at, Fault::LostAfter, &quiet);
-        let result = mark(&faulty as &dyn Door, &clock, &Owner::current("me"), &limits, "a");
-        faulty.struck().then_some(result.is_ok())
+    let outcomes = (0..).map_while(|fault_at| {
+        let fixture = TempDirFixture::new();
+        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let no_op = || {};
+        let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::ResponseLost, &no_op);
+        let result = write_marker(&faulty as &dyn Backend, &clock, &ProcessIdentity::current("me"), &timeouts, "a");
+        faulty.was_triggered().then_some(result.is_ok())
     });
     let succeeded = outcomes.filter(|ok| *ok).count();
     // These are the lease rename, both publish calls, and all calls of the release and cleanup.

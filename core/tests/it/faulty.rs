@@ -4,128 +4,128 @@ use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use forest_core::registry::{Door, DoorError, FsDoor, Kind, Op, Publish, Tag};
+use forest_core::registry::{Backend, BackendError, FsBackend, BackendErrorKind, BackendOp, PublishRequest, VersionTag};
 use jiff::Timestamp;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub(crate) enum InjectedFault {
     /// The call fails and has no effect.
     Refused,
     /// The request is lost, so the call has no effect.
-    LostBefore,
+    RequestLost,
     /// The response is lost after the call has taken effect.
-    LostAfter,
+    ResponseLost,
     /// The process dies before the call takes effect. This call and all later ones fail.
-    DeadBefore,
+    CrashBefore,
     /// The process dies after the call takes effect.
-    DeadAfter,
+    CrashAfter,
     /// The process dies between the two renames that replace a file on CIFS. Only publish calls are affected.
-    DeadBetween,
+    CrashBetweenRenames,
     /// A read returns half of the content. Other calls are not affected.
-    Torn,
+    TornRead,
     /// This many consecutive calls are lost without effect, starting at the chosen one. Publish and sync calls are not
     /// affected.
     Outage(usize),
     /// This many consecutive publish calls are refused, and their target is deleted. A CIFS client does this if a
     /// process on the same machine has the target open.
-    Occupied(usize),
+    TargetOpen(usize),
     /// Runs of lost calls alternate with equally long runs of successful calls. Publish and sync calls are not
     /// affected.
-    Spells,
+    IntermittentOutage,
 }
 
-impl Fault {
-    pub(crate) const ALL: [Fault; 7] = [
-        Fault::Refused,
-        Fault::LostBefore,
-        Fault::LostAfter,
-        Fault::DeadBefore,
-        Fault::DeadAfter,
-        Fault::DeadBetween,
-        Fault::Torn,
+impl InjectedFault {
+    pub(crate) const ALL: [InjectedFault; 7] = [
+        InjectedFault::Refused,
+        InjectedFault::RequestLost,
+        InjectedFault::ResponseLost,
+        InjectedFault::CrashBefore,
+        InjectedFault::CrashAfter,
+        InjectedFault::CrashBetweenRenames,
+        InjectedFault::TornRead,
     ];
 }
 
 /// A backend with an injected fault.
-pub(crate) trait Faulty {
-    fn door(&self) -> &dyn Door;
+pub(crate) trait FaultInjector {
+    fn backend(&self) -> &dyn Backend;
     /// Returns the operation at which the fault was first injected.
-    fn op(&self) -> Option<Op>;
+    fn faulted_op(&self) -> Option<BackendOp>;
     /// Returns whether the chosen call was reached.
-    fn struck(&self) -> bool;
+    fn was_triggered(&self) -> bool;
 }
 
-pub(crate) struct FaultyDoor<'a> {
-    inner: Box<dyn Door + 'a>,
-    at: usize,
-    fault: Fault,
+pub(crate) struct FaultyBackend<'a> {
+    inner: Box<dyn Backend + 'a>,
+    fault_at: usize,
+    fault: InjectedFault,
     calls: AtomicUsize,
     refusals: AtomicUsize,
     dead: AtomicBool,
-    op: OnceLock<Op>,
+    faulted_op: OnceLock<BackendOp>,
     /// Called after each backend call, whatever its result.
-    watch: &'a (dyn Fn() + Sync),
+    after_call: &'a (dyn Fn() + Sync),
 }
 
-impl<'a> FaultyDoor<'a> {
+impl<'a> FaultyBackend<'a> {
     pub(crate) fn new(
-        inner: Box<dyn Door + 'a>,
-        at: usize,
-        fault: Fault,
-        watch: &'a (dyn Fn() + Sync),
+        inner: Box<dyn Backend + 'a>,
+        fault_at: usize,
+        fault: InjectedFault,
+        after_call: &'a (dyn Fn() + Sync),
     ) -> Self {
-        let (calls, dead, op) = (AtomicUsize::new(0), AtomicBool::new(false), OnceLock::new());
-        Self { inner, at, fault, calls, refusals: AtomicUsize::new(0), dead, op, watch }
+        let (calls, dead, faulted_op) = (AtomicUsize::new(0), AtomicBool::new(false), OnceLock::new());
+        Self { inner, fault_at, fault, calls, refusals: AtomicUsize::new(0), dead, faulted_op, after_call }
     }
 
     fn call<T>(
         &self,
-        op: Op,
+        op: BackendOp,
         path: &str,
-        run: impl FnOnce() -> Result<T, DoorError>,
-    ) -> Result<T, DoorError> {
+        run: impl FnOnce() -> Result<T, BackendError>,
+    ) -> Result<T, BackendError> {
         let err = |kind| {
             let source = io::Error::other("injected").into();
-            Err(DoorError { op, path: path.to_owned(), kind, source })
+            Err(BackendError { op, path: path.to_owned(), kind, source })
         };
         if self.dead.load(Ordering::SeqCst) {
-            return err(Kind::Other);
+            return err(BackendErrorKind::Other);
         }
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
-        let strikes = match self.fault {
-            Fault::Spells => (call / self.at).is_multiple_of(2) && !publishes(op),
-            Fault::Outage(calls) => (self.at..self.at + calls).contains(&call) && !publishes(op),
-            _ => call == self.at,
+        let is_triggered = match self.fault {
+            InjectedFault::IntermittentOutage => (call / self.fault_at).is_multiple_of(2) && !is_publish_op(op),
+            InjectedFault::Outage(calls) => (self.fault_at..self.fault_at + calls).contains(&call) && !is_publish_op(op),
+            _ => call == self.fault_at,
         };
-        if strikes {
-            let _ = self.op.set(op);
+        if is_triggered {
+            let _ = self.faulted_op.set(op);
         }
-        let dies = match self.fault {
-            Fault::DeadBefore | Fault::DeadAfter => strikes,
-            Fault::DeadBetween => strikes && op == Op::Publish,
+        let crashes = match self.fault {
+            InjectedFault::CrashBefore | InjectedFault::CrashAfter => is_triggered,
+            InjectedFault::CrashBetweenRenames => is_triggered && op == BackendOp::Publish,
             _ => false,
         };
-        self.dead.store(dies, Ordering::SeqCst);
+        self.dead.store(crashes, Ordering::SeqCst);
         let result = match self.fault {
-            Fault::Refused | Fault::DeadBefore if strikes => err(Kind::Other),
-            Fault::LostBefore | Fault::Outage(_) | Fault::Spells if strikes => err(Kind::Ambiguous),
-            Fault::LostAfter if strikes => run().and_then(|_| err(Kind::Ambiguous)),
-            Fault::DeadAfter | Fault::DeadBetween if dies => run().and_then(|_| err(Kind::Other)),
+            InjectedFault::Refused | InjectedFault::CrashBefore if is_triggered => err(BackendErrorKind::Other),
+            InjectedFault::RequestLost | InjectedFault::Outage(_) | InjectedFault::IntermittentOutage if is_triggered => err(BackendErrorKind::Ambiguous),
+            InjectedFault::ResponseLost if is_triggered => run().and_then(|_| err(BackendErrorKind::Ambiguous)),
+            InjectedFault::CrashAfter | InjectedFault::CrashBetweenRenames if crashes => run().and_then(|_| err(BackendErrorKind::Other)),
             _ => run(),
         };
-        (self.watch)();
+        (self.after_call)();
         result
     }
 }
 
-impl FaultyDoor<'_> {
-    fn read_by(
+impl FaultyBackend<'_> {
+    fn read_with(
         &self,
         path: &str,
-        read: impl FnOnce() -> Result<(Vec<u8>, Tag), DoorError>,
-    ) -> Result<(Vec<u8>, Tag), DoorError> {
-        let torn = self.fault == Fault::Torn && self.calls.load(Ordering::SeqCst) == self.at;
-        let (mut bytes, tag) = self.call(Op::Read, path, read)?;
+        read: impl FnOnce() -> Result<(Vec<u8>, VersionTag), BackendError>,
+    ) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        let torn = self.fault == InjectedFault::TornRead && self.calls.load(Ordering::SeqCst) == self.fault_at;
+        let (mut bytes, tag) = self.call(BackendOp::Read, path, read)?;
         if torn {
             bytes.truncate(bytes.len() / 2);
         }
@@ -133,107 +133,107 @@ impl FaultyDoor<'_> {
     }
 }
 
-impl Faulty for FaultyDoor<'_> {
-    fn door(&self) -> &dyn Door {
+impl FaultInjector for FaultyBackend<'_> {
+    fn backend(&self) -> &dyn Backend {
         self
     }
 
-    fn op(&self) -> Option<Op> {
-        self.op.get().copied()
+    fn faulted_op(&self) -> Option<BackendOp> {
+        self.faulted_op.get().copied()
     }
 
-    fn struck(&self) -> bool {
-        self.calls.load(Ordering::SeqCst) > self.at
+    fn was_triggered(&self) -> bool {
+        self.calls.load(Ordering::SeqCst) > self.fault_at
     }
 }
 
-pub(crate) fn publishes(op: Op) -> bool {
-    matches!(op, Op::Publish | Op::Sync)
+pub(crate) fn is_publish_op(op: BackendOp) -> bool {
+    matches!(op, BackendOp::Publish | BackendOp::Sync)
 }
 
-impl Door for FaultyDoor<'_> {
-    fn shown(&self, path: &str) -> String {
-        self.inner.shown(path)
+impl Backend for FaultyBackend<'_> {
+    fn display_path(&self, path: &str) -> String {
+        self.inner.display_path(path)
     }
 
-    fn prove(&self) -> Result<(), DoorError> {
+    fn verify_exclusion(&self) -> Result<(), BackendError> {
         // This does not count as a call, like `remove_dir_atomically` below.
-        self.inner.prove()
+        self.inner.verify_exclusion()
     }
 
-    fn read(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
-        self.read_by(path, || self.inner.read(path))
+    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        self.read_with(path, || self.inner.read(path))
     }
 
-    fn read_anew(&self, path: &str) -> Result<(Vec<u8>, Tag), DoorError> {
-        self.read_by(path, || self.inner.read_anew(path))
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        self.read_with(path, || self.inner.read_latest(path))
     }
 
-    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
-        self.call(Op::WriteNew, path, || self.inner.write_new(path, bytes))
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        self.call(BackendOp::WriteNew, path, || self.inner.write_new(path, bytes))
     }
 
-    fn mkdir(&self, path: &str) -> Result<(), DoorError> {
-        self.call(Op::Mkdir, path, || self.inner.mkdir(path))
+    fn mkdir(&self, path: &str) -> Result<(), BackendError> {
+        self.call(BackendOp::Mkdir, path, || self.inner.mkdir(path))
     }
 
-    fn move_new(&self, from: &str, to: &str) -> Result<(), DoorError> {
-        self.call(Op::MoveNew, from, || self.inner.move_new(from, to))
+    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError> {
+        self.call(BackendOp::MoveNew, from, || self.inner.move_new(from, to))
     }
 
-    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), DoorError> {
-        self.call(Op::MoveNew, from, || self.inner.move_dir(from, to, name))
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), BackendError> {
+        self.call(BackendOp::MoveNew, from, || self.inner.move_dir(from, to, name))
     }
 
-    fn rmdir(&self, path: &str) -> Result<(), DoorError> {
-        self.call(Op::Rmdir, path, || self.inner.rmdir(path))
+    fn rmdir(&self, path: &str) -> Result<(), BackendError> {
+        self.call(BackendOp::Rmdir, path, || self.inner.rmdir(path))
     }
 
-    fn remove_whole(&self, dir: &str, name: &str) -> Option<Result<(), DoorError>> {
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), BackendError>> {
         if self.dead.load(Ordering::SeqCst) {
             return None;
         }
         // This does not count as a call. A backend implements it with several requests, which its own suite tests with
         // faults.
-        let removed = self.inner.remove_whole(dir, name);
-        (self.watch)();
+        let removed = self.inner.remove_dir_atomically(dir, name);
+        (self.after_call)();
         removed
     }
 
-    fn remove(&self, path: &str) -> Result<(), DoorError> {
-        self.call(Op::Remove, path, || self.inner.remove(path))
+    fn remove(&self, path: &str) -> Result<(), BackendError> {
+        self.call(BackendOp::Remove, path, || self.inner.remove(path))
     }
 
-    fn list(&self, path: &str) -> Result<Vec<String>, DoorError> {
-        self.call(Op::List, path, || self.inner.list(path))
+    fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
+        self.call(BackendOp::List, path, || self.inner.list(path))
     }
 
-    fn modified(&self, path: &str) -> Result<Timestamp, DoorError> {
-        self.call(Op::Modified, path, || self.inner.modified(path))
+    fn modified(&self, path: &str) -> Result<Timestamp, BackendError> {
+        self.call(BackendOp::Modified, path, || self.inner.modified(path))
     }
 
-    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), DoorError> {
-        self.call(Op::Stage, path, || self.inner.stage(path, bytes))
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        self.call(BackendOp::Stage, path, || self.inner.stage(path, bytes))
     }
 
-    fn publish(&self, publish: &Publish<'_>) -> Result<(), DoorError> {
-        if let Fault::Occupied(times) = self.fault
+    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError> {
+        if let InjectedFault::TargetOpen(times) = self.fault
             && self.refusals.fetch_add(1, Ordering::SeqCst) < times
         {
-            let _ = self.inner.remove(publish.target);
-            let (path, source) = (publish.target.to_owned(), io::Error::other("injected").into());
-            return Err(DoorError { op: Op::Publish, path, kind: Kind::Denied, source });
+            let _ = self.inner.remove(request.target);
+            let (path, source) = (request.target.to_owned(), io::Error::other("injected").into());
+            return Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Denied, source });
         }
-        self.call(Op::Publish, publish.target, || {
-            if self.fault == Fault::DeadBetween && self.dead.load(Ordering::SeqCst) {
-                let aside = FsDoor::aside(publish.staged, publish.target);
-                return self.inner.move_new(publish.target, &aside);
+        self.call(BackendOp::Publish, request.target, || {
+            if self.fault == InjectedFault::CrashBetweenRenames && self.dead.load(Ordering::SeqCst) {
+                let replaced_name = FsBackend::replaced_file_name(request.staged, request.target);
+                return self.inner.move_new(request.target, &replaced_name);
             }
-            self.inner.publish(publish)
+            self.inner.publish(request)
         })
     }
 
-    fn sync(&self, path: &str) -> Result<(), DoorError> {
-        self.call(Op::Sync, path, || self.inner.sync(path))
+    fn sync(&self, path: &str) -> Result<(), BackendError> {
+        self.call(BackendOp::Sync, path, || self.inner.sync(path))
     }
 }

@@ -6,67 +6,67 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{Clock, Document, Door, DoorError, Limits, Publish, Registry, Tag};
+use forest_core::registry::{Clock, SharedDocument, Backend, BackendError, RegistryTimeouts, PublishRequest, Registry, VersionTag};
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::bench::{Bench, Plain, elsewhere, mark, marked};
+use crate::bench::{RegistryFixture, TempDirFixture, remote_owner, write_marker, has_marker};
 
 const UPDATERS: usize = 3;
-const UPDATES: usize = 3;
+const UPDATES_PER_UPDATER: usize = 3;
 
 /// A scheduler that lets one updater at a time make one call.
 #[derive(Default)]
-struct Gate {
-    state: Mutex<State>,
+struct CallScheduler {
+    state: Mutex<SchedulerState>,
     changed: Condvar,
 }
 
 #[derive(Default)]
-struct State {
+struct SchedulerState {
     waiting: [bool; UPDATERS],
     done: [bool; UPDATERS],
     allowed: Option<usize>,
 }
 
-impl Gate {
-    fn state(&self) -> MutexGuard<'_, State> {
+impl CallScheduler {
+    fn state(&self) -> MutexGuard<'_, SchedulerState> {
         self.state.lock().unwrap()
     }
 
     /// Blocks until `updater` is scheduled.
-    fn pass(&self, me: usize) {
+    fn wait_until_scheduled(&self, updater: usize) {
         let mut state = self.state();
-        state.waiting[me] = true;
+        state.waiting[updater] = true;
         self.changed.notify_all();
-        let mut state = self.changed.wait_while(state, |state| state.allowed != Some(me)).unwrap();
+        let mut state = self.changed.wait_while(state, |state| state.allowed != Some(updater)).unwrap();
         state.allowed = None;
-        state.waiting[me] = false;
+        state.waiting[updater] = false;
     }
 
     /// Schedules updaters in an order drawn from `rng` until all have finished. Occasionally pauses one and advances
     /// the clock by the stale timeout while the others continue.
-    fn drive(&self, rng: &mut StdRng, clock: &VirtualClock, stale: Duration) {
-        let mut asleep = [0_u32; UPDATERS];
+    fn run(&self, rng: &mut StdRng, clock: &VirtualClock, stale: Duration) {
+        let mut paused_steps = [0_u32; UPDATERS];
         loop {
-            let moving = |state: &State| {
-                state.allowed.is_some() || (0..UPDATERS).any(|one| !state.done[one] && !state.waiting[one])
+            let is_any_running = |state: &SchedulerState| {
+                state.allowed.is_some() || (0..UPDATERS).any(|index| !state.done[index] && !state.waiting[index])
             };
-            let mut state = self.changed.wait_while(self.state(), |state| moving(state)).unwrap();
-            let ready: Vec<usize> = (0..UPDATERS).filter(|one| state.waiting[*one]).collect();
+            let mut state = self.changed.wait_while(self.state(), |state| is_any_running(state)).unwrap();
+            let ready: Vec<usize> = (0..UPDATERS).filter(|index| state.waiting[*index]).collect();
             if ready.is_empty() {
                 return;
             }
-            asleep = asleep.map(|steps| steps.saturating_sub(1));
-            let awake: Vec<usize> = ready.iter().copied().filter(|one| asleep[*one] == 0).collect();
-            let from = if awake.is_empty() { &ready } else { &awake };
-            let next = from[rng.random_range(0..from.len())];
+            paused_steps = paused_steps.map(|steps| steps.saturating_sub(1));
+            let runnable: Vec<usize> = ready.iter().copied().filter(|index| paused_steps[*index] == 0).collect();
+            let candidates = if runnable.is_empty() { &ready } else { &runnable };
+            let next = candidates[rng.random_range(0..candidates.len())];
             if rng.random_ratio(1, 30) {
                 // Pause the updater before its call, so that the call arrives too late.
-                asleep[next] = rng.random_range(10..300);
+                paused_steps[next] = rng.random_range(10..300);
                 clock.advance(stale);
                 continue;
             }
@@ -78,9 +78,9 @@ impl Gate {
 }
 
 /// Marks an updater as finished when its thread exits, even by a panic.
-struct Leaves<'a>(&'a Gate, usize);
+struct FinishGuard<'a>(&'a CallScheduler, usize);
 
-impl Drop for Leaves<'_> {
+impl Drop for FinishGuard<'_> {
     fn drop(&mut self) {
         self.0.state().done[self.1] = true;
         self.0.changed.notify_all();
@@ -88,16 +88,16 @@ impl Drop for Leaves<'_> {
 }
 
 /// One updater's backend and clock. Each call first waits to be scheduled.
-struct Gated<'a> {
-    inner: &'a dyn Door,
+struct ScheduledUpdater<'a> {
+    inner: &'a dyn Backend,
     clock: &'a VirtualClock,
-    gate: &'a Gate,
-    me: usize,
+    scheduler: &'a CallScheduler,
+    updater: usize,
     /// If set, publishing writes the target directly, even after the lease is lost.
-    unfenced: Option<&'a Plain>,
+    unfenced: Option<&'a TempDirFixture>,
 }
 
-impl Clock for Gated<'_> {
+impl Clock for ScheduledUpdater<'_> {
     fn boottime(&self) -> Duration {
         self.clock.boottime()
     }
@@ -106,31 +106,31 @@ impl Clock for Gated<'_> {
         self.clock.now()
     }
 
-    fn sleep(&self, span: Duration) {
-        self.gate.pass(self.me);
-        self.clock.sleep(span);
+    fn sleep(&self, duration: Duration) {
+        self.scheduler.wait_until_scheduled(self.updater);
+        self.clock.sleep(duration);
     }
 }
 
 macro_rules! gated {
     ($($name:ident($($arg:ident: $kind:ty),*) -> $out:ty;)*) => {
-        $(fn $name(&self, $($arg: $kind),*) -> Result<$out, DoorError> {
-            self.gate.pass(self.me);
+        $(fn $name(&self, $($arg: $kind),*) -> Result<$out, BackendError> {
+            self.gate.wait_until_scheduled(self.me);
             self.inner.$name($($arg),*)
         })*
     };
 }
 
-impl Door for Gated<'_> {
-    fn shown(&self, path: &str) -> String {
-        self.inner.shown(path)
+impl Backend for ScheduledUpdater<'_> {
+    fn display_path(&self, path: &str) -> String {
+        self.inner.display_path(path)
     }
 
     gated! {
-        read(path: &str) -> (Vec<u8>, Tag);
+        read(path: &str) -> (Vec<u8>, VersionTag);
         write_new(path: &str, bytes: &[u8]) -> ();
         mkdir(path: &str) -> ();
-        move_new(from: &str, to: &str) -> ();
+        move_new(candidates: &str, to: &str) -> ();
         rmdir(path: &str) -> ();
         remove(path: &str) -> ();
         list(path: &str) -> Vec<String>;
@@ -139,50 +139,50 @@ impl Door for Gated<'_> {
         sync(path: &str) -> ();
     }
 
-    fn publish(&self, publish: &Publish<'_>) -> Result<(), DoorError> {
-        self.gate.pass(self.me);
+    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError> {
+        self.scheduler.wait_until_scheduled(self.updater);
         match self.unfenced {
-            Some(bench) => {
-                fs::write(bench.dir().join(publish.target), publish.bytes).unwrap();
+            Some(fixture) => {
+                fs::write(fixture.dir().join(request.target), request.bytes).unwrap();
                 Ok(())
             }
-            None => self.inner.publish(publish),
+            None => self.inner.publish(request),
         }
     }
 }
 
 /// Runs all updates in the order given by `seed`, and returns the names of acknowledged updates that are missing.
-fn lost(seed: u64, fenced: bool) -> Vec<String> {
-    let bench = Plain::new();
-    let (clock, gate) = (VirtualClock::new(Timestamp::now()), Gate::default());
-    let limits = Limits {
+fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
+    let fixture = TempDirFixture::new();
+    let (clock, scheduler) = (VirtualClock::new(Timestamp::now()), CallScheduler::default());
+    let timeouts = RegistryTimeouts {
         // All updaters share one clock, so the waiters' delays must not use up the holder's hold time.
         retry_min: Duration::from_millis(1),
         retry_max: Duration::from_millis(5),
-        give_up: Duration::from_secs(1_000_000),
-        stranded: Duration::from_secs(10_000_000),
-        ..Limits::default()
+        overall: Duration::from_secs(1_000_000),
+        leftover_ttl: Duration::from_secs(10_000_000),
+        ..RegistryTimeouts::default()
     };
-    let inner = bench.door();
+    let inner = fixture.backend();
     thread::scope(|scope| {
-        for me in 0..UPDATERS {
-            let (bench, inner, clock, gate, limits) = (&bench, &*inner, &clock, &gate, &limits);
+        for updater in 0..UPDATERS {
+            let (fixture, inner, clock, scheduler, timeouts) = (&fixture, &*inner, &clock, &scheduler, &timeouts);
             scope.spawn(move || {
-                let _leaves = Leaves(gate, me);
-                let gated = Gated { inner, clock, gate, me, unfenced: (!fenced).then_some(bench) };
-                for update in 0..UPDATES {
-                    let owner = elsewhere(&format!("updater-{me}"));
-                    mark(&gated, &gated, &owner, limits, &format!("u{me}-{update}")).unwrap();
+                let _guard = FinishGuard(scheduler, updater);
+                let scheduled = ScheduledUpdater { inner, clock, scheduler, updater, unfenced: (!fenced).then_some(fixture) };
+                for update in 0..UPDATES_PER_UPDATER {
+                    let owner = remote_owner(&format!("updater-{updater}"));
+                    write_marker(&scheduled, &scheduled, &owner, timeouts, &format!("u{updater}-{update}")).unwrap();
                 }
             });
         }
-        gate.drive(&mut StdRng::seed_from_u64(seed), &clock, limits.stale);
+        scheduler.run(&mut StdRng::seed_from_u64(seed), &clock, timeouts.stale_after);
     });
     // The last good copy must also contain every acknowledged update.
-    let texts = ["registry.json", ".registry.last-good.json"].map(|name| bench.get(name).unwrap());
+    let texts = ["registry.json", ".registry.last-good.json"].map(|name| fixture.read_file(name).unwrap());
     let registries = texts.map(|text| Registry::parse(&text).unwrap());
-    let all = (0..UPDATERS).flat_map(|me| (0..UPDATES).map(move |update| format!("u{me}-{update}")));
-    all.filter(|name| !registries.iter().all(|registry| marked(registry, name))).collect()
+    let markers = (0..UPDATERS).flat_map(|updater| (0..UPDATES_PER_UPDATER).map(move |update| format!("u{updater}-{update}")));
+    markers.filter(|name| !registries.iter().all(|registry| has_marker(registry, name))).collect()
 }
 
 proptest! {
@@ -190,12 +190,12 @@ proptest! {
 
     #[test]
     fn no_interleaving_loses_an_update(seed in any::<u64>()) {
-        prop_assert_eq!(lost(seed, true), Vec::<String>::new());
+        prop_assert_eq!(lost_updates(seed, true), Vec::<String>::new());
     }
 }
 
 /// Validates the test above by showing that it detects lost updates when fencing is disabled.
 #[test]
 fn some_interleaving_loses_an_update_without_fencing() {
-    assert!((0..200).any(|seed| !lost(seed, false).is_empty()));
+    assert!((0..200).any(|seed| !lost_updates(seed, false).is_empty()));
 }

@@ -10,47 +10,47 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{Clock as _, FsDoor, Limits, Owner, Queue, SystemClock};
+use forest_core::registry::{Clock as _, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, SystemClock};
 
-use crate::bench::{Bench, Plain, mark, marked};
+use crate::bench::{RegistryFixture, TempDirFixture, write_marker, has_marker};
 
-const DIR: &str = "FOREST_TEST_KILLED_DIR";
+const UPDATER_DIR_VAR: &str = "FOREST_TEST_KILLED_DIR";
 const UPDATERS: usize = 4;
-const KILLS: usize = 25;
+const KILLS_PER_UPDATER: usize = 25;
 
 #[test]
 fn acknowledged_updates_survive_sigkill() {
-    if let Some(dir) = env::var_os(DIR) {
-        updater(Path::new(&dir));
+    if let Some(dir) = env::var_os(UPDATER_DIR_VAR) {
+        run_updater(Path::new(&dir));
     }
-    let bench = Plain::on_disk();
+    let fixture = TempDirFixture::on_disk();
     let acknowledged = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..UPDATERS {
             scope.spawn(|| {
-                for _ in 0..KILLS {
-                    acknowledged.lock().unwrap().extend(one_life(&bench.dir()));
+                for _ in 0..KILLS_PER_UPDATER {
+                    acknowledged.lock().unwrap().extend(run_and_kill_updater(&fixture.dir()));
                 }
             });
         }
     });
     // Any remaining lease belongs to a dead local process, so it is broken without waiting for the stale timeout.
-    let (door, me, begun) = (bench.door(), Owner::current("last"), SystemClock.boottime());
-    mark(&*door, &SystemClock, &me, &Limits::default(), "last").unwrap();
-    assert!(SystemClock.boottime() - begun < Limits::default().stale, "the lease was stuck");
+    let (backend, owner, start) = (fixture.backend(), ProcessIdentity::current("last"), SystemClock.boottime());
+    write_marker(&*backend, &SystemClock, &owner, &RegistryTimeouts::default(), "last").unwrap();
+    assert!(SystemClock.boottime() - start < RegistryTimeouts::default().stale_after, "the lease was stuck");
 
-    let (registry, acknowledged) = (bench.registry(), acknowledged.into_inner().unwrap());
-    assert!(acknowledged.len() > KILLS, "{} updates were acknowledged", acknowledged.len());
-    let lost: Vec<_> = acknowledged.iter().filter(|name| !marked(&registry, name)).collect();
+    let (registry, acknowledged) = (fixture.registry(), acknowledged.into_inner().unwrap());
+    assert!(acknowledged.len() > KILLS_PER_UPDATER, "{} updates were acknowledged", acknowledged.len());
+    let lost: Vec<_> = acknowledged.iter().filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "lost updates: {lost:?}");
-    assert!(!bench.dir().join(".registry.lease").exists());
+    assert!(!fixture.dir().join(".registry.lease").exists());
 }
 
 /// Starts an updater, kills it after a few updates, and returns the updates that it acknowledged.
-fn one_life(dir: &Path) -> Vec<String> {
+fn run_and_kill_updater(dir: &Path) -> Vec<String> {
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "killed::acknowledged_updates_survive_sigkill", "--nocapture"])
-        .env(DIR, dir)
+        .env(UPDATER_DIR_VAR, dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
@@ -62,24 +62,24 @@ fn one_life(dir: &Path) -> Vec<String> {
     let mut names: Vec<String> = acks.by_ref().take(rand::random_range(0..5)).collect();
     // Kill the updater at a random point in its next update.
     SystemClock.sleep(Duration::from_micros(rand::random_range(0..20_000)));
-    end(&mut child);
+    kill_updater(&mut child);
     names.extend(acks);
     names
 }
 
-fn end(child: &mut Child) {
+fn kill_updater(child: &mut Child) {
     child.kill().unwrap();
     // An updater that exited on its own proves nothing.
     assert_eq!(child.wait().unwrap().signal(), Some(9), "the updater exited before it was killed");
 }
 
 /// Runs updates until the process is killed.
-fn updater(dir: &Path) -> ! {
-    let door = FsDoor::open(dir, Some(Arc::new(Queue::new(dir.join("queue.lock"))))).unwrap();
-    let (owner, mut output) = (Owner::current("updater"), std::io::stdout());
+fn run_updater(dir: &Path) -> ! {
+    let backend = FsBackend::open(dir, Some(Arc::new(UpdateQueue::new(dir.join("queue.lock"))))).unwrap();
+    let (owner, mut output) = (ProcessIdentity::current("updater"), std::io::stdout());
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
-        mark(&door, &SystemClock, &owner, &Limits::default(), &name).unwrap();
+        write_marker(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &name).unwrap();
         // The write fails, and ends this process, once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }

@@ -3,13 +3,13 @@
 use std::convert::Infallible;
 
 use forest_core::registry::{
-    Claim, Clock as _, Files, Limits, Outcome, Owner, Ports, Probes, Registry, UpdateOptions, bury, claim,
+    Registration, Clock as _, DocumentPaths, RegistryTimeouts, UpdateOutcome, ProcessIdentity, NodePorts, ProbeResults, Registry, UpdateOptions, add_tombstone, claim,
     diff, read, update,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 
-use crate::bench::{Bench, Plain, creating, grove};
+use crate::bench::{RegistryFixture, TempDirFixture, create_options, grove};
 
 const BEFORE: &str = r#"{
   "zeta": {
@@ -46,33 +46,33 @@ const BEFORE: &str = r#"{
 
 #[test]
 fn hundred_updates_change_only_the_keys_they_own() {
-    let bench = Plain::new();
-    bench.put("registry.json", BEFORE.as_bytes());
-    let (clock, limits, owner) =
-        (VirtualClock::new(Timestamp::now()), Limits::default(), Owner::current("me"));
-    let door = bench.door();
+    let fixture = TempDirFixture::new();
+    fixture.write_file("registry.json", BEFORE.as_bytes());
+    let (clock, timeouts, owner) =
+        (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default(), ProcessIdentity::current("me"));
+    let backend = fixture.backend();
     for port in 0..100 {
-        let mut mine = Claim {
+        let mut registration = Registration {
             forest: grove(),
             node: "n1".parse().unwrap(),
             address: "fd00::1".parse().unwrap(),
-            sends_from: Vec::new(),
+            source_addresses: Vec::new(),
             instance: "me".to_owned(),
-            ports: Ports::default(),
+            ports: NodePorts::default(),
             engine_version: None,
-            engine_accepted: None,
+            accepted_downgrade: None,
             now: "2026-11-22T20:16:55Z".parse().unwrap(),
-            probes: Probes::default(),
+            probes: ProbeResults::default(),
         };
-        mine.ports.health += port;
-        update(&*door, &clock, &owner, &limits, &creating(), |registry| {
-            claim(registry, &mine).map(|change| change.registry)
+        registration.ports.health += port;
+        update(&*backend, &clock, &owner, &timeouts, &create_options(), |registry| {
+            register(registry, &registration).map(|change| change.registry)
         })
         .unwrap();
     }
-    let after = read::<Registry>(&*door, &clock, &limits, &Files::default()).unwrap();
+    let after = read::<Registry>(&*backend, &clock, &timeouts, &DocumentPaths::default()).unwrap();
     let after = String::from_utf8(after.bytes).unwrap();
-    let due = r#"--- registry.json
+    let expected = r#"--- registry.json
 +++ registry.json
 @@ -4,7 +4,7 @@
      "a": 12345678901234567890123
@@ -107,35 +107,35 @@ fn hundred_updates_change_only_the_keys_they_own() {
 +  "revision": "4e7579ee.100"
  }
 "#;
-    assert_eq!(diff::unified("registry.json", BEFORE, &after), due);
+    assert_eq!(diff::unified("registry.json", BEFORE, &after), expected);
 }
 
 #[test]
 fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
-    let bench = Plain::new();
-    let (clock, limits, owner) =
-        (VirtualClock::new(Timestamp::now()), Limits::default(), Owner::current("me"));
-    let door = bench.door();
+    let fixture = TempDirFixture::new();
+    let (clock, timeouts, owner) =
+        (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default(), ProcessIdentity::current("me"));
+    let backend = fixture.backend();
     let options =
-        UpdateOptions { files: Files::of("secrets/grove.json"), create_missing: true, intent: None };
+        UpdateOptions { files: DocumentPaths::new("secrets/grove.json"), create_missing: true, intent: None };
     let set = || {
-        update(&*door, &clock, &owner, &limits, &options, |secrets: &Registry| {
-            Ok::<_, Infallible>(bury(secrets, &grove(), &"n1".parse().unwrap(), clock.now()))
+        update(&*backend, &clock, &owner, &timeouts, &options, |secrets: &Registry| {
+            Ok::<_, Infallible>(add_tombstone(secrets, &grove(), &"n1".parse().unwrap(), clock.now()))
         })
     };
     let err = set().unwrap_err();
     assert!(err.to_string().contains("secrets/"), "{err}");
-    assert_eq!(bench.leftovers(), [""; 0]);
+    assert_eq!(fixture.leftovers(), [""; 0]);
 
-    door.mkdir("secrets").unwrap();
-    assert_eq!(set().unwrap(), Outcome::Committed { restored: None });
-    assert_eq!(set().unwrap(), Outcome::Unchanged);
-    assert_eq!(bench.get("secrets/grove.json"), bench.get("secrets/.grove.last-good.json"));
-    bench.put("secrets/grove.json", b"");
+    backend.mkdir("secrets").unwrap();
+    assert_eq!(set().unwrap(), UpdateOutcome::Committed { restored: None });
+    assert_eq!(set().unwrap(), UpdateOutcome::Unchanged);
+    assert_eq!(fixture.read_file("secrets/grove.json"), fixture.read_file("secrets/.grove.last-good.json"));
+    fixture.write_file("secrets/grove.json", b"");
     let copy = match set().unwrap() {
-        Outcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
-        Outcome::Unchanged => panic!("the document must be restored"),
+        UpdateOutcome::Committed { restored } => restored.unwrap().quarantined.unwrap(),
+        UpdateOutcome::Unchanged => panic!("the document must be restored"),
     };
     assert!(copy.starts_with("secrets/grove.json.corrupt-20"), "{copy}");
-    assert_eq!(bench.leftovers(), ["secrets"]);
+    assert_eq!(fixture.leftovers(), ["secrets"]);
 }

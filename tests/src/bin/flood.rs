@@ -22,9 +22,9 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 
 /// Timeout for one connection attempt.
-const CONNECT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay before reconnecting after a connection fails or is closed.
-const AGAIN: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -39,18 +39,18 @@ fn main() -> ExitCode {
 }
 
 fn run(args: &[&str]) -> anyhow::Result<()> {
-    let [to, from, kind, count] = args else { bail!("usage: flood ADDRESS FROM half|idle COUNT") };
-    let (to, from, count): (SocketAddr, IpAddr, usize) = (to.parse()?, from.parse()?, count.parse()?);
+    let [target, source, kind, count] = args else { bail!("usage: flood ADDRESS FROM half|idle COUNT") };
+    let (target, source, count): (SocketAddr, IpAddr, usize) = (target.parse()?, source.parse()?, count.parse()?);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let (came, mut coming) = mpsc::channel(count);
+    let (attempted_tx, mut attempted_rx) = mpsc::channel(count);
     for n in 0..count {
         // Alternate between a header within the server's size limit and one above it.
-        let head = if *kind == "half" { [12 << 10, 48 << 10][n % 2] } else { 0 };
-        runtime.spawn(press(to, from, head, came.clone()));
+        let header_size = if *kind == "half" { [12 << 10, 48 << 10][n % 2] } else { 0 };
+        runtime.spawn(reconnect_loop(target, source, header_size, attempted_tx.clone()));
     }
     runtime.block_on(async {
         for _ in 0..count {
-            coming.recv().await;
+            attempted_rx.recv().await;
         }
     });
     println!("open");
@@ -59,34 +59,34 @@ fn run(args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn press(to: SocketAddr, from: IpAddr, head: usize, came: mpsc::Sender<()>) {
-    let mut came = Some(came);
+async fn reconnect_loop(target: SocketAddr, source: IpAddr, header_size: usize, attempted_tx: mpsc::Sender<()>) {
+    let mut attempted_tx = Some(attempted_tx);
     loop {
-        let stream = timeout(CONNECT, connect(to, from)).await;
-        if let Some(came) = came.take() {
+        let stream = timeout(CONNECT_TIMEOUT, connect(target, source)).await;
+        if let Some(attempted_tx) = attempted_tx.take() {
             // The send fails only if the receiver has stopped counting, which is harmless.
-            let _ = came.send(()).await;
+            let _ = attempted_tx.send(()).await;
         }
         if let Ok(Ok(stream)) = stream {
             // It does not matter how the server closes the connection.
-            let _ = stay(stream, head).await;
+            let _ = stall(stream, header_size).await;
         }
-        sleep(AGAIN).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
-async fn connect(to: SocketAddr, from: IpAddr) -> std::io::Result<TcpStream> {
-    let socket = if to.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind(SocketAddr::new(from, 0))?;
-    socket.connect(to).await
+async fn connect(target: SocketAddr, source: IpAddr) -> std::io::Result<TcpStream> {
+    let socket = if target.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    socket.bind(SocketAddr::new(source, 0))?;
+    socket.connect(target).await
 }
 
 /// Sends an incomplete request, or nothing if `header_size` is 0. Returns when the server responds or closes the
 /// connection.
-async fn stay(mut stream: TcpStream, head: usize) -> std::io::Result<()> {
-    if head > 0 {
+async fn stall(mut stream: TcpStream, header_size: usize) -> std::io::Result<()> {
+    if header_size > 0 {
         stream.write_all(b"GET /health HTTP/1.1\r\nX: ").await?;
-        stream.write_all(&vec![b'x'; head]).await?;
+        stream.write_all(&vec![b'x'; header_size]).await?;
     }
     stream.read(&mut [0]).await.map(drop)
 }

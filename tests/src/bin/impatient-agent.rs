@@ -4,12 +4,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
-use forest_agent::Environment;
-use forest_core::registry::Limits;
+use forest_agent::ProcessEnv;
+use forest_core::registry::RegistryTimeouts;
 
 fn main() -> ExitCode {
     let stale = std::env::var("STALE_MS").ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
-    let (stale, limits) = (stale.expect("STALE_MS must be set to a number of milliseconds"), Limits::default());
-    let limits = Limits { stale, give_up: limits.give_up.min(stale * 10), ..limits };
-    forest_agent::main(&Environment { limits, ..Environment::of_process() })
+    let (stale_after, limits) = (stale.expect("STALE_MS must be set to a number of milliseconds"), RegistryTimeouts::default());
+    let registry_timeouts = RegistryTimeouts { stale_after, overall: limits.overall.min(stale_after * 10), ..limits };
+    forest_agent::main(&ProcessEnv { registry_timeouts, ..ProcessEnv::from_process() })
 }

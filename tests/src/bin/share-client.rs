@@ -17,29 +17,29 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use forest_agent::testing::settings::Settings;
-use forest_agent::testing::steps::queue_of;
+use forest_agent::testing::settings::AgentSettings;
+use forest_agent::testing::steps::queue_lock_path;
 use forest_core::registry::{
-    Clock as _, FsDoor, Limits, Owner, Queue, Registry, SystemClock, UpdateOptions, bury, update,
+    Clock as _, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, UpdateOptions, add_tombstone, update,
 };
-use forest_tests::crowd::enter;
-use forest_tests::readers::{Readings, read_once};
+use forest_tests::crowd::register_concurrently;
+use forest_tests::readers::{ReadStats, read_once};
 
 /// Delay between retries of a failed update, and between reads.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let done = match args[..] {
+    let result = match args[..] {
         ["update", config, label, count] => run_updates(config, label, count),
         ["read", config] => run_reads(config),
-        ["register", config, label, count, way] => run_entries(config, label, count, way == "together"),
+        ["register", config, label, count, mode] => run_registrations(config, label, count, mode == "together"),
         _ => Err(anyhow::anyhow!(
             "usage: share-client update CONFIG LABEL COUNT | read CONFIG | register CONFIG LABEL COUNT MODE"
         )),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(err) => {
             eprintln!("share-client: {err:#}");
@@ -48,42 +48,42 @@ fn main() -> ExitCode {
     }
 }
 
-fn settings(config: &str) -> anyhow::Result<Settings> {
-    Settings::load(Path::new(config)).with_context(|| format!("failed to load {config}"))
+fn load_config(config: &str) -> anyhow::Result<AgentSettings> {
+    AgentSettings::load(Path::new(config)).with_context(|| format!("failed to load {config}"))
 }
 
 /// Writes `count` tombstones. Each update is retried until it is acknowledged, as the agent would on its next pass.
 fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
-    let settings = settings(config)?;
+    let settings = load_config(config)?;
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;
-    let queue = Arc::new(Queue::new(queue_of(&settings)));
-    let owner = Owner::current(label);
+    let queue = Arc::new(UpdateQueue::new(queue_lock_path(&settings)));
+    let owner = ProcessIdentity::current(label);
     let mut failures = 0;
     for number in 0..count.parse::<u32>()? {
         let node = format!("{label}-{number}").parse()?;
         loop {
             let change = |registry: &Registry| {
-                Ok::<_, Infallible>(bury(registry, &settings.forest, &node, SystemClock.now()))
+                Ok::<_, Infallible>(add_tombstone(registry, &settings.forest, &node, SystemClock.now()))
             };
             // Reopen the directory on every attempt, because the agent may have remounted the share.
-            let door = FsDoor::open(dir, Some(Arc::clone(&queue)));
-            let done = door.map_err(anyhow::Error::from).and_then(|door| {
+            let backend = FsBackend::open(dir, Some(Arc::clone(&queue)));
+            let result = backend.map_err(anyhow::Error::from).and_then(|backend| {
                 Ok(update(
-                    &door,
+                    &backend,
                     &SystemClock,
                     &owner,
-                    &Limits::default(),
+                    &RegistryTimeouts::default(),
                     &UpdateOptions::default(),
                     change,
                 )?)
             });
-            match done {
+            match result {
                 Ok(_) => break,
                 Err(err) if failures > 500 => bail!("{err:#}"),
                 Err(err) => {
                     failures += 1;
                     eprintln!("{node}: {err:#}");
-                    SystemClock.sleep(PAUSE);
+                    SystemClock.sleep(POLL_INTERVAL);
                 }
             }
         }
@@ -92,31 +92,31 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn run_entries(config: &str, label: &str, count: &str, together: bool) -> anyhow::Result<()> {
-    let settings = settings(config)?;
+fn run_registrations(config: &str, label: &str, count: &str, group_commit: bool) -> anyhow::Result<()> {
+    let settings = load_config(config)?;
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;
-    let took =
-        enter(|| FsDoor::open(dir, None).expect("failed to open the share"), label, count.parse()?, together);
-    println!("{}", took.as_millis());
+    let elapsed =
+        register_concurrently(|| FsBackend::open(dir, None).expect("failed to open the share"), label, count.parse()?, group_commit);
+    println!("{}", elapsed.as_millis());
     Ok(())
 }
 
 fn run_reads(config: &str) -> anyhow::Result<()> {
-    let settings = settings(config)?;
+    let settings = load_config(config)?;
     let stop = Arc::new(AtomicBool::new(false));
-    let stopping = Arc::clone(&stop);
+    let stop_flag = Arc::clone(&stop);
     std::thread::spawn(move || {
         let _ = std::io::stdin().read_to_end(&mut Vec::new());
-        stopping.store(true, Ordering::Relaxed);
+        stop_flag.store(true, Ordering::Relaxed);
     });
-    let queue = Arc::new(Queue::new(queue_of(&settings)));
-    let mut seen = Readings::default();
+    let queue = Arc::new(UpdateQueue::new(queue_lock_path(&settings)));
+    let mut stats = ReadStats::default();
     while !stop.load(Ordering::Relaxed) {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
-        let open = || FsDoor::open(dir, Some(Arc::clone(&queue)));
-        seen.note(read_once(open));
-        SystemClock.sleep(PAUSE);
+        let open = || FsBackend::open(dir, Some(Arc::clone(&queue)));
+        stats.record(read_once(open));
+        SystemClock.sleep(POLL_INTERVAL);
     }
-    println!("{}", serde_json::to_string(&seen)?);
+    println!("{}", serde_json::to_string(&stats)?);
     Ok(())
 }

@@ -9,32 +9,32 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::lab::Lab;
+use crate::lab::TestNetwork;
 
 /// Builds a node's health report from its name and address.
-pub type Report = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
+pub type HealthReportFn = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
 
 /// The canned responses of a node.
 #[derive(Clone)]
-pub struct Canned {
+pub struct CannedResponses {
     /// Builds the body of `/health`.
-    pub health: Report,
+    pub build_health: HealthReportFn,
     /// The engine's CPU usage, in percent.
     pub cpu: f64,
 }
 
-impl Canned {
+impl CannedResponses {
     /// Returns the responses of a healthy node.
     #[must_use]
-    pub fn well() -> Self {
-        Self { health: Arc::new(|node, ip| health(node, ip, "ready", &[])), cpu: 1.0 }
+    pub fn healthy() -> Self {
+        Self { build_health: Arc::new(|node, ip| health_report(node, ip, "ready", &[])), cpu: 1.0 }
     }
 
     /// Returns the responses of a node that is at `step`. `failing_checks` lists the checks that do not pass, as (key,
     /// status, reason, output).
     #[must_use]
-    pub fn at(step: &'static str, ill: &'static [[&'static str; 4]]) -> Self {
-        Self { health: Arc::new(move |node, ip| health(node, ip, step, ill)), cpu: 1.0 }
+    pub fn at_step(step: &'static str, failing_checks: &'static [[&'static str; 4]]) -> Self {
+        Self { build_health: Arc::new(move |node, ip| health_report(node, ip, step, failing_checks)), cpu: 1.0 }
     }
 
     /// Sets the engine's CPU usage, in percent.
@@ -47,7 +47,7 @@ impl Canned {
 /// Builds a health report for `node`. The forest id is derived from the node's name, and `failing_checks` lists the
 /// checks that do not pass.
 #[must_use]
-pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value {
+pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&str; 4]]) -> Value {
     let time = "2026-11-22T20:16:55Z";
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
@@ -70,7 +70,7 @@ pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value 
     ];
     for (key, unit) in keys {
         let mut check = json!({"status": "pass", "time": time, "observedValue": 1, "observedUnit": unit, "output": "ok"});
-        if let Some([_, status, reason, output]) = ill.iter().find(|check| check[0] == key) {
+        if let Some([_, status, reason, output]) = failing_checks.iter().find(|check| check[0] == key) {
             (check["status"], check["reason"], check["output"]) =
                 ((*status).into(), (*reason).into(), (*output).into());
             if report["status"] != "fail" {
@@ -83,45 +83,45 @@ pub fn health(node: &str, ip: Ipv6Addr, step: &str, ill: &[[&str; 4]]) -> Value 
 }
 
 /// The health and monitoring listeners of one host. They serve until this value is dropped.
-pub(super) struct Answering {
-    ends: Arc<AtomicBool>,
+pub(super) struct FakeAgent {
+    stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
 
-impl Answering {
-    pub(super) fn start(lab: &Lab, host: usize, ip: Ipv6Addr, node: &str, canned: &Canned) -> Self {
-        let report = (canned.health)(node, ip).to_string();
-        let varz = json!({"host": "127.0.0.1", "port": 4222, "cpu": canned.cpu, "mem": 12_000_000, "connections": 3});
-        let ends = Arc::new(AtomicBool::new(false));
+impl FakeAgent {
+    pub(super) fn start(network: &TestNetwork, host: usize, ip: Ipv6Addr, node: &str, responses: &CannedResponses) -> Self {
+        let report = (responses.build_health)(node, ip).to_string();
+        let varz = json!({"host": "127.0.0.1", "port": 4222, "cpu": responses.cpu, "mem": 12_000_000, "connections": 3});
+        let stop = Arc::new(AtomicBool::new(false));
         let threads = [(8223, report), (8222, varz.to_string())]
             .into_iter()
             .map(|(port, body)| {
-                let (listener, ends) = (lab.listen(host, (ip, port)), Arc::clone(&ends));
-                std::thread::spawn(move || answer(&listener, &body, &ends))
+                let (listener, stop) = (network.listen(host, (ip, port)), Arc::clone(&stop));
+                std::thread::spawn(move || accept_loop(&listener, &body, &stop))
             })
             .collect();
-        Self { ends, threads }
+        Self { stop, threads }
     }
 }
 
-impl Drop for Answering {
+impl Drop for FakeAgent {
     fn drop(&mut self) {
-        self.ends.store(true, Ordering::SeqCst);
+        self.stop.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
             let _ = thread.join();
         }
     }
 }
 
-fn answer(listener: &TcpListener, body: &str, ends: &AtomicBool) {
+fn accept_loop(listener: &TcpListener, body: &str, stop: &AtomicBool) {
     listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
-    while !ends.load(Ordering::SeqCst) {
+    while !stop.load(Ordering::SeqCst) {
         match listener.accept() {
             Ok((stream, _)) => {
                 // A write error only means that the client disconnected.
                 let _ = reply(stream, body);
             }
-            Err(_) => crate::wait::pause(),
+            Err(_) => crate::wait::sleep_poll_interval(),
         }
     }
 }

@@ -16,17 +16,17 @@ use serde::Deserialize;
 use tempfile::TempDir;
 
 /// The entries of the host's `/etc` that are copied to a new machine.
-const ETC: [&str; 6] = ["passwd", "group", "nsswitch.conf", "hosts", "ssl", "ld.so.cache"];
+const COPIED_ETC_ENTRIES: [&str; 6] = ["passwd", "group", "nsswitch.conf", "hosts", "ssl", "ld.so.cache"];
 
 /// The parts of a cloud-config that are used.
 #[derive(Deserialize)]
 struct CloudConfig {
-    write_files: Vec<WrittenFile>,
+    write_files: Vec<WriteFilesEntry>,
     runcmd: Vec<Vec<String>>,
 }
 
 #[derive(Deserialize)]
-struct WrittenFile {
+struct WriteFilesEntry {
     path: String,
     permissions: String,
     content: String,
@@ -34,53 +34,53 @@ struct WrittenFile {
 
 /// A running simulated machine.
 #[derive(Debug)]
-pub struct Machine {
+pub struct SimulatedMachine {
     /// The name of the machine's cloud server.
     pub name: String,
     dir: TempDir,
-    first: Child,
+    init_process: Child,
 }
 
-impl Machine {
+impl SimulatedMachine {
     /// Boots the machine in the named network namespace.
     ///
     /// # Panics
     /// Panics if `user_data` is not a cloud-config, or if the machine cannot be set up.
     #[must_use]
-    pub fn boot(host: &str, name: &str, user_data: &str, share: &Path, certificate: &Path) -> Self {
+    pub fn boot(namespace: &str, name: &str, user_data: &str, share: &Path, certificate: &Path) -> Self {
         let config: CloudConfig = serde_saphyr::from_str(user_data).expect("the user data is not a valid cloud-config");
-        let mut machine = Self::furnished(name);
+        let mut machine = Self::create(name);
         for file in &config.write_files {
-            machine.write(file);
+            machine.write_file(file);
         }
         let share = format!("mount --bind {} /mnt/forest\n", share.display());
-        let script = machine.mounts() + &share + &commands(&config.runcmd);
+        let script = machine.bind_mount_script() + &share + &render_runcmd(&config.runcmd);
         // A real machine already trusts the CA of the Storage Box's certificate.
         let variables = [("CURL_CA_BUNDLE", certificate.as_os_str())];
-        machine.start(host, &["--mount"], &script, &variables);
+        machine.start(namespace, &["--mount"], &script, &variables);
         machine
     }
 
     /// Runs `script` as the machine's first process in the named network namespace. `unshare_flags` select
     /// further namespaces.
-    pub(crate) fn start(&mut self, host: &str, kinds: &[&str], script: &str, variables: &[(&str, &OsStr)]) {
+    pub(crate) fn start(&mut self, namespace: &str, unshare_flags: &[&str], script: &str, variables: &[(&str, &OsStr)]) {
         fs::write(self.path("boot.sh"), script).expect("failed to write boot.sh");
         let console = fs::File::create(self.path("console.log")).expect("failed to create console.log");
         let mut command = Command::new("ip");
-        command.args(["netns", "exec", host, "unshare", "--propagation", "private"]).args(kinds);
+        command.args(["netns", "exec", namespace, "unshare", "--propagation", "private"]).args(unshare_flags);
         // The fake NimsForest has no embedded server. It finds the nats-server that was downloaded for the witness
         // through `PATH`.
         command.args(["/bin/sh", "-e"]).arg(self.path("boot.sh")).env_clear();
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin:/opt/nimsforest/bin");
         command.envs(variables.iter().copied()).process_group(0).stdin(Stdio::null());
         command.stdout(console.try_clone().expect("failed to clone a file descriptor")).stderr(console);
-        self.first = command.spawn().expect("failed to boot the simulated machine");
+        self.init_process = command.spawn().expect("failed to boot the simulated machine");
     }
 
     /// Returns the pid of the first process, whose namespaces all of the machine's processes share.
     #[must_use]
     pub fn pid(&self) -> u32 {
-        self.first.id()
+        self.init_process.id()
     }
 
     /// Returns the host path of `name` in the machine's disk directory.
@@ -90,46 +90,46 @@ impl Machine {
 
     /// Returns the host directory that contains everything written to the machine's disk.
     #[must_use]
-    pub fn disk(&self) -> &Path {
+    pub fn disk_dir(&self) -> &Path {
         self.dir.path()
     }
 
     /// Kills the machine's first process.
     pub(crate) fn kill(&mut self) {
-        let _ = self.first.kill();
-        let _ = self.first.wait();
+        let _ = self.init_process.kill();
+        let _ = self.init_process.wait();
     }
 
     /// Returns the console output: the boot log and the agent's log.
     #[must_use]
-    pub fn console(&self) -> String {
+    pub fn console_log(&self) -> String {
         fs::read_to_string(self.path("console.log")).unwrap_or_default()
     }
 
     /// Creates a machine with a populated disk, without starting it.
-    pub(crate) fn furnished(name: &str) -> Self {
+    pub(crate) fn create(name: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("machine.").tempdir().expect("failed to create a directory");
-        let machine = Self { name: name.to_owned(), dir, first: nothing() };
-        machine.furnish();
+        let machine = Self { name: name.to_owned(), dir, init_process: placeholder_process() };
+        machine.populate_disk();
         machine
     }
 
-    fn furnish(&self) {
+    fn populate_disk(&self) {
         for part in ["etc/morpheus", "opt", "run", "usr-local-bin", "var-lib", "mnt/forest"] {
             fs::create_dir_all(self.path(part)).expect("failed to create a directory");
         }
-        for part in ETC {
+        for part in COPIED_ETC_ENTRIES {
             let from = Path::new("/etc").join(part);
             if from.exists() {
-                let done = Command::new("cp").arg("-a").arg(from).arg(self.path("etc")).status();
-                assert!(done.is_ok_and(|status| status.success()), "failed to copy /etc/{part}");
+                let copy_status = Command::new("cp").arg("-a").arg(from).arg(self.path("etc")).status();
+                assert!(copy_status.is_ok_and(|status| status.success()), "failed to copy /etc/{part}");
             }
         }
         fs::write(self.path("etc/machine-id"), format!("{:032x}\n", rand::random::<u128>())).expect("failed to write /etc/machine-id");
     }
 
     /// Maps a path inside the machine to its path on the host.
-    fn on_disk(&self, path: &str) -> PathBuf {
+    fn host_path(&self, path: &str) -> PathBuf {
         for (part, dir) in [("/etc/", "etc"), ("/run/", "run")] {
             if let Some(rest) = path.strip_prefix(part) {
                 return self.path(dir).join(rest);
@@ -138,21 +138,21 @@ impl Machine {
         panic!("the user data writes to {path}, but the simulated machine supports only /etc and /run");
     }
 
-    fn write(&self, file: &WrittenFile) {
-        let path = self.on_disk(&file.path);
+    fn write_file(&self, file: &WriteFilesEntry) {
+        let path = self.host_path(&file.path);
         fs::create_dir_all(path.parent().expect("the path has no parent directory")).expect("failed to create a directory");
         let mode = u32::from_str_radix(&file.permissions, 8).expect("the file permissions are not an octal number");
         let mut options = fs::OpenOptions::new();
-        let mut open =
+        let mut output =
             options.write(true).create(true).truncate(true).mode(mode).open(&path).expect("failed to create a write_files entry");
-        std::io::Write::write_all(&mut open, file.content.as_bytes()).expect("failed to write a write_files entry");
-        let found = path.metadata().expect("failed to stat the written file").permissions().mode() & 0o777;
-        assert_eq!(found, mode, "{}", path.display());
+        std::io::Write::write_all(&mut output, file.content.as_bytes()).expect("failed to write a write_files entry");
+        let actual_mode = path.metadata().expect("failed to stat the written file").permissions().mode() & 0o777;
+        assert_eq!(actual_mode, mode, "{}", path.display());
     }
 
     /// Returns the shell commands that bind-mount the machine's private directories over the host's.
-    pub(crate) fn mounts(&self) -> String {
-        let places = [
+    pub(crate) fn bind_mount_script(&self) -> String {
+        let directories = [
             ("mnt", "/mnt"),
             ("opt", "/opt"),
             ("usr-local-bin", "/usr/local/bin"),
@@ -160,31 +160,31 @@ impl Machine {
             ("etc", "/etc"),
             ("run", "/run"),
         ];
-        let line = |(dir, at): (&str, &str)| format!("mount --bind {} {at}\n", self.path(dir).display());
-        places.map(line).concat()
+        let line = |(dir, mountpoint): (&str, &str)| format!("mount --bind {} {mountpoint}\n", self.path(dir).display());
+        directories.map(line).concat()
     }
 }
 
 /// Renders the commands of a cloud-config as a shell script.
-fn commands(commands: &[Vec<String>]) -> String {
+fn render_runcmd(commands: &[Vec<String>]) -> String {
     let mut script = String::new();
     for command in commands {
-        let words: Vec<String> = match command.as_slice() {
+        let args: Vec<String> = match command.as_slice() {
             // Run the agent as the systemd unit would. The `exec` does not return.
-            [agent, verb] if verb == "install" => vec!["exec".to_owned(), quoted(agent), "run".to_owned()],
-            words => words.iter().map(|word| quoted(word)).collect(),
+            [agent, verb] if verb == "install" => vec!["exec".to_owned(), shell_quote(agent), "run".to_owned()],
+            args => args.iter().map(|arg| shell_quote(arg)).collect(),
         };
         // Writing to a String cannot fail.
-        let _ = writeln!(script, "{}", words.join(" "));
+        let _ = writeln!(script, "{}", args.join(" "));
     }
     script
 }
 
-impl Drop for Machine {
+impl Drop for SimulatedMachine {
     #[expect(clippy::print_stderr, reason = "diagnostics that are shown only when the test fails")]
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let console = self.console();
+            let console = self.console_log();
             let tail: Vec<&str> = console.lines().rev().take(25).collect();
             eprintln!("--- console log of {}:", self.name);
             tail.iter().rev().for_each(|line| eprintln!("{line}"));
@@ -193,11 +193,11 @@ impl Drop for Machine {
     }
 }
 
-fn quoted(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
+fn shell_quote(arg: &str) -> String {
+    format!("'{}'", arg.replace('\'', r"'\''"))
 }
 
 /// Returns a process that exits immediately, as a placeholder until the machine is started.
-fn nothing() -> Child {
+fn placeholder_process() -> Child {
     Command::new("true").spawn().expect("failed to run `true`")
 }

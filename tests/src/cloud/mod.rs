@@ -19,123 +19,123 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::{Value, json};
 
-pub use canned::{Canned, Report, health};
-pub use laptop::{Laptop, Said};
-pub use machine::Machine;
-pub use tunnel::Tunnel;
+pub use canned::{CannedResponses, HealthReportFn, health_report};
+pub use laptop::{CliHost, CapturedOutput};
+pub use machine::SimulatedMachine;
+pub use tunnel::SshTunnel;
 
-use crate::apache::{Apache, Setup, USER};
-use crate::hetzner::{Account, FakeHetzner, Hooks};
-use crate::lab::Lab;
-use crate::wait::until;
+use crate::apache::{ApacheServer, ApacheOptions, USER};
+use crate::hetzner::{SubaccountCredentials, FakeHetzner, ApiHooks};
+use crate::lab::TestNetwork;
+use crate::wait::wait_until;
 
 /// The host number of the operator's host.
-const LAPTOP: usize = 1;
+const CLI_HOST: usize = 1;
 /// The host number of the Storage Box.
-const BOX: usize = 2;
+const STORAGE_BOX_HOST: usize = 2;
 /// Prefix length of the network that contains all hosts. Each machine has a /64 in it.
-const PREFIX: u8 = 48;
+const PREFIX_LEN: u8 = 48;
 
 /// The kind of backing that a server gets when it is created with `POST /servers`.
 #[derive(Clone)]
-pub enum Behind {
+pub enum ServerBacking {
     /// A simulated machine that executes its user data, with a real agent and a real engine.
     Machine,
     /// No backing: the server never boots.
-    Nothing,
+    NeverBoots,
     /// A fake agent that serves canned responses.
-    Canned(Canned),
+    FakeAgent(CannedResponses),
 }
 
 /// The running backing of a server.
-enum Standing {
-    Machine(Machine),
-    Canned { _answers: canned::Answering },
-    Nothing,
+enum RunningBacking {
+    Machine(SimulatedMachine),
+    FakeAgent { _agent: canned::FakeAgent },
+    NeverBoots,
 }
 
 /// A simulated cloud.
-pub struct Cloud {
+pub struct SimulatedCloud {
     /// The fake Hetzner API.
     pub api: FakeHetzner,
     /// The Storage Box.
-    pub storage: Apache,
-    servers: Arc<Servers>,
+    pub storage: ApacheServer,
+    servers: Arc<ServerPool>,
 }
 
-struct Servers {
-    lab: Lab,
-    behind: Mutex<Behind>,
+struct ServerPool {
+    network: TestNetwork,
+    backing: Mutex<ServerBacking>,
     /// The number of servers that are being created or deleted.
-    busy: AtomicUsize,
-    standing: Mutex<BTreeMap<u64, (usize, Standing)>>,
+    operations_in_progress: AtomicUsize,
+    running: Mutex<BTreeMap<u64, (usize, RunningBacking)>>,
     share: PathBuf,
     certificate: PathBuf,
 }
 
-impl Cloud {
+impl SimulatedCloud {
     /// Creates a cloud with an empty project and an empty Storage Box.
     ///
     /// # Panics
     /// Panics without root, iproute2 or Apache.
     #[must_use]
-    pub fn new(behind: Behind) -> Self {
-        let lab = Lab::new(2).expect("failed to create the test network, which needs root and iproute2");
-        for host in [LAPTOP, BOX] {
-            lab.address_more(host, address(0, host), PREFIX).expect("failed to add an IPv6 address");
+    pub fn new(backing: ServerBacking) -> Self {
+        let network = TestNetwork::new(2).expect("failed to create the test network, which needs root and iproute2");
+        for host in [CLI_HOST, STORAGE_BOX_HOST] {
+            network.add_address(host, host_address(0, host), PREFIX_LEN).expect("failed to add an IPv6 address");
         }
-        lab.route_everything(LAPTOP).expect("failed to add the default route");
-        let setup = Setup { tls: true, ..Setup::default() };
-        let storage = Apache::start_on(&lab.host(BOX), address(0, BOX), setup);
-        let listener = lab.listen(LAPTOP, ([127, 0, 0, 1], 0));
-        let (share, certificate) = (storage.root().join("morpheus"), storage.certificate());
-        let (behind, standing) = (Mutex::new(behind), Mutex::default());
-        let busy = AtomicUsize::new(0);
-        let servers = Arc::new(Servers { lab, behind, busy, standing, share, certificate });
-        let users = storage.users();
-        let ordered = Arc::new(move |password: &str| Apache::change_password(&users, password));
-        let accounts = storage.accounts();
-        let account = Arc::new(move |username: &str, password: Option<&str>| {
-            Apache::change_account(&accounts, username, password);
+        network.add_default_route(CLI_HOST).expect("failed to add the default route");
+        let options = ApacheOptions { tls: true, ..ApacheOptions::default() };
+        let storage = ApacheServer::start_in_namespace(&network.namespace(STORAGE_BOX_HOST), host_address(0, STORAGE_BOX_HOST), options);
+        let listener = network.listen(CLI_HOST, ([127, 0, 0, 1], 0));
+        let (share, certificate) = (storage.root().join("morpheus"), storage.certificate_path());
+        let (backing, running) = (Mutex::new(backing), Mutex::default());
+        let operations_in_progress = AtomicUsize::new(0);
+        let servers = Arc::new(ServerPool { network, backing, operations_in_progress, running, share, certificate });
+        let users = storage.users_file();
+        let on_storage_box_ordered = Arc::new(move |password: &str| ApacheServer::change_password(&users, password));
+        let accounts = storage.subaccounts_file();
+        let on_subaccount_changed = Arc::new(move |username: &str, password: Option<&str>| {
+            ApacheServer::set_subaccount(&accounts, username, password);
         });
-        let api = FakeHetzner::at(listener, Hooks { ordered, account, ..hooks(&servers) });
+        let api = FakeHetzner::with_listener(listener, ApiHooks { on_storage_box_ordered, on_subaccount_changed, ..api_hooks(&servers) });
         let host = storage.url("").trim_start_matches("https://").trim_end_matches('/').to_owned();
-        api.put_box("files", USER, &host);
-        api.open_boxes();
-        api.world().storage = (USER.to_owned(), host);
-        api.world().accounts_at = Some(storage.accounts_host());
+        api.add_storage_box("files", USER, &host);
+        api.enable_storage_box_access();
+        api.project().new_storage_box = (USER.to_owned(), host);
+        api.project().subaccount_host = Some(storage.subaccount_host());
         Self { api, storage, servers }
     }
 
     /// Sets the backing of servers that are created from now on.
-    pub fn behind(&self, behind: Behind) {
-        *self.servers.behind.lock().unwrap_or_else(PoisonError::into_inner) = behind;
+    pub fn set_backing(&self, backing: ServerBacking) {
+        *self.servers.backing.lock().unwrap_or_else(PoisonError::into_inner) = backing;
     }
 
     /// Creates a CLI environment on the operator's host. Each one has its own home directory.
     #[must_use]
-    pub fn laptop(&self) -> Laptop {
-        Laptop::new(self, &self.servers.lab.host(LAPTOP))
+    pub fn cli_host(&self) -> CliHost {
+        CliHost::new(self, &self.servers.network.namespace(CLI_HOST))
     }
 
     /// Returns the forests' directory on the Storage Box. It may not exist yet.
     #[must_use]
-    pub fn share(&self) -> PathBuf {
+    pub fn share_dir(&self) -> PathBuf {
         self.servers.share.clone()
     }
 
     /// Returns the current registry, or JSON null if it is missing or invalid.
     #[must_use]
     pub fn registry(&self) -> Value {
-        let text = std::fs::read(self.share().join("registry.json")).unwrap_or_default();
+        let text = std::fs::read(self.share_dir().join("registry.json")).unwrap_or_default();
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
     /// Calls `visit` for every running machine.
-    pub fn each_machine(&self, mut look: impl FnMut(&Machine)) {
-        for (_, standing) in self.servers.standing().values() {
-            if let Standing::Machine(machine) = standing {
-                look(machine);
+    pub fn for_each_machine(&self, mut visit: impl FnMut(&SimulatedMachine)) {
+        for (_, running) in self.servers.running().values() {
+            if let RunningBacking::Machine(machine) = running {
+                visit(machine);
             }
         }
     }
@@ -145,14 +145,14 @@ impl Cloud {
     /// # Panics
     /// Panics if the node has no sub-account.
     #[must_use]
-    pub fn account(&self, node: &str) -> Account {
-        self.api.account(node).expect("the node has no Storage Box sub-account")
+    pub fn subaccount(&self, node: &str) -> SubaccountCredentials {
+        self.api.subaccount(node).expect("the node has no Storage Box sub-account")
     }
 
     /// Returns the number of simulated hosts, with any kind of backing.
     #[must_use]
-    pub fn standing(&self) -> usize {
-        self.servers.standing().len()
+    pub fn host_count(&self) -> usize {
+        self.servers.running().len()
     }
 
     /// Writes the registry entries of a forest's members as their agents would. Use it when the servers run no real
@@ -160,8 +160,8 @@ impl Cloud {
     ///
     /// # Panics
     /// Panics if the registry cannot be written.
-    pub fn register(&self, forest: &str) {
-        let servers = self.api.world().all("servers");
+    pub fn register_members(&self, forest: &str) {
+        let servers = self.api.project().resources("servers");
         self.edit_registry(|registry| {
             let members = registry["forests"][forest]["members"].as_array().cloned().unwrap_or_default();
             for member in &members {
@@ -189,7 +189,7 @@ impl Cloud {
     pub fn edit_registry(&self, edit: impl FnOnce(&mut Value)) {
         let mut registry = self.registry();
         edit(&mut registry);
-        let file = self.share().join("registry.json");
+        let file = self.share_dir().join("registry.json");
         std::fs::write(file, format!("{registry:#}\n")).expect("failed to write registry.json");
     }
 
@@ -197,16 +197,16 @@ impl Cloud {
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
-    pub fn without_ipv6(&self) -> anyhow::Result<()> {
-        self.servers.lab.run(LAPTOP, &["ip", "-6", "route", "del", "default"]).map(drop)
+    pub fn remove_ipv6_route(&self) -> anyhow::Result<()> {
+        self.servers.network.run(CLI_HOST, &["ip", "-6", "route", "del", "default"]).map(drop)
     }
 
     /// Kills a machine permanently. Its server remains in the API.
     ///
     /// # Panics
     /// Panics if no server has that name.
-    pub fn crash(&self, name: &str) {
-        let servers = self.api.world().all("servers");
+    pub fn crash_machine(&self, name: &str) {
+        let servers = self.api.project().resources("servers");
         let id =
             servers.iter().find(|server| server["name"] == name).and_then(|server| server["id"].as_u64());
         self.servers.delete(id.expect("no server has that name"));
@@ -216,97 +216,97 @@ impl Cloud {
     ///
     /// # Panics
     /// Panics if the fake ssh cannot be written.
-    pub fn open_to(&self, laptop: &Laptop) {
-        let standing = self.servers.standing();
-        let pids = standing.iter().filter_map(|(id, (_, standing))| match standing {
-            Standing::Machine(machine) => Some((address(net(*id), 1), machine.pid())),
-            Standing::Canned { .. } | Standing::Nothing => None,
+    pub fn grant_ssh_access(&self, cli: &CliHost) {
+        let running = self.servers.running();
+        let pids = running.iter().filter_map(|(id, (_, running))| match running {
+            RunningBacking::Machine(machine) => Some((host_address(subnet_number(*id), 1), machine.pid())),
+            RunningBacking::FakeAgent { .. } | RunningBacking::NeverBoots => None,
         });
-        laptop.reaches(pids);
+        cli.install_fake_ssh(pids);
     }
 
     /// Deletes a server and its backing, as an operator would in the cloud console.
     ///
     /// # Panics
     /// Panics if no server has that name.
-    pub fn delete_by_hand(&self, name: &str) {
-        let id = self.api.delete_by_hand(name).expect("no server has that name");
+    pub fn delete_out_of_band(&self, name: &str) {
+        let id = self.api.delete_out_of_band(name).expect("no server has that name");
         self.servers.delete(id);
     }
 }
 
-impl Drop for Cloud {
+impl Drop for SimulatedCloud {
     fn drop(&mut self) {
         // Ensure that no further machine boots.
-        self.behind(Behind::Nothing);
-        until("no server is being created or deleted", || (self.servers.busy.load(Ordering::SeqCst) == 0).then_some(()));
-        let all: Vec<u64> = self.servers.standing().keys().copied().collect();
-        for id in all {
+        self.set_backing(ServerBacking::NeverBoots);
+        wait_until("no server is being created or deleted", || (self.servers.operations_in_progress.load(Ordering::SeqCst) == 0).then_some(()));
+        let ids: Vec<u64> = self.servers.running().keys().copied().collect();
+        for id in ids {
             self.servers.delete(id);
         }
     }
 }
 
-impl Servers {
-    fn standing(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, (usize, Standing)>> {
-        self.standing.lock().unwrap_or_else(PoisonError::into_inner)
+impl ServerPool {
+    fn running(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, (usize, RunningBacking)>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn busily(&self, work: impl FnOnce()) {
-        self.busy.fetch_add(1, Ordering::SeqCst);
+    fn track_operation(&self, work: impl FnOnce()) {
+        self.operations_in_progress.fetch_add(1, Ordering::SeqCst);
         work();
-        self.busy.fetch_sub(1, Ordering::SeqCst);
+        self.operations_in_progress.fetch_sub(1, Ordering::SeqCst);
     }
 
     fn create(&self, id: u64, request: &Value) {
-        let behind = self.behind.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let backing = self.backing.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let (name, user_data) = (text(&request["name"]), text(&request["user_data"]));
-        let host = self.lab.join().expect("failed to add a simulated host");
-        let ip = address(net(id), 1);
-        self.lab.address_more(host, ip, PREFIX).expect("failed to add an IPv6 address");
-        let standing = match behind {
-            Behind::Nothing => Standing::Nothing,
-            Behind::Canned(canned) => {
-                let answers = canned::Answering::start(&self.lab, host, ip, &name, &canned);
-                Standing::Canned { _answers: answers }
+        let host = self.network.add_host().expect("failed to add a simulated host");
+        let ip = host_address(subnet_number(id), 1);
+        self.network.add_address(host, ip, PREFIX_LEN).expect("failed to add an IPv6 address");
+        let running = match backing {
+            ServerBacking::NeverBoots => RunningBacking::NeverBoots,
+            ServerBacking::FakeAgent(responses) => {
+                let agent = canned::FakeAgent::start(&self.network, host, ip, &name, &responses);
+                RunningBacking::FakeAgent { _agent: agent }
             }
-            Behind::Machine => Standing::Machine(Machine::boot(
-                &self.lab.host(host),
+            ServerBacking::Machine => RunningBacking::Machine(SimulatedMachine::boot(
+                &self.network.namespace(host),
                 &name,
                 &user_data,
                 &self.share,
                 &self.certificate,
             )),
         };
-        self.standing().insert(id, (host, standing));
+        self.running().insert(id, (host, running));
     }
 
     fn delete(&self, id: u64) {
-        let gone = self.standing().remove(&id);
-        if let Some((host, standing)) = gone {
-            drop(standing);
-            self.lab.leave(host).expect("failed to remove the simulated host");
+        let removed = self.running().remove(&id);
+        if let Some((host, running)) = removed {
+            drop(running);
+            self.network.remove_host(host).expect("failed to remove the simulated host");
         }
     }
 }
 
-fn hooks(servers: &Arc<Servers>) -> Hooks {
-    let (made, gone) = (Arc::clone(servers), Arc::clone(servers));
-    Hooks {
-        network: Arc::new(|id| format!("{}/64", address(net(id), 0))),
-        created: Some(Arc::new(move |id, request| made.busily(|| made.create(id, &request)))),
-        deleted: Arc::new(move |id| gone.busily(|| gone.delete(id))),
-        ..Hooks::default()
+fn api_hooks(servers: &Arc<ServerPool>) -> ApiHooks {
+    let (on_create, on_delete) = (Arc::clone(servers), Arc::clone(servers));
+    ApiHooks {
+        server_network: Arc::new(|id| format!("{}/64", host_address(subnet_number(id), 0))),
+        on_server_created: Some(Arc::new(move |id, request| on_create.track_operation(|| on_create.create(id, &request)))),
+        on_server_deleted: Arc::new(move |id| on_delete.track_operation(|| on_delete.delete(id))),
+        ..ApiHooks::default()
     }
 }
 
 /// Returns the subnet number of the server `id`.
-fn net(id: u64) -> u16 {
+fn subnet_number(id: u64) -> u16 {
     // Subnet 0 is reserved for the operator's host and the Storage Box.
     u16::try_from(id % 60_000).unwrap_or_default() + 1
 }
 
-fn address(net: u16, host: usize) -> Ipv6Addr {
-    Ipv6Addr::new(0x2001, 0xdb8, 0xf0e5, net, 0, 0, 0, u16::try_from(host).unwrap_or_default())
+fn host_address(subnet: u16, host: usize) -> Ipv6Addr {
+    Ipv6Addr::new(0x2001, 0xdb8, 0xf0e5, subnet, 0, 0, 0, u16::try_from(host).unwrap_or_default())
 }

@@ -5,79 +5,79 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 
-use super::{Cloud, LAPTOP, Laptop, Servers};
+use super::{SimulatedCloud, CLI_HOST, CliHost, ServerPool};
 use crate::process;
-use crate::wait::{pause, until};
+use crate::wait::{sleep_poll_interval, wait_until};
 
 /// A port on the operator's host that is forwarded to a machine while the ssh process runs.
 #[derive(Debug)]
-pub struct Tunnel {
+pub struct SshTunnel {
     /// The pid of the ssh process.
-    pub ssh: u32,
+    pub ssh_pid: u32,
     /// The local port on the operator's host.
     pub port: u16,
 }
 
-impl Cloud {
+impl SimulatedCloud {
     /// Waits until the fake ssh of `cli` is asked for a tunnel, then starts forwarding.
     ///
     /// # Panics
     /// Panics if no tunnel is requested, or if it is not from loopback to loopback.
     #[must_use]
     #[track_caller]
-    pub fn tunnel(&self, laptop: &Laptop) -> Tunnel {
-        let asked = laptop.path("tunnel");
-        let line = until("morpheus requests an ssh tunnel", || std::fs::read_to_string(&asked).ok());
-        std::fs::remove_file(&asked).expect("failed to remove the tunnel request file");
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let [ssh, machine, forward] = words[..] else { panic!("malformed tunnel request: {line}") };
+    pub fn wait_for_tunnel(&self, cli: &CliHost) -> SshTunnel {
+        let request_file = cli.path("tunnel");
+        let line = wait_until("morpheus requests an ssh tunnel", || std::fs::read_to_string(&request_file).ok());
+        std::fs::remove_file(&request_file).expect("failed to remove the tunnel request file");
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [ssh, machine, forward] = fields[..] else { panic!("malformed tunnel request: {line}") };
         let ports = forward.strip_prefix("127.0.0.1:").and_then(|rest| rest.split_once(":127.0.0.1:"));
         let (from, to) = ports.unwrap_or_else(|| panic!("tunnel {forward} is not from loopback to loopback"));
         let number = |text: &str| text.parse::<u16>().expect("invalid port number");
-        let (ssh, machine) = (ssh.parse().expect("invalid pid"), machine.parse().expect("invalid pid"));
-        let tunnel = Tunnel { ssh, port: number(from) };
-        let listener = self.servers.lab.listen(LAPTOP, (Ipv4Addr::LOCALHOST, tunnel.port));
+        let (ssh_pid, machine) = (ssh.parse().expect("invalid pid"), machine.parse().expect("invalid pid"));
+        let tunnel = SshTunnel { ssh_pid, port: number(from) };
+        let listener = self.servers.network.listen(CLI_HOST, (Ipv4Addr::LOCALHOST, tunnel.port));
         let (servers, to) = (Arc::clone(&self.servers), number(to));
-        thread::spawn(move || servers.forward(&listener, ssh, machine, to));
+        thread::spawn(move || servers.forward(&listener, ssh_pid, machine, to));
         tunnel
     }
 
     /// Listens on a loopback port of the operator's host.
     #[must_use]
-    pub fn laptop_listens(&self, port: u16) -> TcpListener {
-        self.servers.lab.listen(LAPTOP, (Ipv4Addr::LOCALHOST, port))
+    pub fn listen_on_cli_host(&self, port: u16) -> TcpListener {
+        self.servers.network.listen(CLI_HOST, (Ipv4Addr::LOCALHOST, port))
     }
 
     /// Connects to a loopback port of the operator's host, from inside that host.
     ///
     /// # Errors
     /// Fails if nothing listens on the port.
-    pub fn laptops_own(&self, port: u16) -> io::Result<TcpStream> {
-        self.servers.lab.inside(LAPTOP, || TcpStream::connect((Ipv4Addr::LOCALHOST, port)))
+    pub fn connect_on_cli_host(&self, port: u16) -> io::Result<TcpStream> {
+        self.servers.network.in_namespace(CLI_HOST, || TcpStream::connect((Ipv4Addr::LOCALHOST, port)))
     }
 }
 
-impl Servers {
+impl ServerPool {
     /// Forwards connections to `port` on the machine until the process `ssh` exits.
     fn forward(&self, listener: &TcpListener, ssh: u32, machine: u32, port: u16) {
         listener.set_nonblocking(true).expect("failed to set the socket's blocking mode");
-        let host = self.standing().values().find_map(|(host, standing)| match standing {
-            super::Standing::Machine(found) => (found.pid() == machine).then_some(*host),
+        let host = self.running().values().find_map(|(host, backing)| match backing {
+            super::RunningBacking::Machine(candidate) => (candidate.pid() == machine).then_some(*host),
             _ => None,
         });
         let host = host.expect("the tunnel's target machine is not running");
-        while process::runs(ssh) {
-            let Ok((near, _)) = listener.accept() else {
-                pause();
+        while process::is_running(ssh) {
+            let Ok((local, _)) = listener.accept() else {
+                sleep_poll_interval();
                 continue;
             };
-            near.set_nonblocking(false).expect("failed to set the socket's blocking mode");
-            if let Ok(far) = self.lab.inside(host, || TcpStream::connect((Ipv4Addr::LOCALHOST, port))) {
-                let ends = || Ok::<_, io::Error>((near.try_clone()?, far.try_clone()?));
-                let (mut near_again, mut far_again) = ends().expect("failed to clone the tunnel's sockets");
-                let (mut near, mut far) = (near, far);
-                thread::spawn(move || io::copy(&mut near, &mut far));
-                thread::spawn(move || io::copy(&mut far_again, &mut near_again));
+            local.set_nonblocking(false).expect("failed to set the socket's blocking mode");
+            if let Ok(remote) = self.network.in_namespace(host, || TcpStream::connect((Ipv4Addr::LOCALHOST, port))) {
+                let clone_streams = || Ok::<_, io::Error>((local.try_clone()?, remote.try_clone()?));
+                let (mut local_clone, mut remote_clone) = clone_streams().expect("failed to clone the tunnel's sockets");
+                let (mut local, mut remote) = (local, remote);
+                thread::spawn(move || io::copy(&mut local, &mut remote));
+                thread::spawn(move || io::copy(&mut remote_clone, &mut local_clone));
             }
         }
     }

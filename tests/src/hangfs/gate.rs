@@ -11,7 +11,7 @@ use rustix::process::Pid;
 
 /// The way in which the file system handles requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum State {
+pub(super) enum FaultMode {
     /// Serves requests.
     #[default]
     Serving,
@@ -27,25 +27,25 @@ pub(super) enum State {
 
 /// The current state, with a condition variable for waiting on changes.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
-    state: Mutex<State>,
+pub(super) struct FaultGate {
+    state: Mutex<FaultMode>,
     changed: Condvar,
 }
 
-impl Gate {
-    pub(super) fn set(&self, state: State) {
+impl FaultGate {
+    pub(super) fn set(&self, state: FaultMode) {
         *self.lock() = state;
         self.changed.notify_all();
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(super) fn state(&self) -> FaultMode {
         *self.lock()
     }
 
     /// Waits until the hold request has arrived.
-    pub(super) fn until_hanging(&self) {
+    pub(super) fn wait_until_hanging(&self) {
         let mut state = self.lock();
-        while *state != State::Hanging {
+        while *state != FaultMode::Hanging {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
@@ -53,15 +53,15 @@ impl Gate {
     /// Blocks until the state changes again, if `sender` is the thread that sends the hold request.
     pub(super) fn hold(&self, sender: u32) {
         let mut state = self.lock();
-        let State::Holding(holder) = *state else {
+        let FaultMode::Holding(holder) = *state else {
             return;
         };
         if u32::try_from(holder.as_raw_pid()) != Ok(sender) {
             return;
         }
-        *state = State::Hanging;
+        *state = FaultMode::Hanging;
         self.changed.notify_all();
-        while *state == State::Hanging {
+        while *state == FaultMode::Hanging {
             state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
     }
@@ -69,12 +69,12 @@ impl Gate {
     /// Returns the injected errno if the file system is set to fail.
     pub(super) fn check_fault(&self) -> Result<(), Errno> {
         match self.state() {
-            State::Failing(errno) => Err(Errno::from_raw_os_error(errno)),
-            State::Serving | State::Holding(_) | State::Hanging | State::Vetoing => Ok(()),
+            FaultMode::Failing(errno) => Err(Errno::from_raw_os_error(errno)),
+            FaultMode::Serving | FaultMode::Holding(_) | FaultMode::Hanging | FaultMode::Vetoing => Ok(()),
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, FaultMode> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -15,38 +15,38 @@ use rustix::io::Errno;
 use super::nodes;
 
 /// A directory entry.
-pub(super) type Entry = (INodeNo, FileType, OsString);
+pub(super) type ListedEntry = (INodeNo, FileType, OsString);
 
 #[derive(Clone)]
-pub(super) enum Handle {
+pub(super) enum OpenHandle {
     File(Arc<File>),
-    Dir(Arc<Vec<Entry>>),
+    Dir(Arc<Vec<ListedEntry>>),
 }
 
 /// The open handles, indexed by number.
 #[derive(Default)]
-pub(super) struct Handles {
-    open: Mutex<HashMap<u64, Handle>>,
-    last: AtomicU64,
+pub(super) struct HandleTable {
+    open: Mutex<HashMap<u64, OpenHandle>>,
+    next_number: AtomicU64,
 }
 
-impl Handles {
-    pub(super) fn add(&self, handle: Handle) -> FileHandle {
-        let number = self.last.fetch_add(1, Ordering::Relaxed);
+impl HandleTable {
+    pub(super) fn add(&self, handle: OpenHandle) -> FileHandle {
+        let number = self.next_number.fetch_add(1, Ordering::Relaxed);
         self.lock().insert(number, handle);
         FileHandle(number)
     }
 
     pub(super) fn file(&self, handle: FileHandle) -> Result<Arc<File>, Errno> {
         match self.lock().get(&handle.0) {
-            Some(Handle::File(file)) => Ok(Arc::clone(file)),
+            Some(OpenHandle::File(file)) => Ok(Arc::clone(file)),
             _ => Err(Errno::BADF),
         }
     }
 
-    pub(super) fn dir(&self, handle: FileHandle) -> Result<Arc<Vec<Entry>>, Errno> {
+    pub(super) fn dir(&self, handle: FileHandle) -> Result<Arc<Vec<ListedEntry>>, Errno> {
         match self.lock().get(&handle.0) {
-            Some(Handle::Dir(entries)) => Ok(Arc::clone(entries)),
+            Some(OpenHandle::Dir(entries)) => Ok(Arc::clone(entries)),
             _ => Err(Errno::BADF),
         }
     }
@@ -55,7 +55,7 @@ impl Handles {
         self.lock().remove(&handle.0);
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Handle>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, OpenHandle>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -67,13 +67,13 @@ pub(super) fn reopen(node: &OwnedFd, flags: OFlags) -> Result<OwnedFd, Errno> {
 }
 
 /// Lists the entries of the directory `node`.
-pub(super) fn list(node: &OwnedFd) -> Result<Vec<Entry>, Errno> {
+pub(super) fn list(node: &OwnedFd) -> Result<Vec<ListedEntry>, Errno> {
     let fd = reopen(node, OFlags::RDONLY | OFlags::DIRECTORY)?;
-    let entry = |found: Result<rustix::fs::DirEntry, Errno>| {
-        let found = found?;
-        let kind = nodes::kind(found.file_type().as_raw_mode());
-        let name = OsString::from_vec(found.file_name().to_bytes().to_vec());
-        Ok((nodes::node_id(found.ino()), kind, name))
+    let entry = |dir_entry: Result<rustix::fs::DirEntry, Errno>| {
+        let dir_entry = dir_entry?;
+        let kind = nodes::file_type(dir_entry.file_type().as_raw_mode());
+        let name = OsString::from_vec(dir_entry.file_name().to_bytes().to_vec());
+        Ok((nodes::fuse_inode(dir_entry.ino()), kind, name))
     };
     Dir::new(fd)?.map(entry).collect()
 }

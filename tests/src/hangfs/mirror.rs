@@ -15,9 +15,9 @@ use fuser::{
 use rustix::fs::{AtFlags, Mode, OFlags, StatVfs};
 use rustix::io::Errno as SysErrno;
 
-use super::gate::{Gate, State};
-use super::handles::{self, Handle, Handles};
-use super::nodes::Nodes;
+use super::gate::{FaultGate, FaultMode};
+use super::handles::{self, OpenHandle, HandleTable};
+use super::nodes::InodeTable;
 
 /// A zero TTL disables the kernel's entry and attribute caches.
 const TTL: Duration = Duration::ZERO;
@@ -25,22 +25,22 @@ const GENERATION: Generation = Generation(0);
 /// Makes reads and writes bypass the page cache.
 const DIRECT: FopenFlags = FopenFlags::FOPEN_DIRECT_IO;
 
-type Answer<T> = Result<T, SysErrno>;
+type SysResult<T> = Result<T, SysErrno>;
 
-pub(super) struct Mirror {
-    gate: Arc<Gate>,
-    nodes: Nodes,
-    handles: Handles,
+pub(super) struct MirrorFs {
+    gate: Arc<FaultGate>,
+    nodes: InodeTable,
+    handles: HandleTable,
 }
 
-impl Mirror {
-    pub(super) fn new(backing: &Path, gate: Arc<Gate>) -> Result<Self, SysErrno> {
-        Ok(Self { gate, nodes: Nodes::new(backing)?, handles: Handles::default() })
+impl MirrorFs {
+    pub(super) fn new(backing: &Path, gate: Arc<FaultGate>) -> Result<Self, SysErrno> {
+        Ok(Self { gate, nodes: InodeTable::new(backing)?, handles: HandleTable::default() })
     }
 
-    fn open_file(&self, ino: INodeNo, flags: i32) -> Answer<FileHandle> {
-        let fd = handles::reopen(&*self.nodes.get(ino)?, access(flags))?;
-        Ok(self.handles.add(Handle::File(Arc::new(File::from(fd)))))
+    fn open_file(&self, ino: INodeNo, flags: i32) -> SysResult<FileHandle> {
+        let fd = handles::reopen(&*self.nodes.get(ino)?, access_mode(flags))?;
+        Ok(self.handles.add(OpenHandle::File(Arc::new(File::from(fd)))))
     }
 
     fn make_file(
@@ -49,31 +49,31 @@ impl Mirror {
         name: &OsStr,
         mode: u32,
         flags: i32,
-    ) -> Answer<(FileAttr, FileHandle)> {
-        let flags = access(flags) | OFlags::CREATE | (bits(flags) & OFlags::EXCL) | OFlags::CLOEXEC;
+    ) -> SysResult<(FileAttr, FileHandle)> {
+        let flags = access_mode(flags) | OFlags::CREATE | (to_open_flags(flags) & OFlags::EXCL) | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(self.nodes.get(parent)?, name, flags, Mode::from_raw_mode(mode))?;
-        let handle = self.handles.add(Handle::File(Arc::new(File::from(fd))));
+        let handle = self.handles.add(OpenHandle::File(Arc::new(File::from(fd))));
         Ok((self.nodes.look_up(parent, name)?, handle))
     }
 
-    fn make_dir(&self, parent: INodeNo, name: &OsStr, mode: u32) -> Answer<FileAttr> {
-        if self.gate.state() == State::Vetoing && name.as_encoded_bytes().starts_with(b".") {
+    fn make_dir(&self, parent: INodeNo, name: &OsStr, mode: u32) -> SysResult<FileAttr> {
+        if self.gate.state() == FaultMode::Vetoing && name.as_encoded_bytes().starts_with(b".") {
             return Err(SysErrno::NOENT);
         }
         rustix::fs::mkdirat(self.nodes.get(parent)?, name, Mode::from_raw_mode(mode))?;
         self.nodes.look_up(parent, name)
     }
 
-    fn remove(&self, parent: INodeNo, name: &OsStr, flags: AtFlags) -> Answer<()> {
+    fn remove(&self, parent: INodeNo, name: &OsStr, flags: AtFlags) -> SysResult<()> {
         rustix::fs::unlinkat(self.nodes.get(parent)?, name, flags)
     }
 
-    fn rename_to(&self, from: (INodeNo, &OsStr), to: (INodeNo, &OsStr), flags: RenameFlags) -> Answer<()> {
+    fn rename_to(&self, from: (INodeNo, &OsStr), to: (INodeNo, &OsStr), flags: RenameFlags) -> SysResult<()> {
         let flags = rustix::fs::RenameFlags::from_bits_retain(flags.bits());
         rustix::fs::renameat_with(self.nodes.get(from.0)?, from.1, self.nodes.get(to.0)?, to.1, flags)
     }
 
-    fn set_attr(&self, ino: INodeNo, change: &Change) -> Answer<FileAttr> {
+    fn set_attr(&self, ino: INodeNo, change: &AttrChange) -> SysResult<FileAttr> {
         let node = self.nodes.get(ino)?;
         if let Some(size) = change.size {
             rustix::fs::ftruncate(handles::reopen(&node, OFlags::WRONLY)?, size)?;
@@ -85,13 +85,13 @@ impl Mirror {
         self.nodes.attr(ino)
     }
 
-    fn read_at(&self, handle: FileHandle, offset: u64, size: u32) -> Answer<Vec<u8>> {
+    fn read_at(&self, handle: FileHandle, offset: u64, size: u32) -> SysResult<Vec<u8>> {
         let file = self.handles.file(handle)?;
         let mut data = vec![0; usize::try_from(size).unwrap_or(0)];
         let mut filled = 0;
         while filled < data.len() {
             let at = offset + u64::try_from(filled).unwrap_or(0);
-            match file.read_at(&mut data[filled..], at).map_err(|err| sys(&err))? {
+            match file.read_at(&mut data[filled..], at).map_err(|err| to_sys_errno(&err))? {
                 0 => break,
                 more => filled += more,
             }
@@ -100,44 +100,44 @@ impl Mirror {
         Ok(data)
     }
 
-    fn write_at(&self, handle: FileHandle, offset: u64, data: &[u8]) -> Answer<u32> {
+    fn write_at(&self, handle: FileHandle, offset: u64, data: &[u8]) -> SysResult<u32> {
         let file = self.handles.file(handle)?;
-        file.write_all_at(data, offset).map_err(|err| sys(&err))?;
+        file.write_all_at(data, offset).map_err(|err| to_sys_errno(&err))?;
         u32::try_from(data.len()).map_err(|_| SysErrno::INVAL)
     }
 
-    fn sync(&self, handle: FileHandle) -> Answer<()> {
-        self.handles.file(handle)?.sync_all().map_err(|err| sys(&err))
+    fn sync(&self, handle: FileHandle) -> SysResult<()> {
+        self.handles.file(handle)?.sync_all().map_err(|err| to_sys_errno(&err))
     }
 
-    fn sync_dir(&self, ino: INodeNo) -> Answer<()> {
+    fn sync_dir(&self, ino: INodeNo) -> SysResult<()> {
         let fd = handles::reopen(&*self.nodes.get(ino)?, OFlags::RDONLY | OFlags::DIRECTORY)?;
         rustix::fs::fsync(fd)
     }
 
-    fn statvfs(&self) -> Answer<StatVfs> {
+    fn statvfs(&self) -> SysResult<StatVfs> {
         let fd = handles::reopen(&*self.nodes.get(INodeNo::ROOT)?, OFlags::RDONLY)?;
         rustix::fs::fstatvfs(fd)
     }
 }
 
 /// The supported parts of a setattr request. Changes of times and owners are ignored.
-struct Change {
+struct AttrChange {
     size: Option<u64>,
     mode: Option<u32>,
 }
 
-fn bits(flags: i32) -> OFlags {
+fn to_open_flags(flags: i32) -> OFlags {
     OFlags::from_bits_retain(flags.cast_unsigned())
 }
 
 /// Keeps only the access mode. Offsets are absolute, so `O_APPEND` must not reach the backing file, and the kernel has
 /// already done any truncation.
-fn access(flags: i32) -> OFlags {
-    bits(flags) & OFlags::ACCMODE
+fn access_mode(flags: i32) -> OFlags {
+    to_open_flags(flags) & OFlags::ACCMODE
 }
 
-fn sys(err: &std::io::Error) -> SysErrno {
+fn to_sys_errno(err: &std::io::Error) -> SysErrno {
     SysErrno::from_io_error(err).unwrap_or(SysErrno::IO)
 }
 
@@ -155,7 +155,7 @@ macro_rules! respond {
     };
 }
 
-impl Filesystem for Mirror {
+impl Filesystem for MirrorFs {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         respond!(self, reply, self.nodes.look_up(parent, name), attr => reply.entry(&TTL, &attr, GENERATION));
     }
@@ -186,7 +186,7 @@ impl Filesystem for Mirror {
         _: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let change = Change { size, mode };
+        let change = AttrChange { size, mode };
         respond!(self, reply, self.set_attr(ino, &change), attr => reply.attr(&TTL, &attr));
     }
 
@@ -290,7 +290,7 @@ impl Filesystem for Mirror {
     fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
         let operation = || handles::list(&*self.nodes.get(ino)?);
         respond!(self, reply, operation(), entries =>
-            reply.opened(self.handles.add(Handle::Dir(Arc::new(entries))), FopenFlags::empty()));
+            reply.opened(self.handles.add(OpenHandle::Dir(Arc::new(entries))), FopenFlags::empty()));
     }
 
     fn readdir(&self, _: &Request, _: INodeNo, handle: FileHandle, offset: u64, mut reply: ReplyDirectory) {

@@ -12,24 +12,24 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, Stat};
 use rustix::io::Errno;
 
 /// Flags for a descriptor that refers to a file without opening it for I/O.
-const NAME: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const PATH_ONLY_FLAGS: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
 /// The inode table. The backing directory is the root, and other inodes are kept until the kernel forgets them.
-pub(super) struct Nodes {
+pub(super) struct InodeTable {
     root: Arc<OwnedFd>,
-    known: Mutex<HashMap<u64, Node>>,
+    entries: Mutex<HashMap<u64, InodeEntry>>,
 }
 
-struct Node {
+struct InodeEntry {
     fd: Arc<OwnedFd>,
     /// The FUSE lookup count.
     lookups: u64,
 }
 
-impl Nodes {
+impl InodeTable {
     pub(super) fn new(backing: &Path) -> Result<Self, Errno> {
-        let root = rustix::fs::openat(CWD, backing, NAME | OFlags::DIRECTORY, Mode::empty())?;
-        Ok(Self { root: Arc::new(root), known: Mutex::default() })
+        let root = rustix::fs::openat(CWD, backing, PATH_ONLY_FLAGS | OFlags::DIRECTORY, Mode::empty())?;
+        Ok(Self { root: Arc::new(root), entries: Mutex::default() })
     }
 
     /// Returns the `O_PATH` descriptor of `ino`.
@@ -42,45 +42,45 @@ impl Nodes {
 
     /// Looks up `name` and increments its lookup count.
     pub(super) fn look_up(&self, parent: INodeNo, name: &OsStr) -> Result<FileAttr, Errno> {
-        let fd = rustix::fs::openat(self.get(parent)?, name, NAME, Mode::empty())?;
-        let attr = attr_of(&fd)?;
-        let fresh = || Node { fd: Arc::new(fd), lookups: 0 };
-        self.lock().entry(attr.ino.0).or_insert_with(fresh).lookups += 1;
+        let fd = rustix::fs::openat(self.get(parent)?, name, PATH_ONLY_FLAGS, Mode::empty())?;
+        let attr = read_attr(&fd)?;
+        let new_entry = || InodeEntry { fd: Arc::new(fd), lookups: 0 };
+        self.lock().entry(attr.ino.0).or_insert_with(new_entry).lookups += 1;
         Ok(attr)
     }
 
     pub(super) fn forget(&self, ino: INodeNo, lookups: u64) {
-        let mut known = self.lock();
-        if let Some(node) = known.get_mut(&ino.0) {
+        let mut entries = self.lock();
+        if let Some(node) = entries.get_mut(&ino.0) {
             node.lookups = node.lookups.saturating_sub(lookups);
             if node.lookups == 0 {
-                known.remove(&ino.0);
+                entries.remove(&ino.0);
             }
         }
     }
 
     pub(super) fn attr(&self, ino: INodeNo) -> Result<FileAttr, Errno> {
-        let mut attr = attr_of(self.get(ino)?.as_ref())?;
+        let mut attr = read_attr(self.get(ino)?.as_ref())?;
         attr.ino = ino;
         Ok(attr)
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Node>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, InodeEntry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn attr_of(fd: &OwnedFd) -> Result<FileAttr, Errno> {
+fn read_attr(fd: &OwnedFd) -> Result<FileAttr, Errno> {
     let stat = rustix::fs::statat(fd, "", AtFlags::EMPTY_PATH)?;
     Ok(to_attr(&stat))
 }
 
 /// Maps a backing inode number to a FUSE one. It adds 1, because FUSE reserves inode 1 for the root.
-pub(super) fn node_id(ino: u64) -> INodeNo {
+pub(super) fn fuse_inode(ino: u64) -> INodeNo {
     INodeNo(ino.wrapping_add(1))
 }
 
-pub(super) fn kind(mode: u32) -> FileType {
+pub(super) fn file_type(mode: u32) -> FileType {
     use rustix::fs::FileType as Kind;
     match Kind::from_raw_mode(mode) {
         Kind::Directory => FileType::Directory,
@@ -95,14 +95,14 @@ pub(super) fn kind(mode: u32) -> FileType {
 
 fn to_attr(stat: &Stat) -> FileAttr {
     FileAttr {
-        ino: node_id(stat.st_ino),
+        ino: fuse_inode(stat.st_ino),
         size: u64::try_from(stat.st_size).unwrap_or(0),
         blocks: u64::try_from(stat.st_blocks).unwrap_or(0),
-        atime: time(stat.st_atime, stat.st_atime_nsec),
-        mtime: time(stat.st_mtime, stat.st_mtime_nsec),
-        ctime: time(stat.st_ctime, stat.st_ctime_nsec),
+        atime: to_system_time(stat.st_atime, stat.st_atime_nsec),
+        mtime: to_system_time(stat.st_mtime, stat.st_mtime_nsec),
+        ctime: to_system_time(stat.st_ctime, stat.st_ctime_nsec),
         crtime: UNIX_EPOCH,
-        kind: kind(stat.st_mode),
+        kind: file_type(stat.st_mode),
         perm: u16::try_from(stat.st_mode & 0o7777).unwrap_or(0),
         nlink: u32::try_from(stat.st_nlink).unwrap_or(u32::MAX),
         uid: stat.st_uid,
@@ -113,7 +113,7 @@ fn to_attr(stat: &Stat) -> FileAttr {
     }
 }
 
-fn time(seconds: i64, nanos: u64) -> SystemTime {
+fn to_system_time(seconds: i64, nanos: u64) -> SystemTime {
     let nanos = u32::try_from(nanos).unwrap_or(0);
     UNIX_EPOCH + Duration::new(u64::try_from(seconds).unwrap_or(0), nanos)
 }

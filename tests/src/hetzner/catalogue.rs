@@ -12,7 +12,7 @@ pub const LOCATIONS: [(&str, &str, &str); 4] = [
 ];
 
 /// The server types, as (name, cores, memory in GB, architecture, monthly price in cents).
-const TYPES: [(&str, u32, u32, &str, u32); 5] = [
+const SERVER_TYPES: [(&str, u32, u32, &str, u32); 5] = [
     ("cx22", 2, 4, "x86", 379),
     ("cx23", 2, 4, "x86", 349),
     ("cpx22", 2, 4, "x86", 649),
@@ -33,24 +33,24 @@ pub fn locations() -> Vec<Value> {
 /// `GET /server_types`. `cx22` is discontinued, and `cax11` is not offered in the US location.
 #[must_use]
 pub fn server_types() -> Vec<Value> {
-    TYPES.iter().enumerate().map(|(n, kind)| server_type(n, *kind)).collect()
+    SERVER_TYPES.iter().enumerate().map(|(n, kind)| server_type(n, *kind)).collect()
 }
 
 fn server_type(n: usize, (name, cores, memory, arch, cents): (&str, u32, u32, &str, u32)) -> Value {
-    let offered = || LOCATIONS.iter().filter(|(place, ..)| *place != "ash" || arch == "x86");
-    let gone = json!({"announced": "2025-09-24T00:00:00Z", "unavailable_after": "2026-01-01T00:00:00Z"});
-    let deprecation = if name == "cx22" { gone } else { Value::Null };
+    let offered = || LOCATIONS.iter().filter(|(location, ..)| *location != "ash" || arch == "x86");
+    let discontinued = json!({"announced": "2025-09-24T00:00:00Z", "unavailable_after": "2026-01-01T00:00:00Z"});
+    let deprecation = if name == "cx22" { discontinued } else { Value::Null };
     let prices: Vec<Value> = offered()
-        .map(|(place, ..)| {
-            json!({"location": place, "price_hourly": price(f64::from(cents) / 100.0 / 624.0, 4),
+        .map(|(location, ..)| {
+            json!({"location": location, "price_hourly": price(f64::from(cents) / 100.0 / 624.0, 4),
                    "price_monthly": price(f64::from(cents) / 100.0, 4), "included_traffic": 21990232555520u64,
                    "price_per_tb_traffic": price(1.0, 4)})
         })
         .collect();
     let locations: Vec<Value> = offered()
         .enumerate()
-        .map(|(n, (place, ..))| {
-            json!({"id": n + 1, "name": place, "available": true, "recommended": true, "deprecation": deprecation})
+        .map(|(n, (location, ..))| {
+            json!({"id": n + 1, "name": location, "available": true, "recommended": true, "deprecation": deprecation})
         })
         .collect();
     json!({"id": 100 + n, "name": name, "description": name.to_uppercase(), "category": "cost_optimized",
@@ -62,13 +62,13 @@ fn server_type(n: usize, (name, cores, memory, arch, cents): (&str, u32, u32, &s
 #[must_use]
 pub fn images() -> Vec<Value> {
     let names = ["debian-12", "debian-13", "ubuntu-24.04"];
-    let all = names.iter().flat_map(|name| ["x86", "arm"].map(|arch| (*name, arch)));
+    let variants = names.iter().flat_map(|name| ["x86", "arm"].map(|arch| (*name, arch)));
     let image = |(n, (name, arch)): (usize, (&str, &str))| {
         json!({"id": 1000 + n, "type": "system", "status": "available", "name": name, "description": name,
                "os_flavor": name.split('-').next(), "os_version": name.split('-').next_back(),
                "architecture": arch, "rapid_deploy": true, "deprecated": null, "labels": {}})
     };
-    all.enumerate().map(image).collect()
+    variants.enumerate().map(image).collect()
 }
 
 /// `GET /pricing`, limited to the fields that are used.
@@ -76,8 +76,8 @@ pub fn images() -> Vec<Value> {
 pub fn pricing() -> Value {
     let prices: Vec<Value> = LOCATIONS
         .iter()
-        .map(|(place, ..)| {
-            json!({"location": place, "price_hourly": price(0.0008, 4), "price_monthly": price(0.5, 4)})
+        .map(|(location, ..)| {
+            json!({"location": location, "price_hourly": price(0.0008, 4), "price_monthly": price(0.5, 4)})
         })
         .collect();
     json!({"pricing": {"currency": "EUR", "vat_rate": "19.00",

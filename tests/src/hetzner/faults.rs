@@ -2,24 +2,24 @@
 
 /// A fault that affects one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Fault {
+pub enum ApiFault {
     /// Rejects the request with this HTTP status and API error code, without executing it.
-    Refuse(u16, &'static str),
+    Reject(u16, &'static str),
     /// Responds with a proxy's HTML error page and this status, without executing the request.
-    Page(u16),
+    ProxyErrorPage(u16),
     /// Executes the request, then breaks the connection in the middle of the response.
-    Lost,
+    LostResponse,
     /// Neither executes the request nor responds.
     Hang,
     /// Executes the request but never responds.
-    HangAfter,
+    HangAfterExecuting,
     /// Holds the request until the rule is removed, so that all held requests then run concurrently.
     Hold,
 }
 
 /// A rule that injects a fault into matching requests.
 #[derive(Debug, Clone)]
-pub struct Rule {
+pub struct FaultRule {
     /// The HTTP method to match. An empty string matches any method.
     pub method: &'static str,
     /// The path prefix to match, without the API version.
@@ -29,20 +29,20 @@ pub struct Rule {
     /// The number of matching requests to affect after that.
     pub times: usize,
     /// The fault to inject.
-    pub fault: Fault,
+    pub fault: ApiFault,
 }
 
-impl Rule {
+impl FaultRule {
     /// Returns a rule that affects the next request of any kind.
     #[must_use]
-    pub fn next(fault: Fault) -> Self {
+    pub fn next_request(fault: ApiFault) -> Self {
         Self { method: "", path: "", skip: 0, times: 1, fault }
     }
 
     /// Returns a rule that affects the next request with this method and path prefix.
     #[must_use]
-    pub fn on(method: &'static str, path: &'static str, fault: Fault) -> Self {
-        Self { method, path, ..Self::next(fault) }
+    pub fn on(method: &'static str, path: &'static str, fault: ApiFault) -> Self {
+        Self { method, path, ..Self::next_request(fault) }
     }
 
     /// Lets `skip` matching requests through before the fault applies.
@@ -64,9 +64,9 @@ impl Rule {
     }
 
     /// Returns whether the fault applies to this request, and updates the counters.
-    pub(super) fn hits(&mut self, method: &str, path: &str) -> bool {
-        let concerned = (self.method.is_empty() || self.method == method) && path.starts_with(self.path);
-        if !concerned || self.times == 0 {
+    pub(super) fn should_inject(&mut self, method: &str, path: &str) -> bool {
+        let is_match = (self.method.is_empty() || self.method == method) && path.starts_with(self.path);
+        if !is_match || self.times == 0 {
             return false;
         }
         if self.skip > 0 {

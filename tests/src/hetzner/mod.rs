@@ -20,50 +20,50 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
-pub use faults::{Fault, Rule};
-pub use world::{Seen, World};
+pub use faults::{ApiFault, FaultRule};
+pub use world::{RecordedRequest, FakeProject};
 
 /// The only API token that the fake accepts.
 pub const TOKEN: &str = "canary-token-of-the-fake-hetzner-cloud-0123456789";
 
-/// The callback type of [`Hooks::account`]. It receives the user name, and the password or `None` after a deletion.
-pub type AccountChanged = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
+/// The callback type of [`Hooks::on_subaccount_changed`]. It receives the user name, and the password or `None` after a deletion.
+pub type SubaccountCallback = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
 
-/// The callback type of [`Hooks::created`].
-pub type Created = Arc<dyn Fn(u64, Value) + Send + Sync>;
+/// The callback type of [`Hooks::on_server_created`].
+pub type ServerCreatedCallback = Arc<dyn Fn(u64, Value) + Send + Sync>;
 
 /// Callbacks that connect the fake API to simulated infrastructure. The callbacks for creating and deleting a server
 /// run on their own threads.
 #[derive(Clone)]
-pub struct Hooks {
+pub struct ApiHooks {
     /// Returns the IPv6 network of the server with this id, such as `2001:db8::/64`.
-    pub network: Arc<dyn Fn(u64) -> String + Send + Sync>,
+    pub server_network: Arc<dyn Fn(u64) -> String + Send + Sync>,
     /// Called with the server's id and the request body when a server is created. No action on the server finishes
     /// before the callback returns. With `None`, the machine is available immediately.
-    pub created: Option<Created>,
+    pub on_server_created: Option<ServerCreatedCallback>,
     /// Called with the password when a Storage Box is ordered.
-    pub ordered: Arc<dyn Fn(&str) + Send + Sync>,
+    pub on_storage_box_ordered: Arc<dyn Fn(&str) + Send + Sync>,
     /// Called when a Storage Box sub-account is created or deleted.
-    pub account: AccountChanged,
+    pub on_subaccount_changed: SubaccountCallback,
     /// Called with the server's id when a server is deleted.
-    pub deleted: Arc<dyn Fn(u64) + Send + Sync>,
+    pub on_server_deleted: Arc<dyn Fn(u64) + Send + Sync>,
 }
 
-impl Default for Hooks {
+impl Default for ApiHooks {
     fn default() -> Self {
         Self {
-            network: Arc::new(|id| format!("2001:db8:{:x}:{:x}::/64", id >> 16 & 0xffff, id & 0xffff)),
-            created: None,
-            ordered: Arc::new(|_| {}),
-            account: Arc::new(|_, _| {}),
-            deleted: Arc::new(|_| {}),
+            server_network: Arc::new(|id| format!("2001:db8:{:x}:{:x}::/64", id >> 16 & 0xffff, id & 0xffff)),
+            on_server_created: None,
+            on_storage_box_ordered: Arc::new(|_| {}),
+            on_subaccount_changed: Arc::new(|_, _| {}),
+            on_server_deleted: Arc::new(|_| {}),
         }
     }
 }
 
 /// The credentials with which a node accesses the share.
 #[derive(Debug, Clone)]
-pub struct Account {
+pub struct SubaccountCredentials {
     /// The sub-account's user name.
     pub username: String,
     /// The sub-account's password.
@@ -71,20 +71,20 @@ pub struct Account {
 }
 
 /// The state shared by the request handlers.
-pub(crate) struct Shared {
-    world: Mutex<World>,
-    hooks: Hooks,
+pub(crate) struct HandlerState {
+    project: Mutex<FakeProject>,
+    hooks: ApiHooks,
 }
 
-impl Shared {
-    pub(crate) fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap_or_else(PoisonError::into_inner)
+impl HandlerState {
+    pub(crate) fn project(&self) -> MutexGuard<'_, FakeProject> {
+        self.project.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// The fake API server. It serves until it is dropped.
 pub struct FakeHetzner {
-    shared: Arc<Shared>,
+    shared: Arc<HandlerState>,
     address: SocketAddr,
     runtime: Option<Runtime>,
 }
@@ -96,7 +96,7 @@ impl FakeHetzner {
     /// Panics if no port or thread is available.
     #[must_use]
     pub fn start() -> Self {
-        Self::with_hooks(Hooks::default())
+        Self::with_hooks(ApiHooks::default())
     }
 
     /// Starts the fake on a free port, with the callbacks in `hooks`.
@@ -104,9 +104,9 @@ impl FakeHetzner {
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
     #[must_use]
-    pub fn with_hooks(hooks: Hooks) -> Self {
+    pub fn with_hooks(hooks: ApiHooks) -> Self {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a free port");
-        Self::at(listener, hooks)
+        Self::with_listener(listener, hooks)
     }
 
     /// Starts the fake on `listener`, which may be in another network namespace.
@@ -114,8 +114,8 @@ impl FakeHetzner {
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
     #[must_use]
-    pub fn at(listener: std::net::TcpListener, hooks: Hooks) -> Self {
-        let shared = Arc::new(Shared { world: Mutex::new(World::new()), hooks });
+    pub fn with_listener(listener: std::net::TcpListener, hooks: ApiHooks) -> Self {
+        let shared = Arc::new(HandlerState { project: Mutex::new(FakeProject::new()), hooks });
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let runtime = runtime.expect("failed to create a tokio runtime");
         listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
@@ -141,39 +141,39 @@ impl FakeHetzner {
     }
 
     /// Locks the project's state for inspection or modification.
-    pub fn world(&self) -> MutexGuard<'_, World> {
-        self.shared.world()
+    pub fn project(&self) -> MutexGuard<'_, FakeProject> {
+        self.shared.project()
     }
 
     /// Returns the newest existing sub-account that was created for `node`.
     #[must_use]
-    pub fn account(&self, node: &str) -> Option<Account> {
-        let world = self.world();
-        let is_its = |account: &Value| account["labels"]["node"] == node;
-        let made = world.all("subaccounts").into_iter().rfind(is_its)?;
-        let asked = |seen: &&Seen| seen.path.ends_with("/subaccounts") && is_its(&seen.body);
-        let asked = world.log.iter().rfind(asked)?;
+    pub fn subaccount(&self, node: &str) -> Option<SubaccountCredentials> {
+        let project = self.project();
+        let belongs_to_node = |account: &Value| account["labels"]["node"] == node;
+        let subaccount = project.resources("subaccounts").into_iter().rfind(belongs_to_node)?;
+        let create_request = |request: &&RecordedRequest| request.path.ends_with("/subaccounts") && belongs_to_node(&request.body);
+        let create_request = project.request_log.iter().rfind(create_request)?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        Some(Account { username: text(&made["username"]), password: text(&asked.body["password"]) })
+        Some(SubaccountCredentials { username: text(&subaccount["username"]), password: text(&create_request.body["password"]) })
     }
 
     /// Deletes a server as an operator would in the console, without calling any hook. Returns its id, or `None` if no
     /// server has that name.
     #[must_use]
-    pub fn delete_by_hand(&self, name: &str) -> Option<u64> {
-        let mut world = self.world();
-        let id = world.all("servers").iter().find(|server| server["name"] == name).map(world::id)?;
-        world.forget_server(id);
+    pub fn delete_out_of_band(&self, name: &str) -> Option<u64> {
+        let mut project = self.project();
+        let id = project.resources("servers").iter().find(|server| server["name"] == name).map(world::resource_id)?;
+        project.remove_server(id);
         Some(id)
     }
 
     /// Adds a server that morpheus does not manage.
-    pub fn put_server(&self, name: &str) {
-        let mut world = self.world();
-        let id = world.fresh();
+    pub fn add_unmanaged_server(&self, name: &str) {
+        let mut project = self.project();
+        let id = project.allocate_id();
         let server = json!({"id": id, "name": name, "status": "running", "labels": {}, "public_net": {},
             "server_type": {"name": "cx23"}, "location": {"name": "fsn1"}});
-        world.table("servers").insert(id, server);
+        project.table("servers").insert(id, server);
     }
 
     /// Copies the server `name`, with `other` as its name and `node` label. Returns the id of the copy.
@@ -182,45 +182,45 @@ impl FakeHetzner {
     /// Panics if no server has that name.
     #[must_use]
     pub fn copy_server(&self, name: &str, other: &str) -> u64 {
-        let mut world = self.world();
-        let id = world.fresh();
+        let mut project = self.project();
+        let id = project.allocate_id();
         let mut server =
-            world.all("servers").into_iter().find(|server| server["name"] == name).expect("no server has that name");
+            project.resources("servers").into_iter().find(|server| server["name"] == name).expect("no server has that name");
         (server["id"], server["name"], server["labels"]["node"]) = (id.into(), other.into(), other.into());
-        world.table("servers").insert(id, server);
+        project.table("servers").insert(id, server);
         id
     }
 
     /// Adds an operator's Storage Box, with all access protocols disabled.
-    pub fn put_box(&self, name: &str, username: &str, server: &str) {
-        let mut world = self.world();
-        let id = world.fresh();
-        world.table("storage_boxes").insert(id, boxes::persons(id, name, username, server));
+    pub fn add_storage_box(&self, name: &str, username: &str, server: &str) {
+        let mut project = self.project();
+        let id = project.allocate_id();
+        project.table("storage_boxes").insert(id, boxes::operator_storage_box(id, name, username, server));
     }
 
     /// Enables Samba, WebDAV and external access on every Storage Box.
-    pub fn open_boxes(&self) {
-        for found in self.world().table("storage_boxes").values_mut() {
-            found["access_settings"] =
+    pub fn enable_storage_box_access(&self) {
+        for storage_box in self.project().table("storage_boxes").values_mut() {
+            storage_box["access_settings"] =
                 json!({"reachable_externally": true, "samba_enabled": true, "webdav_enabled": true});
         }
     }
 
     /// Removes all Storage Boxes from the project.
-    pub fn without_boxes(&self) {
-        self.world().table("storage_boxes").clear();
+    pub fn remove_storage_boxes(&self) {
+        self.project().table("storage_boxes").clear();
     }
 
     /// Disables WebDAV on every Storage Box.
-    pub fn shut_boxes(&self) {
-        for found in self.world().table("storage_boxes").values_mut() {
-            found["access_settings"]["webdav_enabled"] = false.into();
+    pub fn disable_webdav(&self) {
+        for storage_box in self.project().table("storage_boxes").values_mut() {
+            storage_box["access_settings"]["webdav_enabled"] = false.into();
         }
     }
 
     /// Adds a fault injection rule.
-    pub fn inject(&self, rule: Rule) {
-        self.world().rules.push(rule);
+    pub fn inject(&self, rule: FaultRule) {
+        self.project().fault_rules.push(rule);
     }
 }
 

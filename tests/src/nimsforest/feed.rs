@@ -12,22 +12,22 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use serde_json::{Value, json};
 
-use crate::client::Client;
+use crate::client::JetStreamClient;
 use crate::http;
-use crate::lab::Lab;
+use crate::lab::TestNetwork;
 
 /// The subject that messages are published to.
 pub const SUBJECT: &str = "river.general.test";
 /// Timeout for one attempt. A message is resent with the same id until it is acknowledged.
-const ONE_TRY: Duration = Duration::from_secs(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between messages.
-const PACE: Duration = Duration::from_millis(10);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(10);
 /// The first message number of the next publisher. Each publisher gets its own range.
-static NEXT: AtomicU64 = AtomicU64::new(1_000_000);
+static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
 
 /// The statistics of a publisher's run.
 #[derive(Debug, Clone, Default)]
-pub struct Sent {
+pub struct RiverPublishStats {
     /// The numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
     /// The longest time between two acknowledgements.
@@ -37,35 +37,35 @@ pub struct Sent {
 /// A background publisher on one host. It connects to whichever server currently runs there, on its current client
 /// port.
 #[derive(Debug)]
-pub struct Feed {
+pub struct RiverPublisher {
     stop: Arc<AtomicBool>,
-    count: Arc<AtomicUsize>,
-    thread: JoinHandle<Sent>,
+    acknowledged_count: Arc<AtomicUsize>,
+    thread: JoinHandle<RiverPublishStats>,
 }
 
-impl Feed {
+impl RiverPublisher {
     /// Starts publishing to `river.general.test` on host `n`.
     ///
     /// # Panics
     /// Panics if the host does not exist.
     #[must_use]
-    pub fn start(lab: &Lab, n: usize) -> Self {
-        let (stop, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (stopped, counted) = (Arc::clone(&stop), Arc::clone(&count));
+    pub fn start(network: &TestNetwork, n: usize) -> Self {
+        let (stop, acknowledged_count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
+        let (stop_flag, counter) = (Arc::clone(&stop), Arc::clone(&acknowledged_count));
         // A new thread inherits the network namespace of the thread that spawns it.
-        let thread = lab.inside(n, || {
+        let thread = network.in_namespace(n, || {
             std::thread::spawn(move || {
                 let runtime = tokio::runtime::Runtime::new().expect("failed to create a tokio runtime");
-                runtime.block_on(send(&stopped, &counted))
+                runtime.block_on(publish_loop(&stop_flag, &counter))
             })
         });
-        Self { stop, count, thread }
+        Self { stop, acknowledged_count, thread }
     }
 
     /// Returns the number of messages acknowledged so far.
     #[must_use]
-    pub fn count(&self) -> usize {
-        self.count.load(Ordering::Relaxed)
+    pub fn acknowledged_count(&self) -> usize {
+        self.acknowledged_count.load(Ordering::Relaxed)
     }
 
     /// Stops the publisher and returns its statistics.
@@ -73,18 +73,18 @@ impl Feed {
     /// # Panics
     /// Panics if the publisher thread panicked.
     #[must_use]
-    pub fn stop(self) -> Sent {
+    pub fn stop(self) -> RiverPublishStats {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the publisher thread panicked")
     }
 }
 
-async fn send(stop: &AtomicBool, count: &AtomicUsize) -> Sent {
-    let (mut sent, mut connection, mut last) = (Sent::default(), None, Instant::now());
-    let first = NEXT.fetch_add(1_000_000, Ordering::Relaxed);
+async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> RiverPublishStats {
+    let (mut stats, mut connection, mut last_ack) = (RiverPublishStats::default(), None, Instant::now());
+    let first = NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed);
     let id = format!("{:016x}", rand::random::<u64>());
     'messages: for number in first.. {
-        let message = message(number);
+        let message = river_message(number);
         let mut headers = HeaderMap::new();
         headers.insert("Nats-Msg-Id", format!("{id}-{number}").as_str());
         loop {
@@ -94,27 +94,27 @@ async fn send(stop: &AtomicBool, count: &AtomicUsize) -> Sent {
             if connection.is_none() {
                 connection = connect().await;
             }
-            if let Some(to) = &connection
-                && try_publish(to, &headers, &message).await
+            if let Some(client) = &connection
+                && try_publish(client, &headers, &message).await
             {
                 break;
             }
             // Reconnect, because the server may have been replaced by one on a different port.
             connection = None;
-            tokio::time::sleep(PACE).await;
+            tokio::time::sleep(PUBLISH_INTERVAL).await;
         }
-        sent.acknowledged.push(number);
-        sent.longest_gap = sent.longest_gap.max(last.elapsed());
-        last = Instant::now();
-        count.store(sent.acknowledged.len(), Ordering::Relaxed);
-        tokio::time::sleep(PACE).await;
+        stats.acknowledged.push(number);
+        stats.longest_gap = stats.longest_gap.max(last_ack.elapsed());
+        last_ack = Instant::now();
+        count.store(stats.acknowledged.len(), Ordering::Relaxed);
+        tokio::time::sleep(PUBLISH_INTERVAL).await;
     }
-    sent
+    stats
 }
 
 /// Builds the message with this number, in the format that NimsForest's general tree expects on [`SUBJECT`].
 #[must_use]
-pub fn message(number: u64) -> String {
+pub fn river_message(number: u64) -> String {
     let payload = json!({ "type": "data.received", "source": "test", "data": number }).to_string();
     json!({ "subject": SUBJECT, "data": BASE64.encode(payload) }).to_string()
 }
@@ -123,7 +123,7 @@ async fn connect() -> Option<Connection> {
     let port = tokio::task::spawn_blocking(client_port).await.ok()??;
     let options = async_nats::ConnectOptions::new().ignore_discovered_servers().max_reconnects(1);
     let connecting = options.connect(format!("nats://127.0.0.1:{port}"));
-    tokio::time::timeout(ONE_TRY, connecting).await.ok()?.ok()
+    tokio::time::timeout(ATTEMPT_TIMEOUT, connecting).await.ok()?.ok()
 }
 
 /// Returns the client port of this host's server.
@@ -131,41 +131,41 @@ async fn connect() -> Option<Connection> {
 /// `/varz` is queried only once the server is listening. If another caller queried it earlier, it reports port 0
 /// permanently, and the fixed port 4222 is returned instead.
 pub(super) fn client_port() -> Option<u16> {
-    let ask =
-        |path| http::get((Ipv4Addr::LOCALHOST, 8222).into(), path).ok().filter(|answer| answer.code == 200);
-    ask("/healthz?js-server-only=true")?;
-    let varz: Value = serde_json::from_str(&ask("/varz")?.body).ok()?;
+    let get_ok =
+        |path| http::get((Ipv4Addr::LOCALHOST, 8222).into(), path).ok().filter(|response| response.code == 200);
+    get_ok("/healthz?js-server-only=true")?;
+    let varz: Value = serde_json::from_str(&get_ok("/varz")?.body).ok()?;
     let port = varz["port"].as_u64().and_then(|port| u16::try_from(port).ok())?;
     Some(if port == 0 { 4222 } else { port })
 }
 
-async fn try_publish(to: &Connection, headers: &HeaderMap, message: &str) -> bool {
+async fn try_publish(client: &Connection, headers: &HeaderMap, message: &str) -> bool {
     let request = Request::new().headers(headers.clone()).payload(message.to_owned().into());
-    let answer = to.send_request(SUBJECT, request.timeout(Some(ONE_TRY))).await;
-    let answer = answer.ok().and_then(|answer| serde_json::from_slice::<Value>(&answer.payload).ok());
-    answer.is_some_and(|answer| answer["stream"] == "RIVER" && answer["error"].is_null())
+    let response = client.send_request(SUBJECT, request.timeout(Some(ATTEMPT_TIMEOUT))).await;
+    let response = response.ok().and_then(|response| serde_json::from_slice::<Value>(&response.payload).ok());
+    response.is_some_and(|response| response["stream"] == "RIVER" && response["error"].is_null())
 }
 
 /// Returns the numbers of the messages stored in RIVER, or `None` if the stream cannot be read.
 #[must_use]
-pub fn stored(client: &Client) -> Option<HashSet<u64>> {
+pub fn stored_river_numbers(client: &JetStreamClient) -> Option<HashSet<u64>> {
     client.run(async |jetstream| {
         let (mut numbers, mut next) = (HashSet::new(), 1);
         loop {
-            let question = json!({ "seq": next, "next_by_subj": "river.>" });
-            let answer: Value = jetstream.request("STREAM.MSG.GET.RIVER", &question).await.ok()?;
-            if answer["error"]["err_code"] == 10037 {
+            let request = json!({ "seq": next, "next_by_subj": "river.>" });
+            let response: Value = jetstream.request("STREAM.MSG.GET.RIVER", &request).await.ok()?;
+            if response["error"]["err_code"] == 10037 {
                 return Some(numbers);
             }
-            let message = &answer["message"];
+            let message = &response["message"];
             next = message["seq"].as_u64()? + 1;
-            numbers.extend(number_of(message));
+            numbers.extend(message_number(message));
         }
     })
 }
 
 /// Extracts the number from a stored message, which is base64-encoded JSON that contains base64-encoded JSON.
-fn number_of(message: &Value) -> Option<u64> {
+fn message_number(message: &Value) -> Option<u64> {
     let decode =
         |data: &Value| -> Option<Value> { serde_json::from_slice(&BASE64.decode(data.as_str()?).ok()?).ok() };
     decode(&decode(&message["data"])?["data"])?["data"].as_u64()

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-pub use feed::{Feed, SUBJECT, Sent, message, stored};
-pub use record::{Life, Record};
+pub use feed::{RiverPublisher, SUBJECT, RiverPublishStats, river_message, stored_river_numbers};
+pub use record::{NimsForestRun, NimsForestEventLog};
 
-use crate::client::Client;
-use crate::lab::Lab;
-use crate::node::{Node, NodeBuilder, node};
-use crate::wait::{until, until_value};
+use crate::client::JetStreamClient;
+use crate::lab::TestNetwork;
+use crate::node::{Node, NodeBuilder, node_builder};
+use crate::wait::{wait_until, wait_for_value};
 use crate::{nats, programs, stand_in};
 
 /// Writes a wrapper script that runs the fake NimsForest with `variables`, because the agent does not pass on its own
@@ -28,25 +28,25 @@ use crate::{nats, programs, stand_in};
 ///
 /// By default the fake uses the nats-server version that NimsForest embeds. It also waits longer for JetStream than the
 /// real NimsForest, which would have to start twice on a loaded machine. `variables` can override both defaults.
-pub fn program(path: &Path, variables: &[(&str, &str)]) {
+pub fn write_wrapper_script(path: &Path, variables: &[(&str, &str)]) {
     let server = nats::oldest_supported().display().to_string();
-    let usual = [("FAKE_NIMSFOREST_NATS_SERVER", &*server), ("FAKE_NIMSFOREST_TIMEOUT", "100000")];
+    let defaults = [("FAKE_NIMSFOREST_NATS_SERVER", &*server), ("FAKE_NIMSFOREST_TIMEOUT", "100000")];
     let mut text = "#!/bin/sh\n".to_owned();
-    for (name, value) in usual.iter().chain(variables) {
+    for (name, value) in defaults.iter().chain(variables) {
         let _ = writeln!(text, "export {name}='{value}'");
     }
     let _ = writeln!(text, "exec '{}' \"$@\"", stand_in::binary().display());
-    programs::script(path, &text);
+    programs::write_script(path, &text);
 }
 
 /// A forest whose nodes run on simulated hosts and use one share.
 #[derive(Debug)]
-pub struct Forest {
+pub struct NimsForestFixture {
     // Declared first so that it is dropped first, which stops the processes on the hosts.
     /// The nodes. Node `n`, counted from 1, runs on host `n`.
     pub nodes: Vec<Node>,
     /// The hosts.
-    pub lab: Lab,
+    pub network: TestNetwork,
     /// The directory that holds the registry directory `share`, the wrapper script `forest` and the fake's event log.
     pub dir: tempfile::TempDir,
     /// The standalone nats-server binary for nodes that are added from now on. It defaults to the version that
@@ -54,14 +54,14 @@ pub struct Forest {
     pub server: PathBuf,
 }
 
-impl Forest {
+impl NimsForestFixture {
     /// Creates a forest with `hosts` hosts and no nodes.
     ///
     /// # Panics
     /// Panics if [`Lab::new`] fails. It requires root.
     #[must_use]
     pub fn new(hosts: usize) -> Self {
-        Self::with(hosts, &[])
+        Self::with_env(hosts, &[])
     }
 
     /// Creates a forest like [`Forest::new`], with extra environment variables for the fake on every node.
@@ -69,23 +69,23 @@ impl Forest {
     /// # Panics
     /// Panics if the hosts cannot be created.
     #[must_use]
-    pub fn with(hosts: usize, variables: &[(&str, &str)]) -> Self {
+    pub fn with_env(hosts: usize, variables: &[(&str, &str)]) -> Self {
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let forest = Self {
             nodes: Vec::new(),
-            lab: Lab::new(hosts).expect("failed to create the simulated hosts"),
+            network: TestNetwork::new(hosts).expect("failed to create the simulated hosts"),
             dir,
             server: nats::oldest_supported(),
         };
-        forest.program("forest", variables);
+        forest.write_wrapper_script("forest", variables);
         forest
     }
 
     /// Writes a wrapper script `name` that uses this forest's event log and fault file, and returns its path.
-    pub fn program(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
-        let [record, faults] = ["events.jsonl", "faults"].map(|name| self.path(name).display().to_string());
-        let own = [("FAKE_NIMSFOREST_EVENT_LOG", &*record), ("FAKE_NIMSFOREST_FAULTS", &*faults)];
-        program(&self.path(name), &[&own, variables].concat());
+    pub fn write_wrapper_script(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
+        let [event_log, faults] = ["events.jsonl", "faults"].map(|name| self.path(name).display().to_string());
+        let forest_variables = [("FAKE_NIMSFOREST_EVENT_LOG", &*event_log), ("FAKE_NIMSFOREST_FAULTS", &*faults)];
+        write_wrapper_script(&self.path(name), &[&forest_variables, variables].concat());
         self.path(name)
     }
 
@@ -97,25 +97,25 @@ impl Forest {
 
     /// Returns a builder for the next node, on the next host.
     #[must_use]
-    pub fn next(&self) -> NodeBuilder {
-        self.next_by(&self.path("forest"))
+    pub fn next_node(&self) -> NodeBuilder {
+        self.next_node_with_engine(&self.path("forest"))
     }
 
     /// Returns a builder for the next node, with the engine binary `engine`.
     #[must_use]
-    pub fn next_by(&self, engine: &Path) -> NodeBuilder {
+    pub fn next_node_with_engine(&self, engine: &Path) -> NodeBuilder {
         let n = self.nodes.len() + 1;
-        node(&format!("grove-node-{n}"), engine)
-            .kind("nimsforest")
-            .host(&self.lab.host(n), self.lab.address(n))
+        node_builder(&format!("grove-node-{n}"), engine)
+            .engine_kind("nimsforest")
+            .host(&self.network.namespace(n), self.network.address(n))
             .registry(self.path("share/registry.json"))
             .config(&format!("witness: {{ binary: {} }}", self.server.display()))
     }
 
     /// Starts the next node.
-    pub fn plant(&mut self) {
-        let started = self.next().start();
-        self.nodes.push(started);
+    pub fn start_node(&mut self) {
+        let new_node = self.next_node().start();
+        self.nodes.push(new_node);
     }
 
     /// Sets the faults for the next starts of NimsForest on any node, one per start. Each entry is a fault name of the
@@ -123,20 +123,20 @@ impl Forest {
     ///
     /// # Panics
     /// Panics if the fault file cannot be written.
-    pub fn faults(&self, faults: &[&str]) {
+    pub fn set_faults(&self, faults: &[&str]) {
         fs::write(self.path("faults"), faults.join("\n")).expect("failed to write the fault file");
     }
 
     /// Waits until every node is healthy and reports a meta group of `size` servers.
     #[track_caller]
-    pub fn until_well(&self, size: usize) {
+    pub fn wait_until_healthy(&self, size: usize) {
         for node in &self.nodes {
-            until_value(
+            wait_for_value(
                 &format!("{} is healthy in a meta group of {size} servers", node.id),
                 || node.health(),
                 |health| {
-                    let group = &health["checks"]["nats:jetstream"][0]["observedValue"];
-                    health["status"] == "pass" && *group == size
+                    let meta_group_size = &health["checks"]["nats:jetstream"][0]["observedValue"];
+                    health["status"] == "pass" && *meta_group_size == size
                 },
             );
         }
@@ -144,51 +144,51 @@ impl Forest {
 
     /// Requests `path` from `port` on host `n` over loopback. Returns the JSON response, or null if there is none.
     #[must_use]
-    pub fn ask(&self, n: usize, port: u16, path: &str) -> Value {
+    pub fn get_json(&self, n: usize, port: u16, path: &str) -> Value {
         let url = format!("http://localhost:{port}{path}");
-        let answer = self.lab.run(n, &["curl", "-s", "--max-time", "60", &url]).unwrap_or_default();
-        serde_json::from_str(&answer).unwrap_or_default()
+        let response = self.network.run(n, &["curl", "-s", "--max-time", "60", &url]).unwrap_or_default();
+        serde_json::from_str(&response).unwrap_or_default()
     }
 
     /// Waits for a server on host `n` and connects an anonymous client to it.
     #[must_use]
     #[track_caller]
-    pub fn client(&self, n: usize) -> Client {
-        self.lab.inside(n, || {
-            let port = until("a server on the host accepts client connections", feed::client_port);
+    pub fn client(&self, n: usize) -> JetStreamClient {
+        self.network.in_namespace(n, || {
+            let port = wait_until("a server on the host accepts client connections", feed::client_port);
             // NimsForest picks a new port when it restarts. The agent forwards the fixed port 4222 to it.
-            Client::connect(&[port, 4222].map(|port| (Ipv4Addr::LOCALHOST, port).into()))
+            JetStreamClient::connect(&[port, 4222].map(|port| (Ipv4Addr::LOCALHOST, port).into()))
         })
     }
 
     /// Returns the events that all fakes of this forest have logged so far.
     #[must_use]
-    pub fn record(&self) -> Record {
-        Record::read(&self.path("events.jsonl"))
+    pub fn event_log(&self) -> NimsForestEventLog {
+        NimsForestEventLog::read(&self.path("events.jsonl"))
     }
 
     /// Returns the number of NimsForest runs that became operational.
     #[must_use]
-    pub fn operational(&self) -> usize {
+    pub fn operational_count(&self) -> usize {
         // This is polled and the log has thousands of lines, so count matches instead of parsing each line.
-        let record = fs::read_to_string(self.path("events.jsonl")).unwrap_or_default();
-        record.matches(r#""event":"operational""#).count()
+        let event_log = fs::read_to_string(self.path("events.jsonl")).unwrap_or_default();
+        event_log.matches(r#""event":"operational""#).count()
     }
 
     /// Waits until every acknowledged message has reached the application or is stored in RIVER, as read through host
     /// `n`. Then asserts that no two NimsForest runs overlapped.
     #[track_caller]
-    pub fn nothing_is_lost(&self, n: usize, sent: &Sent) {
+    pub fn assert_no_messages_lost(&self, n: usize, stats: &RiverPublishStats) {
         let client = self.client(n);
-        until_value(
-            &format!("all {} acknowledged messages are consumed or stored", sent.acknowledged.len()),
+        wait_for_value(
+            &format!("all {} acknowledged messages are consumed or stored", stats.acknowledged.len()),
             || {
                 // Read the stream first, because a message leaves it only after the event log has recorded it.
-                let stored = stored(&client);
-                self.record().missing(&sent.acknowledged, &stored)
+                let stored = stored_river_numbers(&client);
+                self.event_log().missing_numbers(&stats.acknowledged, &stored)
             },
             |missing| missing.as_ref().is_some_and(Vec::is_empty),
         );
-        assert_eq!(self.record().overlaps(), [""; 0], "two NimsForest instances ran at the same time");
+        assert_eq!(self.event_log().overlaps(), [""; 0], "two NimsForest instances ran at the same time");
     }
 }

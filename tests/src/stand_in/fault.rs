@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 /// A fault that applies to one start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum NimsForestFault {
     /// Exits with code 1 because its consumer is reported as bound although it has no subscriber. This occasionally
     /// happens after a crash.
     ConsumerBound,
@@ -29,7 +29,7 @@ pub(super) enum Fault {
     Flood,
 }
 
-impl FromStr for Fault {
+impl FromStr for NimsForestFault {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
         match text {
@@ -50,7 +50,7 @@ impl FromStr for Fault {
 }
 
 /// Removes the first line of the file, if there is one, and parses it as a fault name or `none`.
-pub(super) fn take(path: &Path) -> Result<Option<Fault>, String> {
+pub(super) fn pop_fault(path: &Path) -> Result<Option<NimsForestFault>, String> {
     let Ok(text) = fs::read_to_string(path) else { return Ok(None) };
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
     fs::write(path, rest).map_err(|err| format!("{}: {err}", path.display()))?;
@@ -66,18 +66,18 @@ mod tests {
 
     #[test]
     fn fault_names_are_parsed_and_unknown_names_are_rejected() {
-        assert_eq!("exit:3".parse(), Ok(Fault::Exit(3)));
-        assert_eq!("consumer_bound".parse(), Ok(Fault::ConsumerBound));
-        assert!("exit:".parse::<Fault>().is_err() && "mood".parse::<Fault>().is_err());
+        assert_eq!("exit:3".parse(), Ok(NimsForestFault::Exit(3)));
+        assert_eq!("consumer_bound".parse(), Ok(NimsForestFault::ConsumerBound));
+        assert!("exit:".parse::<NimsForestFault>().is_err() && "mood".parse::<NimsForestFault>().is_err());
     }
 
     #[test]
     fn each_start_consumes_one_line_of_the_fault_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("faults");
-        assert_eq!(take(&path), Ok(None));
+        assert_eq!(pop_fault(&path), Ok(None));
         fs::write(&path, "stuck\nnone\nexit:1").unwrap();
-        let taken = [(); 4].map(|()| take(&path).unwrap());
-        assert_eq!(taken, [Some(Fault::Stuck), None, Some(Fault::Exit(1)), None]);
+        let faults = [(); 4].map(|()| pop_fault(&path).unwrap());
+        assert_eq!(faults, [Some(NimsForestFault::Stuck), None, Some(NimsForestFault::Exit(1)), None]);
     }
 }

@@ -11,73 +11,73 @@ use serde_json::json;
 use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::application::{Application, not_watched};
-use super::fault::Fault;
-use super::library::Library;
-use super::record::Record;
+use super::application::{FakeApplication, observer_error};
+use super::fault::NimsForestFault;
+use super::library::GoJetStreamClient;
+use super::record::EventLogWriter;
 use super::registry::{self, NodeInfo};
-use super::settings::Settings;
-use super::{configured, fail, say, server};
+use super::settings::FakeNimsForestConfig;
+use super::{configured, fail, print_line, server};
 
 /// Delay between starting the last component and reporting that the process is operational.
-const SETTLING: Duration = Duration::from_millis(500);
+const OPERATIONAL_DELAY: Duration = Duration::from_millis(500);
 const FLOOD_BYTES: usize = 100 << 20;
 /// The error that NimsForest logs when it times out waiting for an embedded server that cannot start.
-const NO_SERVER: &str = "❌ Failed to start embedded NATS server: NATS server failed to start within timeout";
+const SERVER_TIMEOUT_MESSAGE: &str = "❌ Failed to start embedded NATS server: NATS server failed to start within timeout";
 
 /// Runs until the process fails or is stopped by a signal.
-pub(super) async fn run(settings: &Settings) -> ExitCode {
-    say("🌲 Starting NimsForest...");
-    if let Some(Fault::Exit(code)) = settings.fault {
+pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
+    print_line("🌲 Starting NimsForest...");
+    if let Some(NimsForestFault::Exit(code)) = settings.fault {
         return ExitCode::from(code);
     }
-    let signals = match signals() {
+    let signals = match install_signal_handlers() {
         Ok(signals) => signals,
         Err(err) => return fail(&format!("❌ Failed to watch signals: {err}")),
     };
     match start(settings) {
-        Ok((server, record)) => live(settings, server, signals, record).await,
+        Ok((server, event_log)) => supervise(settings, server, signals, event_log).await,
         Err(line) => fail(&line),
     }
 }
 
 /// Loads the cluster configuration and spawns the embedded server. An error is the last log line.
-fn start(settings: &Settings) -> Result<(Child, Arc<Record>), String> {
-    say("Loading cluster configuration...");
+fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<EventLogWriter>), String> {
+    print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
-    let info = registry::node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
-    say(&format!("  forest_id: {}\n  node_id: {}", info.forest, info.node));
-    let own = settings
+    let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
+    print_line(&format!("  forest_id: {}\n  node_id: {}", info.forest, info.node));
+    let own_ip = settings
         .address
         .or_else(|| forest_agent::testing::engine::nimsforest::own_ipv6().ok().map(IpAddr::V6));
-    let own = own.ok_or("❌ No IPv6 address found. NimsForest requires IPv6.")?;
-    say(&format!("  local_ip: {own}"));
+    let own_ip = own_ip.ok_or("❌ No IPv6 address found. NimsForest requires IPv6.")?;
+    print_line(&format!("  local_ip: {own_ip}"));
     let text = std::fs::read_to_string(&settings.registry).unwrap_or_default();
-    let peers = registry::peers(&text, &info.forest, own);
+    let peers = registry::peer_addresses(&text, &info.forest, own_ip);
     match peers.len() {
-        0 => say("  peers: none (first node in cluster)"),
-        _ => say(&format!("  peers: {peers:?}")),
+        0 => print_line("  peers: none (first node in cluster)"),
+        _ => print_line(&format!("  peers: {peers:?}")),
     }
-    say("Starting embedded NATS server...");
-    let child = spawn(settings, &info, own, &peers)?;
-    let record = Record::begin(&settings.record, &info.node);
-    let record = record.map_err(|err| format!("{}: {err}", settings.record.display()))?;
-    Ok((child, Arc::new(record)))
+    print_line("Starting embedded NATS server...");
+    let child = spawn(settings, &info, own_ip, &peers)?;
+    let event_log = EventLogWriter::start_run(&settings.event_log, &info.node);
+    let event_log = event_log.map_err(|err| format!("{}: {err}", settings.event_log.display()))?;
+    Ok((child, Arc::new(event_log)))
 }
 
-fn spawn(settings: &Settings, info: &NodeInfo, own: IpAddr, peers: &[String]) -> Result<Child, String> {
+fn spawn(settings: &FakeNimsForestConfig, info: &NodeInfo, own_ip: IpAddr, peers: &[String]) -> Result<Child, String> {
     // An entry with an empty address becomes an unreachable route.
-    let known: Result<Vec<IpAddr>, _> =
+    let peer_ips: Result<Vec<IpAddr>, _> =
         peers.iter().filter(|ip| !ip.is_empty()).map(|ip| ip.parse()).collect();
-    let mut routes = known.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))?;
+    let mut routes = peer_ips.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))?;
     if peers.iter().any(String::is_empty) {
         routes.push(IpAddr::from([192, 0, 2, 1]));
     }
-    let child = server::spawn(settings, info, own, &routes);
+    let child = server::spawn(settings, info, own_ip, &routes);
     child.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))
 }
 
-struct Signals {
+struct SignalStreams {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,
     lame_duck: tokio::signal::unix::Signal,
@@ -85,8 +85,8 @@ struct Signals {
     _hup: tokio::signal::unix::Signal,
 }
 
-fn signals() -> io::Result<Signals> {
-    Ok(Signals {
+fn install_signal_handlers() -> io::Result<SignalStreams> {
+    Ok(SignalStreams {
         term: signal(SignalKind::terminate())?,
         int: signal(SignalKind::interrupt())?,
         lame_duck: signal(SignalKind::user_defined2())?,
@@ -94,48 +94,48 @@ fn signals() -> io::Result<Signals> {
     })
 }
 
-async fn live(settings: &Settings, mut server: Child, mut signals: Signals, record: Arc<Record>) -> ExitCode {
-    let stoppable = settings.fault != Some(Fault::IgnoreTerm);
-    let mut serves = true;
-    let work = work(settings, server.id().unwrap_or_default(), &record);
-    tokio::pin!(work);
-    let ended = loop {
+async fn supervise(settings: &FakeNimsForestConfig, mut server: Child, mut signals: SignalStreams, event_log: Arc<EventLogWriter>) -> ExitCode {
+    let stoppable = settings.fault != Some(NimsForestFault::IgnoreTerm);
+    let mut server_running = true;
+    let application = run_application(settings, server.id().unwrap_or_default(), &event_log);
+    tokio::pin!(application);
+    let exit_code = loop {
         tokio::select! {
-            line = &mut work => {
+            line = &mut application => {
                 // NimsForest exits abruptly on a fatal error, which also kills its embedded server.
                 server::signal(&server, Signal::KILL);
                 let _ = server.wait().await;
                 break fail(&line);
             }
             // A server that cannot start exits by itself, but NimsForest keeps waiting for it.
-            status = server.wait(), if serves => match status {
-                Ok(status) if status.code().is_some() => serves = false,
+            status = server.wait(), if server_running => match status {
+                Ok(status) if status.code().is_some() => server_running = false,
                 _ => break fail("exiting because the embedded nats-server was killed"),
             },
-            _ = signals.term.recv(), if stoppable => break end(server).await,
-            _ = signals.int.recv(), if stoppable => break end(server).await,
+            _ = signals.term.recv(), if stoppable => break shut_down(server).await,
+            _ = signals.int.recv(), if stoppable => break shut_down(server).await,
             _ = signals.lame_duck.recv() => server::signal(&server, Signal::USR2),
         }
     };
-    record.note("exited", json!({}));
-    ended
+    event_log.append("exited", json!({}));
+    exit_code
 }
 
 /// Starts and runs the application on top of the server. Returns only on a fatal error, with the last log line.
-async fn work(settings: &Settings, server: u32, record: &Arc<Record>) -> String {
+async fn run_application(settings: &FakeNimsForestConfig, server: u32, event_log: &Arc<EventLogWriter>) -> String {
     // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
-    let begun = tokio::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let port = loop {
         match tokio::time::timeout(settings.timeout, server::client_port(settings, server)).await {
             Ok(port) => break port,
-            Err(_) if crate::process::runs(server) && begun.elapsed() < Duration::from_secs(30) => {}
-            Err(_) => return NO_SERVER.to_owned(),
+            Err(_) if crate::process::is_running(server) && start.elapsed() < Duration::from_secs(30) => {}
+            Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
         }
     };
-    if settings.fault == Some(Fault::ServerOnly) {
-        return operational(record).await;
+    if settings.fault == Some(NimsForestFault::ServerOnly) {
+        return report_operational(event_log).await;
     }
-    if let Some(line) = failing(settings).await {
+    if let Some(line) = apply_startup_fault(settings).await {
         return line;
     }
     let ip = settings.address.unwrap_or(IpAddr::V6(Ipv6Addr::LOCALHOST));
@@ -144,51 +144,51 @@ async fn work(settings: &Settings, server: u32, record: &Arc<Record>) -> String 
         Ok(client) => client,
         Err(err) => return format!("❌ Failed to connect to embedded NATS: {err}"),
     };
-    say("Initializing core components...");
-    let library = Library { client, patience: settings.timeout / 2 };
-    let application = match Application::start(library, Arc::clone(record)).await {
+    print_line("Initializing core components...");
+    let library = GoJetStreamClient { client, total_timeout: settings.timeout / 2 };
+    let application = match FakeApplication::start(library, Arc::clone(event_log)).await {
         Ok(application) => application,
         Err(line) => return line,
     };
     configured::start(settings, &application).await;
-    if settings.fault == Some(Fault::Flood) {
-        std::thread::spawn(flood);
+    if settings.fault == Some(NimsForestFault::Flood) {
+        std::thread::spawn(flood_stdout);
     }
-    tokio::time::sleep(SETTLING).await;
-    operational(record).await
+    tokio::time::sleep(OPERATIONAL_DELAY).await;
+    report_operational(event_log).await
 }
 
-async fn operational(record: &Record) -> String {
-    record.note("operational", json!({}));
-    say("\n🌲 NimsForest is fully operational!");
+async fn report_operational(event_log: &EventLogWriter) -> String {
+    event_log.append("operational", json!({}));
+    print_line("\n🌲 NimsForest is fully operational!");
     std::future::pending().await
 }
 
 /// Applies the injected faults that abort or block startup. Returns the last log line if one aborts it.
-async fn failing(settings: &Settings) -> Option<String> {
+async fn apply_startup_fault(settings: &FakeNimsForestConfig) -> Option<String> {
     match settings.fault? {
-        Fault::NoRoute => {
+        NimsForestFault::NoRoute => {
             tokio::time::sleep(settings.timeout).await;
             Some(
                 "❌ Failed to create river: failed to create stream RIVER: context deadline exceeded"
                     .to_owned(),
             )
         }
-        Fault::ConsumerBound => {
-            let says = "nats: consumer is already bound to a subscription";
-            Some(format!("❌ Failed to start decomposer: failed to start decomposer: {says}"))
+        NimsForestFault::ConsumerBound => {
+            let cause = "nats: consumer is already bound to a subscription";
+            Some(format!("❌ Failed to start decomposer: failed to start decomposer: {cause}"))
         }
-        Fault::ObserverTimeout => {
+        NimsForestFault::ObserverTimeout => {
             tokio::time::sleep(settings.timeout / 2).await;
-            let says = not_watched("river.stripe.webhook", &"context deadline exceeded");
-            Some(format!("❌ Failed to start payment tree: tree payment-tree {says}"))
+            let cause = observer_error("river.stripe.webhook", &"context deadline exceeded");
+            Some(format!("❌ Failed to start payment tree: tree payment-tree {cause}"))
         }
-        Fault::Stuck => std::future::pending().await,
+        NimsForestFault::Stuck => std::future::pending().await,
         _ => None,
     }
 }
 
-fn flood() {
+fn flood_stdout() {
     let line = format!("{}\n", "🌲".repeat(50));
     for _ in 0..FLOOD_BYTES / line.len() {
         // Lock stdout per line, so that other output can interleave.
@@ -199,11 +199,11 @@ fn flood() {
 }
 
 /// Stops the embedded server gracefully.
-async fn end(mut server: Child) -> ExitCode {
+async fn shut_down(mut server: Child) -> ExitCode {
     server::signal(&server, Signal::TERM);
     match server.wait().await {
         Ok(_) => {
-            say("✅ Shutdown complete");
+            print_line("✅ Shutdown complete");
             ExitCode::SUCCESS
         }
         Err(err) => fail(&err.to_string()),

@@ -17,7 +17,7 @@
 //! - Half a second later it prints `NimsForest is fully operational!`.
 //!
 //! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
-//! always exits with it. It writes an event log, which [`crate::nimsforest::Record`] reads.
+//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsForestEventLog`] reads.
 //!
 //! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
 //! the ones that select a fault from the `fault` module.
@@ -37,7 +37,7 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use settings::Settings;
+use settings::FakeNimsForestConfig;
 
 /// Runs the fake with `args`, which exclude the binary's name.
 #[must_use]
@@ -45,10 +45,10 @@ pub fn main(args: &[OsString]) -> ExitCode {
     let texts: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
     match texts[..] {
         [] | ["run" | "start"] => {}
-        [server::INNER, parent, program, config] => return server::become_server(parent, program, config),
+        [server::EXEC_SERVER_ARG, parent, binary, config] => return server::exec_server(parent, binary, config),
         _ => return fail("usage: fake-nimsforest [run|start]"),
     }
-    let settings = match Settings::from_env(|name| std::env::var(name).ok()) {
+    let settings = match FakeNimsForestConfig::from_env(|name| std::env::var(name).ok()) {
         Ok(settings) => settings,
         Err(err) => return fail(&err),
     };
@@ -61,7 +61,7 @@ pub fn main(args: &[OsString]) -> ExitCode {
 }
 
 /// Prints a line to stdout, like Go's `fmt` package.
-fn say(line: &str) {
+fn print_line(line: &str) {
     // Ignore write errors. If the reader is gone, the process runs on until the next signal.
     let _ = writeln!(io::stdout(), "{line}");
 }
@@ -84,12 +84,12 @@ fn fail(line: &str) -> ExitCode {
 /// Panics if the binary has not been built.
 #[must_use]
 pub fn binary() -> PathBuf {
-    let here = std::env::current_exe().expect("failed to get the test binary's path");
-    let found = here
+    let current_exe = std::env::current_exe().expect("failed to get the test binary's path");
+    let binary_path = current_exe
         .ancestors()
         .skip(1)
         .take(3)
         .map(|dir| dir.join("fake-nimsforest"))
         .find(|path| path.is_file());
-    found.expect("binary fake-nimsforest not found; run `cargo build --workspace`")
+    binary_path.expect("binary fake-nimsforest not found; run `cargo build --workspace`")
 }

@@ -13,8 +13,8 @@ pub(super) struct NodeInfo {
 
 /// Parses `node-info.json`. `text` is `None` if the file is missing. An error is the last log line of the real
 /// NimsForest.
-pub(super) fn node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, String> {
-    let fatal = |what: &str| format!("[NATSClusterConfig] FATAL: {what} {path}");
+pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, String> {
+    let fatal = |message: &str| format!("[NATSClusterConfig] FATAL: {message} {path}");
     let value: Value = text
         .and_then(|text| serde_json::from_str(text).ok())
         .ok_or_else(|| fatal("Node configuration required at"))?;
@@ -27,8 +27,8 @@ pub(super) fn node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, Stri
 
 /// Returns the peers' addresses exactly as the registry spells them. A peer is any entry of the forest that has no
 /// address textually equal to `own_ip`. An invalid registry has no peers.
-pub(super) fn peers(text: &str, forest: &str, own: IpAddr) -> Vec<String> {
-    let own = own.to_string();
+pub(super) fn peer_addresses(text: &str, forest: &str, own_ip: IpAddr) -> Vec<String> {
+    let own_ip = own_ip.to_string();
     let value: Value = serde_json::from_str(text).unwrap_or_default();
     let nodes = value["nodes"][forest].as_array().cloned().unwrap_or_default();
     let addresses =
@@ -36,7 +36,7 @@ pub(super) fn peers(text: &str, forest: &str, own: IpAddr) -> Vec<String> {
     nodes
         .iter()
         .map(addresses)
-        .filter(|addresses| !addresses.contains(&own))
+        .filter(|addresses| !addresses.contains(&own_ip))
         .map(|addresses| addresses.into_iter().find(|ip| !ip.is_empty()).unwrap_or_default())
         .collect()
 }
@@ -47,26 +47,26 @@ mod tests {
 
     #[test]
     fn node_info_needs_both_ids_and_ignores_the_rest() {
-        let read = |text| node_info(text, "/x.json");
-        let wanted = NodeInfo { forest: "grove".to_owned(), node: "grove-node-1".to_owned() };
-        assert_eq!(read(Some(r#"{"forest_id":"grove","node_id":"grove-node-1","a":1}"#)), Ok(wanted));
-        for (text, said) in [
+        let read = |text| parse_node_info(text, "/x.json");
+        let expected = NodeInfo { forest: "grove".to_owned(), node: "grove-node-1".to_owned() };
+        assert_eq!(read(Some(r#"{"forest_id":"grove","node_id":"grove-node-1","a":1}"#)), Ok(expected));
+        for (text, message) in [
             (None, "Node configuration required at /x.json"),
             (Some("{"), "Node configuration required at /x.json"),
             (Some(r#"{"node_id":"n"}"#), "forest_id is required in /x.json"),
             (Some(r#"{"forest_id":"f","node_id":""}"#), "node_id is required in /x.json"),
         ] {
-            assert!(read(text).unwrap_err().ends_with(said));
+            assert!(read(text).unwrap_err().ends_with(message));
         }
     }
 
     #[test]
     fn own_registry_entry_is_recognized_only_by_exact_address_text() {
-        let own = "fd00::2".parse().unwrap();
+        let own_ip = "fd00::2".parse().unwrap();
         let text = r#"{"nodes":{"grove":[{"ip":"fd00::2"},{"ip":"FD00::2"},{"ip":"10.0.0.7","ipv6":"fd00::3"},{}]}}"#;
-        assert_eq!(peers(text, "grove", own), ["FD00::2", "fd00::3", ""]);
+        assert_eq!(peer_addresses(text, "grove", own_ip), ["FD00::2", "fd00::3", ""]);
         for text in ["", "[]", "{", "null", r#"{"nodes":null}"#, r#"{"nodes":{"grove":{}}}"#] {
-            assert_eq!(peers(text, "grove", own), [""; 0], "{text}");
+            assert_eq!(peer_addresses(text, "grove", own_ip), [""; 0], "{text}");
         }
     }
 }

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
-use super::fault::{self, Fault};
+use super::fault::{self, NimsForestFault};
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Settings {
+pub(super) struct FakeNimsForestConfig {
     /// `NATS_CLUSTER_NODE_INFO`.
     pub(super) node_info: PathBuf,
     /// `NATS_CLUSTER_REGISTRY`.
@@ -19,11 +19,11 @@ pub(super) struct Settings {
     /// `FOREST_CONFIG`.
     pub(super) config: Option<PathBuf>,
     /// `NIMSFOREST_API`: the address of NimsForest's own `/health`, served once the configured components are running.
-    pub(super) api: String,
+    pub(super) api_address: String,
     /// `NIMSFOREST_WEBHOOK_ADDR`.
-    pub(super) webhooks: String,
+    pub(super) webhook_address: String,
     /// Whether `ANTHROPIC_API_KEY` or `OPENAI_API_KEY` is set.
-    pub(super) has_key: bool,
+    pub(super) has_api_key: bool,
     /// `FAKE_NIMSFOREST_NATS_SERVER`: the nats-server binary to run. Defaults to the one in `PATH`.
     pub(super) nats_server: PathBuf,
     /// `FAKE_NIMSFOREST_MONITOR`: the monitoring port. Defaults to 8222.
@@ -38,42 +38,42 @@ pub(super) struct Settings {
     /// machine.
     pub(super) timeout: Duration,
     /// `FAKE_NIMSFOREST_EVENT_LOG`: the path of the event log. Defaults to `fake-nimsforest.jsonl` in `JETSTREAM_DIR`.
-    pub(super) record: PathBuf,
+    pub(super) event_log: PathBuf,
     /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
     /// `FAKE_NIMSFOREST_FAULT`.
-    pub(super) fault: Option<Fault>,
+    pub(super) fault: Option<NimsForestFault>,
 }
 
-impl Settings {
+impl FakeNimsForestConfig {
     pub(super) fn from_env(var: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
         let var = |name: &str| var(name).filter(|value| !value.is_empty());
         let text = |name: &str, default: &str| var(name).unwrap_or(default.to_owned());
         let jetstream_dir = PathBuf::from(text("JETSTREAM_DIR", "/var/lib/nimsforest/jetstream"));
         let fault =
-            match var("FAKE_NIMSFOREST_FAULTS").map(|path| fault::take(Path::new(&path))).transpose()?.flatten() {
+            match var("FAKE_NIMSFOREST_FAULTS").map(|path| fault::pop_fault(Path::new(&path))).transpose()?.flatten() {
                 Some(fault) => Some(fault),
-                None => optional("FAKE_NIMSFOREST_FAULT", var)?,
+                None => parse_optional("FAKE_NIMSFOREST_FAULT", var)?,
             };
         Ok(Self {
             node_info: text("NATS_CLUSTER_NODE_INFO", "/etc/nimsforest/node-info.json").into(),
             registry: text("NATS_CLUSTER_REGISTRY", "/mnt/forest/registry.json").into(),
             config: var("FOREST_CONFIG").map(PathBuf::from),
-            api: text("NIMSFOREST_API", "127.0.0.1:8080"),
-            webhooks: text("NIMSFOREST_WEBHOOK_ADDR", "127.0.0.1:8081"),
-            has_key: ["ANTHROPIC_API_KEY", "OPENAI_API_KEY"].iter().any(|name| var(name).is_some()),
+            api_address: text("NIMSFOREST_API", "127.0.0.1:8080"),
+            webhook_address: text("NIMSFOREST_WEBHOOK_ADDR", "127.0.0.1:8081"),
+            has_api_key: ["ANTHROPIC_API_KEY", "OPENAI_API_KEY"].iter().any(|name| var(name).is_some()),
             nats_server: text("FAKE_NIMSFOREST_NATS_SERVER", "nats-server").into(),
             monitor_port: parse("FAKE_NIMSFOREST_MONITOR", &text("FAKE_NIMSFOREST_MONITOR", "8222"))?,
             cluster_port: parse("FAKE_NIMSFOREST_CLUSTER", &text("FAKE_NIMSFOREST_CLUSTER", "6222"))?,
-            address: optional("FAKE_NIMSFOREST_ADDRESS", var)?,
+            address: parse_optional("FAKE_NIMSFOREST_ADDRESS", var)?,
             timeout: Duration::from_millis(parse("FAKE_NIMSFOREST_TIMEOUT", &text("FAKE_NIMSFOREST_TIMEOUT", "10000"))?),
-            record: var("FAKE_NIMSFOREST_EVENT_LOG").map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
+            event_log: var("FAKE_NIMSFOREST_EVENT_LOG").map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
             fault,
             jetstream_dir,
         })
     }
 }
 
-fn optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> Result<Option<T>, String>
+fn parse_optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> Result<Option<T>, String>
 where
     T::Err: ToString,
 {
@@ -93,12 +93,12 @@ mod tests {
 
     #[test]
     fn defaults_match_the_real_nimsforest() {
-        let settings = Settings::from_env(|_| None).unwrap();
+        let settings = FakeNimsForestConfig::from_env(|_| None).unwrap();
         assert_eq!(settings.node_info, PathBuf::from("/etc/nimsforest/node-info.json"));
         assert_eq!(settings.registry, PathBuf::from("/mnt/forest/registry.json"));
         assert_eq!(settings.jetstream_dir, PathBuf::from("/var/lib/nimsforest/jetstream"));
         assert_eq!((settings.monitor_port, settings.cluster_port), (8222, 6222));
-        assert_eq!((&*settings.api, &*settings.webhooks), ("127.0.0.1:8080", "127.0.0.1:8081"));
+        assert_eq!((&*settings.api_address, &*settings.webhook_address), ("127.0.0.1:8080", "127.0.0.1:8081"));
         assert_eq!(settings.timeout, Duration::from_secs(10));
     }
 }

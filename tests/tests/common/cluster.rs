@@ -6,18 +6,18 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
-use forest_core::registry::Document as _;
-use forest_core::secrets::{Record, Secrets};
-use forest_tests::node::{Node, node};
-use forest_tests::wait::{until, until_value};
+use forest_core::registry::SharedDocument as _;
+use forest_core::secrets::{ClusterRecord, ClusterDocument};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::{wait_until, wait_for_value};
 use forest_tests::{http, route};
 use serde_json::Value;
 use tempfile::TempDir;
 
 /// Waits until the node reports that its engine was never restarted.
 #[track_caller]
-pub(crate) fn until_went_on(node: &Node) {
-    until_value(
+pub(crate) fn wait_for_zero_restarts(node: &Node) {
+    wait_for_value(
         &format!("{} reports zero engine restarts", node.id),
         || node.health()["engine"]["restarts"].as_u64(),
         |restarts| *restarts == Some(0),
@@ -25,25 +25,25 @@ pub(crate) fn until_went_on(node: &Node) {
 }
 
 /// A test forest: its share and the nodes started so far.
-pub(crate) struct Forest {
+pub(crate) struct TestForest {
     pub(crate) share: TempDir,
     pub(crate) server: PathBuf,
     pub(crate) nodes: Vec<Node>,
 }
 
-impl Forest {
+impl TestForest {
     /// Creates a forest without nodes. Its nodes will run the nats-server binary `server`.
     pub(crate) fn new(server: &Path) -> Self {
         Self { share: tempfile::tempdir().unwrap(), server: server.to_owned(), nodes: Vec::new() }
     }
 
     /// Creates a forest of `count` nodes and waits until it is healthy.
-    pub(crate) fn grown(server: &Path, count: usize) -> Self {
+    pub(crate) fn with_healthy_nodes(server: &Path, count: usize) -> Self {
         let mut forest = Self::new(server);
         for _ in 0..count {
-            forest.plant();
+            forest.start_node();
         }
-        forest.until_well();
+        forest.wait_until_healthy();
         forest
     }
 
@@ -52,76 +52,76 @@ impl Forest {
     }
 
     /// Starts one more node.
-    pub(crate) fn plant(&mut self) -> &Node {
-        self.plant_as(&format!("grove-node-{}", self.nodes.len() + 1))
+    pub(crate) fn start_node(&mut self) -> &Node {
+        self.start_node_with_id(&format!("grove-node-{}", self.nodes.len() + 1))
     }
 
     /// Starts one more node with the given id.
-    pub(crate) fn plant_as(&mut self, id: &str) -> &Node {
-        let started = node(id, &self.server).registry(self.registry()).start();
-        self.nodes.push(started);
+    pub(crate) fn start_node_with_id(&mut self, id: &str) -> &Node {
+        let new_node = node_builder(id, &self.server).registry(self.registry()).start();
+        self.nodes.push(new_node);
         self.nodes.last().unwrap()
     }
 
     /// Returns the forest's cluster record as JSON, or null if it cannot be read yet.
-    pub(crate) fn record(&self) -> Value {
+    pub(crate) fn cluster_record_json(&self) -> Value {
         let path = self.share.path().join("share/secrets/grove.json");
         fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
     }
 
-    pub(crate) fn secrets(&self) -> Record {
+    pub(crate) fn cluster_record(&self) -> ClusterRecord {
         let path = self.share.path().join("share/secrets/grove.json");
-        Secrets::parse(&fs::read(path).unwrap()).unwrap().record().unwrap().clone()
+        ClusterDocument::parse(&fs::read(path).unwrap()).unwrap().record().unwrap().clone()
     }
 
-    pub(crate) fn clients(&self) -> Vec<SocketAddr> {
+    pub(crate) fn client_addresses(&self) -> Vec<SocketAddr> {
         self.nodes.iter().map(Node::client_address).collect()
     }
 
     /// Waits until all nodes are healthy and in one meta group, with a witness only if there are fewer than three.
     #[track_caller]
-    pub(crate) fn until_well(&self) {
+    pub(crate) fn wait_until_healthy(&self) {
         let count = self.nodes.len();
         let size = if count < 3 { count + 1 } else { count };
         // Each node gets its own timeout.
         for joined in 1..=count {
-            until(&format!("{joined} of {count} nodes have a meta leader"), || {
-                let follows = |node: &&Node| node.check("nats:jetstream")["status"] == "pass";
-                (self.nodes.iter().filter(follows).count() >= joined).then_some(())
+            wait_until(&format!("{joined} of {count} nodes have a meta leader"), || {
+                let has_meta_leader = |node: &&Node| node.check("nats:jetstream")["status"] == "pass";
+                (self.nodes.iter().filter(has_meta_leader).count() >= joined).then_some(())
             });
         }
         for node in &self.nodes {
-            until_value(
+            wait_for_value(
                 &format!("{} is healthy in a meta group of {size} servers", node.id),
                 || node.health(),
                 |health| {
-                    let group = &health["checks"]["nats:jetstream"][0]["observedValue"];
-                    health["status"] == "pass" && health["step"] == "ready" && *group == size
+                    let meta_group_size = &health["checks"]["nats:jetstream"][0]["observedValue"];
+                    health["status"] == "pass" && health["step"] == "ready" && *meta_group_size == size
                 },
             );
         }
-        until("all nodes report the same meta leader", || {
+        wait_until("all nodes report the same meta leader", || {
             let leader = |node: &Node| {
-                let told = http::get((node.ip, 8222).into(), "/jsz").ok()?.json();
-                Some(told["meta_cluster"]["leader"].as_str()?.to_owned())
+                let jsz = http::get((node.ip, 8222).into(), "/jsz").ok()?.json();
+                Some(jsz["meta_cluster"]["leader"].as_str()?.to_owned())
             };
             let leaders: Option<BTreeSet<String>> = self.nodes.iter().map(leader).collect();
             (leaders?.len() == 1).then_some(())
         });
-        until("the cluster record has a witness exactly if there are fewer than three nodes", || {
-            let witness = &self.record()["witness"];
+        wait_until("the cluster record has a witness exactly if there are fewer than three nodes", || {
+            let witness = &self.cluster_record_json()["witness"];
             (witness.is_null() == (count >= 3)).then_some(())
         });
-        let keeps = |node: &Node| node.processes().iter().any(|(_, line)| line.contains("witness.conf"));
-        until("a witness runs exactly if there are fewer than three nodes", || {
-            let witnesses = self.nodes.iter().filter(|node| keeps(node)).count();
+        let runs_witness = |node: &Node| node.processes().iter().any(|(_, line)| line.contains("witness.conf"));
+        wait_until("a witness runs exactly if there are fewer than three nodes", || {
+            let witnesses = self.nodes.iter().filter(|node| runs_witness(node)).count();
             (witnesses == usize::from(count < 3)).then_some(())
         });
     }
 
     /// Starts a nats-server called `name` that has the forest's credentials but is not managed by an agent.
-    pub(crate) fn start_server(&self, name: &str) -> Child {
-        let (record, dir, ip) = (self.record(), self.share.path().join(name), self.nodes[0].ip);
+    pub(crate) fn start_unmanaged_server(&self, name: &str) -> Child {
+        let (record, dir, ip) = (self.cluster_record_json(), self.share.path().join(name), self.nodes[0].ip);
         let login = |key: &str| {
             let part = |part: &str| record[key][part].as_str().unwrap().to_owned();
             (part("user"), part("password"))
@@ -134,7 +134,7 @@ impl Forest {
              \"{secret}\" }}] }} }}\ncluster {{ name: grove, listen: \"{ip}:6225\", advertise: \"{ip}:6225\", authorization {{ user: {route}, \
              password: \"{password}\", timeout: 2 }}, {tls}, routes: [{routes}] }}\n",
             store = dir.display(),
-            tls = route::as_one_of(&self.secrets(), ip.into(), self.share.path()),
+            tls = route::trusted_tls_config(&self.cluster_record(), ip.into(), self.share.path()),
             routes = routes.collect::<Vec<_>>().join(", "),
         );
         let file = self.share.path().join("server.conf");
@@ -144,18 +144,18 @@ impl Forest {
     }
 
     /// Returns the meta leader, as reported by the first node's server.
-    pub(crate) fn leader(&self) -> String {
-        let told = http::get((self.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
-        told["meta_cluster"]["leader"].as_str().unwrap_or_default().to_owned()
+    pub(crate) fn meta_leader(&self) -> String {
+        let jsz = http::get((self.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
+        jsz["meta_cluster"]["leader"].as_str().unwrap_or_default().to_owned()
     }
 
     /// Waits until each `(node index, pid)` in `before` has an engine with a different pid.
     #[track_caller]
-    pub(crate) fn until_restarted(&self, before: &[(usize, u32)]) {
-        for (at, pid) in before {
-            until("the engine has a new pid", || {
-                let now = self.nodes[*at].health()["engine"]["pid"].as_u64()?;
-                (now != u64::from(*pid)).then_some(())
+    pub(crate) fn wait_until_restarted(&self, before: &[(usize, u32)]) {
+        for (index, pid) in before {
+            wait_until("the engine has a new pid", || {
+                let current_pid = self.nodes[*index].health()["engine"]["pid"].as_u64()?;
+                (current_pid != u64::from(*pid)).then_some(())
             });
         }
     }

@@ -4,33 +4,33 @@ use std::fs;
 use std::path::Path;
 
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
+use forest_tests::node::{Node, node_builder};
 use forest_tests::programs;
 
 /// Writes a fake engine to `path`: a script that accepts any config check and otherwise runs `body`.
-pub(crate) fn script(path: &Path, body: &str) {
+pub(crate) fn write_fake_engine(path: &Path, body: &str) {
     // The agent passes `-t` to validate the config.
     let text = format!("#!/bin/sh\nfor arg in \"$@\"; do [ \"$arg\" = -t ] && exit 0; done\n{body}\n");
-    programs::script(path, &text);
+    programs::write_script(path, &text);
 }
 
 /// Copies the real nats-server to `path`.
-pub(crate) fn real(path: &Path) {
-    programs::copy(&nats::server(), path);
+pub(crate) fn install_real_engine(path: &Path) {
+    programs::copy_executable(&nats::server(), path);
 }
 
 /// Starts a node with a private engine binary, which `prepare` writes. Returns the node and the binary's path.
-pub(crate) fn grove(with: impl FnOnce(&Path)) -> (Node, std::path::PathBuf) {
+pub(crate) fn start_node_with_engine(prepare: impl FnOnce(&Path)) -> (Node, std::path::PathBuf) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("engine");
-    with(&engine);
-    (node("grove-node-1", &engine).start(), engine)
+    prepare(&engine);
+    (node_builder("grove-node-1", &engine).start(), engine)
 }
 
 /// Asserts that the node becomes healthy without an agent restart once the fault is removed, then stops it.
-pub(crate) fn heals(mut node: Node, engine: &Path, agent: u32) {
-    node.until_pass();
-    assert_eq!(node.agent_pid(), agent);
+pub(crate) fn assert_recovers(mut node: Node, engine: &Path, agent_pid: u32) {
+    node.wait_until_healthy();
+    assert_eq!(node.agent_pid(), agent_pid);
     assert_eq!(node.stop(), Some(0));
     assert_eq!(node.processes(), []);
     fs::remove_dir_all(engine.parent().unwrap()).unwrap();

@@ -12,7 +12,7 @@ pub(crate) fn write_incompatible_agent(path: &Path) {
                   echo '{\"error\": {\"reason\": \"state_format\", \"message\": \"reads only format 9\"}}'\n\
                   echo 'forest-agent: reads only format 9' >&2\n\
                   exit 78\n";
-    programs::script(path, script);
+    programs::write_script(path, script);
 }
 
 /// Asserts that a message names the fake server's version and says where to get a current one.

@@ -5,16 +5,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forest_tests::bounded::Started;
+use forest_tests::bounded::RunningCommand;
 use forest_tests::node::agent_binary;
 use serde_json::Value;
 
 /// A temporary directory with one registry and a config file for each node.
-pub(crate) struct Registrars {
+pub(crate) struct RegisterFixture {
     pub(crate) dir: tempfile::TempDir,
 }
 
-impl Registrars {
+impl RegisterFixture {
     pub(crate) fn new(nodes: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir(dir.path().join("share")).unwrap();
@@ -39,16 +39,16 @@ impl Registrars {
         command
     }
 
-    pub(crate) fn spawn(&self, n: usize) -> Started {
-        Started::new(&mut self.command(n))
+    pub(crate) fn spawn(&self, n: usize) -> RunningCommand {
+        RunningCommand::new(&mut self.command(n))
     }
 
-    pub(crate) fn read(&self) -> Value {
+    pub(crate) fn read_registry(&self) -> Value {
         serde_json::from_str(&fs::read_to_string(self.registry()).unwrap()).unwrap()
     }
 
-    pub(crate) fn ids(&self) -> Vec<String> {
-        let registry = self.read();
+    pub(crate) fn registered_ids(&self) -> Vec<String> {
+        let registry = self.read_registry();
         let list = registry["nodes"]["grove"].as_array().unwrap().iter();
         let mut ids: Vec<_> = list.map(|entry| entry["id"].as_str().unwrap().to_owned()).collect();
         ids.sort();
@@ -58,7 +58,7 @@ impl Registrars {
 
 /// Reads the file in a loop until `stop` is set, and returns the number of reads. Once the file has appeared, it must
 /// exist and parse on every read.
-fn poll(path: &Path, stop: &AtomicBool) -> usize {
+fn read_until_stopped(path: &Path, stop: &AtomicBool) -> usize {
     let mut reads = 0;
     while !stop.load(Ordering::Relaxed) {
         match fs::read_to_string(path) {
@@ -72,10 +72,10 @@ fn poll(path: &Path, stop: &AtomicBool) -> usize {
     reads
 }
 
-pub(crate) fn with_reader<T>(path: &Path, work: impl FnOnce() -> T) -> (T, usize) {
+pub(crate) fn with_concurrent_reader<T>(path: &Path, work: impl FnOnce() -> T) -> (T, usize) {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let reader = scope.spawn(|| poll(path, &stop));
+        let reader = scope.spawn(|| read_until_stopped(path, &stop));
         // Stop the reader even if `work` panics. Otherwise the scope would never end.
         let stopper = StopOnDrop(&stop);
         let result = work();

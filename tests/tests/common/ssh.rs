@@ -4,21 +4,21 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use forest_tests::cloud::Said;
-use forest_tests::cloud::laptop::{agent, said};
+use forest_tests::cloud::CapturedOutput;
+use forest_tests::cloud::laptop::{stripped_agent_binary, run_command};
 use forest_tests::nats;
-use forest_tests::ssh::Machines;
-use forest_tests::wait::until_value;
+use forest_tests::ssh::SshMachines;
+use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
-pub(crate) fn names(dir: &Path) -> Vec<String> {
+pub(crate) fn dir_entry_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten();
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
 /// Creates `count` machines with a shared directory, and configures morpheus to keep the registry there.
-pub(crate) fn with_a_share(count: usize) -> Machines {
-    let machines = Machines::new(count);
+pub(crate) fn machines_with_share(count: usize) -> SshMachines {
+    let machines = SshMachines::new(count);
     let share = machines.path("share");
     fs::create_dir(&share).unwrap();
     let registry = format!("{{ type: local, path: {}/registry.json }}", share.display());
@@ -27,42 +27,42 @@ pub(crate) fn with_a_share(count: usize) -> Machines {
     machines
 }
 
-pub(crate) fn words(machines: &Machines, line: &str) -> Command {
+pub(crate) fn morpheus_command(machines: &SshMachines, line: &str) -> Command {
     machines.morpheus(&line.split(' ').collect::<Vec<_>>())
 }
 
-pub(crate) fn run(machines: &Machines, line: &str) -> Said {
-    said(&mut words(machines, line))
+pub(crate) fn run_morpheus(machines: &SshMachines, line: &str) -> CapturedOutput {
+    run_command(&mut morpheus_command(machines, line))
 }
 
 /// Builds a plant command that uses this build's agent and the oldest supported nats-server.
-pub(crate) fn planting(machines: &Machines, line: &str) -> Command {
-    let mut command = words(machines, line);
-    command.arg("--agent-binary").arg(agent()).arg("--engine-binary").arg(nats::oldest_supported());
+pub(crate) fn plant_command(machines: &SshMachines, line: &str) -> Command {
+    let mut command = morpheus_command(machines, line);
+    command.arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::oldest_supported());
     command
 }
 
-pub(crate) fn plant(machines: &Machines, line: &str) -> Said {
-    said(&mut planting(machines, line))
+pub(crate) fn run_plant(machines: &SshMachines, line: &str) -> CapturedOutput {
+    run_command(&mut plant_command(machines, line))
 }
 
 /// Returns the registry as JSON, or null if it does not exist yet.
-pub(crate) fn registry(machines: &Machines) -> Value {
+pub(crate) fn read_registry(machines: &SshMachines) -> Value {
     let text = fs::read(machines.path("share/registry.json")).unwrap_or_default();
     serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Asserts that machine `n` has no node processes, and no node files other than data.
 #[track_caller]
-pub(crate) fn is_given_back(machines: &Machines, n: usize) {
-    let left = ["etc/morpheus", "opt", "etc/systemd/system"].map(|dir| names(&machines.disk(n, dir)));
-    assert_eq!(left.concat(), [""; 0]);
-    assert!(!machines.disk(n, "usr-local-bin/forest-agent").exists());
-    assert_eq!(machines.run(n, "pgrep -l 'nats|forest'").out, "");
+pub(crate) fn assert_uninstalled(machines: &SshMachines, n: usize) {
+    let remaining = ["etc/morpheus", "opt", "etc/systemd/system"].map(|dir| dir_entry_names(&machines.disk_path(n, dir)));
+    assert_eq!(remaining.concat(), [""; 0]);
+    assert!(!machines.disk_path(n, "usr-local-bin/forest-agent").exists());
+    assert_eq!(machines.run(n, "pgrep -l 'nats|forest'").stdout, "");
 }
 
 /// Reruns a command until it succeeds, because it may fail temporarily under load.
 #[track_caller]
-pub(crate) fn comes_to(machines: &Machines, line: &str) -> Said {
-    until_value(line, || run(machines, line), |said| said.code == Some(0))
+pub(crate) fn retry_until_success(machines: &SshMachines, line: &str) -> CapturedOutput {
+    wait_for_value(line, || run_morpheus(machines, line), |output| output.code == Some(0))
 }

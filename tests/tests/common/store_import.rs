@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_nats::jetstream::{Context, consumer, object_store, stream};
-use forest_agent::testing::child::Command;
-use forest_tests::client::{Client, make};
-use forest_tests::node::{Node, node};
-use forest_tests::running::Running;
-use forest_tests::wait::{until, until_value};
+use forest_agent::testing::child::ChildCommand;
+use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::running::ChildGuard;
+use forest_tests::wait::{wait_until, wait_for_value};
 use futures::StreamExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -19,51 +19,51 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
-use crate::common::cluster::Forest;
-use crate::common::schema::check as check_schema;
+use crate::common::cluster::TestForest;
+use crate::common::schema::assert_matches_schema as check_schema;
 
 /// A standalone nats-server that predates the forest. It uses the node's store and address.
-pub(crate) struct Standalone {
-    pub(crate) running: Running,
+pub(crate) struct StandaloneServer {
+    pub(crate) child: ChildGuard,
 }
 
-impl Standalone {
-    pub(crate) fn start(node: &Node, server: &Path, more: &str) -> Self {
+impl StandaloneServer {
+    pub(crate) fn start(node: &Node, server: &Path, extra_config: &str) -> Self {
         let (store, config) = (node.path("jetstream"), node.path("old.conf"));
         fs::create_dir_all(&store).unwrap();
         let text = format!(
-            "server_name: old\nlisten: \"{}\"\njetstream {{ store_dir: \"{}\", max_mem: 64M, max_file: 10G }}\n{more}",
+            "server_name: old\nlisten: \"{}\"\njetstream {{ store_dir: \"{}\", max_mem: 64M, max_file: 10G }}\n{extra_config}",
             node.client_address(),
             store.display(),
         );
         fs::write(&config, text).unwrap();
-        let command = Command::new(server).args([OsStr::new("-c"), config.as_os_str()]).cwd(store);
-        Self { running: Running::start(&command, &node.path("old.log")).unwrap() }
+        let command = ChildCommand::new(server).args([OsStr::new("-c"), config.as_os_str()]).cwd(store);
+        Self { child: ChildGuard::start(&command, &node.path("old.log")).unwrap() }
     }
 
     pub(crate) fn stop(mut self) {
-        self.running.signal(Signal::TERM);
-        until("the standalone server has exited", || (!self.running.runs()).then_some(()));
+        self.child.signal(Signal::TERM);
+        wait_until("the standalone server has exited", || (!self.child.is_running()).then_some(()));
     }
 }
 
 /// The amount of data in a standalone store: the number of orders, and the bytes per order and per object.
 #[derive(Clone, Copy)]
-pub(crate) struct Size {
-    pub(crate) orders: usize,
-    pub(crate) order: usize,
-    pub(crate) object: usize,
+pub(crate) struct StoreSize {
+    pub(crate) order_count: usize,
+    pub(crate) order_bytes: usize,
+    pub(crate) object_bytes: usize,
 }
 
 /// About 100 MB.
-pub(crate) const WHOLE: Size = Size { orders: 600, order: 100_000, object: 40_000_000 };
-pub(crate) const SMALL: Size = Size { orders: 400, order: 10_000, object: 1_000_000 };
+pub(crate) const LARGE_STORE: StoreSize = StoreSize { order_count: 600, order_bytes: 100_000, object_bytes: 40_000_000 };
+pub(crate) const SMALL_STORE: StoreSize = StoreSize { order_count: 400, order_bytes: 10_000, object_bytes: 1_000_000 };
 
-pub(crate) fn config(name: &str) -> stream::Config {
+pub(crate) fn default_stream_config(name: &str) -> stream::Config {
     stream::Config { name: name.to_owned(), subjects: vec![format!("{name}.>")], ..stream::Config::default() }
 }
 
-pub(crate) fn durable(name: &str) -> consumer::pull::Config {
+pub(crate) fn durable_consumer_config(name: &str) -> consumer::pull::Config {
     consumer::pull::Config {
         durable_name: Some(name.to_owned()),
         ack_policy: consumer::AckPolicy::Explicit,
@@ -72,19 +72,19 @@ pub(crate) fn durable(name: &str) -> consumer::pull::Config {
     }
 }
 
-pub(crate) async fn fill(js: Context, size: Size) {
-    let orders = make(&js, config("orders")).await;
-    let queue = stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..config("jobs") };
-    let jobs = make(&js, queue).await;
-    make(&js, config("empty")).await;
-    for n in 0..size.orders {
-        let body = vec![u8::try_from(n % 251).unwrap(); size.order];
+pub(crate) async fn fill_store(js: Context, size: StoreSize) {
+    let orders = create_stream_with_retry(&js, default_stream_config("orders")).await;
+    let queue = stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..default_stream_config("jobs") };
+    let jobs = create_stream_with_retry(&js, queue).await;
+    create_stream_with_retry(&js, default_stream_config("empty")).await;
+    for n in 0..size.order_count {
+        let body = vec![u8::try_from(n % 251).unwrap(); size.order_bytes];
         js.publish(format!("orders.{}", n % 7), body.into()).await.unwrap().await.unwrap();
         js.publish("jobs.x", n.to_string().into()).await.unwrap().await.unwrap();
     }
-    for (stream, name, taken, acknowledged) in [(&orders, "mail", 50, 30), (&jobs, "worker", 100, 100)] {
-        let consumer = stream.create_consumer(durable(name)).await.unwrap();
-        let mut messages = consumer.fetch().max_messages(taken).messages().await.unwrap();
+    for (stream, name, fetched, acknowledged) in [(&orders, "mail", 50, 30), (&jobs, "worker", 100, 100)] {
+        let consumer = stream.create_consumer(durable_consumer_config(name)).await.unwrap();
+        let mut messages = consumer.fetch().max_messages(fetched).messages().await.unwrap();
         for _ in 0..acknowledged {
             messages.next().await.unwrap().unwrap().double_ack().await.unwrap();
         }
@@ -97,27 +97,27 @@ pub(crate) async fn fill(js: Context, size: Size) {
         allow_rollup: true,
         deny_delete: true,
         allow_direct: true,
-        ..config("KV_conf")
+        ..default_stream_config("KV_conf")
     };
-    make(&js, bucket).await;
+    create_stream_with_retry(&js, bucket).await;
     let bucket = js.get_key_value("conf").await.unwrap();
     for n in 0..100_u32 {
         bucket.put(format!("key-{}", n % 40), n.to_string().into()).await.unwrap();
     }
     let objects = object_store::Config { bucket: "files".to_owned(), ..object_store::Config::default() };
     let objects = js.create_object_store(objects).await.unwrap();
-    objects.put("image", &mut &object(size)[..]).await.unwrap();
+    objects.put("image", &mut &object_contents(size)[..]).await.unwrap();
 }
 
-pub(crate) fn object(size: Size) -> Vec<u8> {
-    let mut bytes = vec![0; size.object];
+pub(crate) fn object_contents(size: StoreSize) -> Vec<u8> {
+    let mut bytes = vec![0; size.object_bytes];
     StdRng::seed_from_u64(7).fill(&mut bytes[..]);
     bytes
 }
 
 /// Returns a summary of each stream's state and consumer positions, keyed by stream name.
-pub(crate) async fn contents(js: Context) -> BTreeMap<String, Vec<String>> {
-    let mut all = BTreeMap::new();
+pub(crate) async fn store_summary(js: Context) -> BTreeMap<String, Vec<String>> {
+    let mut summaries = BTreeMap::new();
     let mut names = js.stream_names();
     while let Some(name) = names.next().await {
         let name = name.unwrap();
@@ -125,14 +125,14 @@ pub(crate) async fn contents(js: Context) -> BTreeMap<String, Vec<String>> {
         let state = &stream.cached_info().state;
         // Servers report either 0 or 1 as the first sequence of an empty stream.
         let first = if state.messages > 0 { state.first_sequence } else { 0 };
-        let mut told = vec![format!(
+        let mut summary = vec![format!(
             "{} messages, {} bytes, {first}..{}, of {} subjects",
             state.messages, state.bytes, state.last_sequence, state.subjects_count
         )];
         let mut consumers = stream.consumers();
         while let Some(consumer) = consumers.next().await {
             let consumer = consumer.unwrap();
-            told.push(format!(
+            summary.push(format!(
                 "{}: {:?} {:?} {} pending, {} unacknowledged",
                 consumer.name,
                 consumer.ack_floor.stream_sequence,
@@ -141,20 +141,20 @@ pub(crate) async fn contents(js: Context) -> BTreeMap<String, Vec<String>> {
                 consumer.num_ack_pending
             ));
         }
-        all.insert(name, told);
+        summaries.insert(name, summary);
     }
-    all
+    summaries
 }
 
-pub(crate) async fn usable(js: Context, size: Size) {
+pub(crate) async fn assert_store_usable(js: Context, size: StoreSize) {
     let bucket = js.get_key_value("conf").await.unwrap();
     assert_eq!(bucket.get("key-19").await.unwrap().unwrap(), "99");
     let mut history = bucket.history("key-19").await.unwrap();
     assert_eq!(history.next().await.unwrap().unwrap().value, "19");
     let objects = js.get_object_store("files").await.unwrap();
-    let mut found = Vec::new();
-    objects.get("image").await.unwrap().read_to_end(&mut found).await.unwrap();
-    assert!(found == object(size), "the restored object differs from the original ({} bytes read)", found.len());
+    let mut actual = Vec::new();
+    objects.get("image").await.unwrap().read_to_end(&mut actual).await.unwrap();
+    assert!(actual == object_contents(size), "the restored object differs from the original ({} bytes read)", actual.len());
     // Consumers resume at their previous position.
     let jobs = js.get_stream("jobs").await.unwrap();
     let worker: consumer::PullConsumer = jobs.get_consumer("worker").await.unwrap();
@@ -163,61 +163,61 @@ pub(crate) async fn usable(js: Context, size: Size) {
 }
 
 /// Prepares the forest's first node on the store of a standalone server. Also returns the contents.
-pub(crate) fn old_node(forest: &Forest, size: Size) -> (Node, BTreeMap<String, Vec<String>>) {
-    node_with_store_of(&forest.server, forest, size)
+pub(crate) fn node_with_standalone_store(forest: &TestForest, size: StoreSize) -> (Node, BTreeMap<String, Vec<String>>) {
+    node_with_store_written_by(&forest.server, forest, size)
 }
 
 /// Prepares the forest's first node on a store that the standalone server `writer` filled. Also returns the contents.
-pub(crate) fn node_with_store_of(
+pub(crate) fn node_with_store_written_by(
     writer: &Path,
-    forest: &Forest,
-    size: Size,
+    forest: &TestForest,
+    size: StoreSize,
 ) -> (Node, BTreeMap<String, Vec<String>>) {
-    let node = node("grove-node-1", &forest.server).registry(forest.registry()).prepare();
-    let old = Standalone::start(&node, writer, "");
-    let client = Client::connect(&[node.client_address()]);
-    client.run(|js| fill(js, size));
-    let before = client.run(contents);
+    let node = node_builder("grove-node-1", &forest.server).registry(forest.registry()).prepare();
+    let old = StandaloneServer::start(&node, writer, "");
+    let client = JetStreamClient::connect(&[node.client_address()]);
+    client.run(|js| fill_store(js, size));
+    let before = client.run(store_summary);
     drop(client);
     old.stop();
     (node, before)
 }
 
-pub(crate) fn take_over(node: &Node, args: &[&str]) -> (Option<i32>, Value) {
+pub(crate) fn run_import(node: &Node, args: &[&str]) -> (Option<i32>, Value) {
     let output = node.run(&[&["import-store", "--json"], args].concat());
-    let told = serde_json::from_slice(&output.stdout).unwrap_or_else(|err| panic!("{err}: {output:?}"));
-    (output.status.code(), told)
+    let result = serde_json::from_slice(&output.stdout).unwrap_or_else(|err| panic!("{err}: {output:?}"));
+    (output.status.code(), result)
 }
 
-pub(crate) fn kept(node: &Node) -> PathBuf {
+pub(crate) fn original_store_path(node: &Node) -> PathBuf {
     node.path("jetstream/jetstream.standalone-0")
 }
 
 #[track_caller]
-pub(crate) fn done(node: &Node, args: &[&str]) -> Value {
-    let (code, told) = take_over(node, args);
-    assert_eq!(code, Some(0), "{told:#}");
-    check_schema("take-over", &told);
-    told
+pub(crate) fn import_ok(node: &Node, args: &[&str]) -> Value {
+    let (code, result) = run_import(node, args);
+    assert_eq!(code, Some(0), "{result:#}");
+    check_schema("take-over", &result);
+    result
 }
 
 #[track_caller]
-pub(crate) fn refused(node: &Node, args: &[&str], reason: &str) -> String {
-    let (code, told) = take_over(node, args);
-    check_schema("error", &told);
-    assert_eq!((code, told["error"]["reason"].as_str()), (Some(1), Some(reason)), "{told:#}");
-    told["error"]["message"].as_str().unwrap().to_owned()
+pub(crate) fn import_refused(node: &Node, args: &[&str], reason: &str) -> String {
+    let (code, result) = run_import(node, args);
+    check_schema("error", &result);
+    assert_eq!((code, result["error"]["reason"].as_str()), (Some(1), Some(reason)), "{result:#}");
+    result["error"]["message"].as_str().unwrap().to_owned()
 }
 
 #[track_caller]
-pub(crate) fn whole(node: &Node, before: &BTreeMap<String, Vec<String>>, size: Size) {
-    let client = Client::connect(&[node.client_address()]);
+pub(crate) fn assert_store_intact(node: &Node, before: &BTreeMap<String, Vec<String>>, size: StoreSize) {
+    let client = JetStreamClient::connect(&[node.client_address()]);
     // Consumers are restored shortly after their stream.
-    until_value(&format!("the store matches its earlier summary: {before:#?}"), || client.run(contents), |now| now == before);
-    client.run(|js| usable(js, size));
+    wait_for_value(&format!("the store matches its earlier summary: {before:#?}"), || client.run(store_summary), |current| current == before);
+    client.run(|js| assert_store_usable(js, size));
 }
 
-pub(crate) fn names(dir: &Path) -> Vec<String> {
+pub(crate) fn sorted_dir_entries(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).unwrap_or_else(|err| panic!("{}: {err}", dir.display()));
     let mut names: Vec<_> = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
     names.sort();

@@ -4,15 +4,15 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::jetstream::{consumer, stream};
-use forest_tests::client::{Client, existing, make, put};
+use forest_tests::client::{JetStreamClient, get_stream_with_retry, create_stream_with_retry, publish_with_retry};
 use forest_tests::node::Node;
-use forest_tests::stored::numbers;
-use forest_tests::wait::until;
+use forest_tests::stored::stored_numbers;
+use forest_tests::wait::wait_until;
 use futures::StreamExt;
 
-pub(crate) const MESSAGES: u64 = 400;
+pub(crate) const MESSAGE_COUNT: u64 = 400;
 
-pub(crate) fn config(name: &str, replicas: usize) -> stream::Config {
+pub(crate) fn replicated_stream_config(name: &str, replicas: usize) -> stream::Config {
     stream::Config {
         name: name.to_owned(),
         subjects: vec![format!("{name}.>")],
@@ -22,9 +22,9 @@ pub(crate) fn config(name: &str, replicas: usize) -> stream::Config {
 }
 
 /// Scales streams up to `replicas` and waits until all replicas are current.
-pub(crate) fn raise(client: &Client, names: &[&'static str], replicas: usize) {
+pub(crate) fn scale_up_streams(client: &JetStreamClient, names: &[&'static str], replicas: usize) {
     for name in names {
-        until(&format!("{name} has {replicas} current replicas"), || {
+        wait_until(&format!("{name} has {replicas} current replicas"), || {
             client.run(|js| async move {
                 let mut stream = js.get_stream(name).await.ok()?;
                 let config = stream.cached_info().config.clone();
@@ -32,15 +32,15 @@ pub(crate) fn raise(client: &Client, names: &[&'static str], replicas: usize) {
                     // The update can time out although it took effect, so the state is read back.
                     let _ = js.update_stream(stream::Config { num_replicas: replicas, ..config }).await;
                 }
-                let others = stream.info().await.ok()?.cluster.clone()?.replicas;
-                (others.len() + 1 == replicas && others.iter().all(|replica| replica.current)).then_some(())
+                let followers = stream.info().await.ok()?.cluster.clone()?.replicas;
+                (followers.len() + 1 == replicas && followers.iter().all(|replica| replica.current)).then_some(())
             })
         });
     }
 }
 
 /// Consumes and acknowledges exactly `numbers` from the work queue, in order.
-pub(crate) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::RangeInclusive<u64>) {
+pub(crate) async fn consume_exactly(worker: &consumer::PullConsumer, numbers: std::ops::RangeInclusive<u64>) {
     let count = numbers.clone().count();
     let batch = worker.fetch().max_messages(count).expires(Duration::from_secs(10));
     let mut messages = batch.messages().await.unwrap();
@@ -51,8 +51,8 @@ pub(crate) async fn take(worker: &consumer::PullConsumer, numbers: std::ops::Ran
     }
 }
 
-/// Creates the compressed stream `orders` and publishes [`MESSAGES`] messages to it.
-pub(crate) fn compressed(client: &Client, replicas: usize) {
+/// Creates the compressed stream `orders` and publishes [`MESSAGE_COUNT`] messages to it.
+pub(crate) fn create_compressed_orders(client: &JetStreamClient, replicas: usize) {
     client.run(|js| async move {
         let config = stream::Config {
             name: "orders".to_owned(),
@@ -61,40 +61,40 @@ pub(crate) fn compressed(client: &Client, replicas: usize) {
             compression: Some(stream::Compression::S2),
             ..stream::Config::default()
         };
-        make(&js, config).await;
-        for number in 0..MESSAGES {
+        create_stream_with_retry(&js, config).await;
+        for number in 0..MESSAGE_COUNT {
             let text = format!("{number} {}", "the same again and again ".repeat(20));
-            put(&js, "orders.new", &text).await;
+            publish_with_retry(&js, "orders.new", &text).await;
         }
     });
 }
 
-pub(crate) fn messages(client: &Client) -> u64 {
-    client.run(|js| async move { existing(&js, "orders").await.cached_info().state.messages })
+pub(crate) fn orders_message_count(client: &JetStreamClient) -> u64 {
+    client.run(|js| async move { get_stream_with_retry(&js, "orders").await.cached_info().state.messages })
 }
 
 /// Creates a stream that holds one message.
-pub(crate) fn furnish(node: &Node, stream: &'static str) {
-    let client = Client::connect(&[node.client_address()]);
+pub(crate) fn create_stream_with_one_message(node: &Node, stream: &'static str) {
+    let client = JetStreamClient::connect(&[node.client_address()]);
     let config = stream::Config {
         name: stream.to_owned(),
         subjects: vec![stream.to_owned()],
         ..stream::Config::default()
     };
     // Under load, a server that has just started sometimes rejects the request.
-    until("the stream is created", || {
+    wait_until("the stream is created", || {
         client.run(async |jetstream| jetstream.create_stream(config.clone()).await.ok().map(drop))
     });
-    client.run(async |jetstream| put(&jetstream, stream, "1").await);
+    client.run(async |jetstream| publish_with_retry(&jetstream, stream, "1").await);
 }
 
 /// Returns the number of messages in `stream`.
 pub(crate) fn message_count(node: &Node, stream: &'static str) -> u64 {
-    Client::connect(&[node.client_address()])
+    JetStreamClient::connect(&[node.client_address()])
         .run(async |jetstream| jetstream.get_stream(stream).await.unwrap().cached_info().state.messages)
 }
 
-pub(crate) fn orders(client: &Client) {
+pub(crate) fn create_orders_stream(client: &JetStreamClient) {
     client.run(|js| async move {
         let config = stream::Config {
             name: "orders".to_owned(),
@@ -102,13 +102,13 @@ pub(crate) fn orders(client: &Client) {
             num_replicas: 3,
             ..stream::Config::default()
         };
-        make(&js, config).await;
+        create_stream_with_retry(&js, config).await;
     });
 }
 
 #[track_caller]
-pub(crate) fn none_lost(client: &Client, acknowledged: &[u64]) {
-    let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, "orders").await });
-    let lost: Vec<_> = acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+pub(crate) fn assert_none_lost(client: &JetStreamClient, acknowledged: &[u64]) {
+    let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, "orders").await });
+    let lost: Vec<_> = acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert_eq!(lost, [&0; 0], "acknowledged messages are missing from the stream");
 }

@@ -4,36 +4,36 @@ use std::fs;
 
 use forest_core::reason::Reason;
 use forest_tests::nats;
-use forest_tests::node::node;
+use forest_tests::node::node_builder;
 use serde_json::Value;
 
 /// Files on the share that the operator must remove after a forest has lost its only store.
-const SHARED: [&str; 2] = ["secrets/FOREST.json", "secrets/.FOREST.last-good.json"];
-const KEPT: [&str; 5] = ["registry.json", "secrets.json", "cluster.json", "store.json", "witness/"];
+const SHARE_FILES: [&str; 2] = ["secrets/FOREST.json", "secrets/.FOREST.last-good.json"];
+const STATE_FILES: [&str; 5] = ["registry.json", "secrets.json", "cluster.json", "store.json", "witness/"];
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn founder_lost_remedy_resets_a_forest_that_lost_its_store() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
-    let words = Reason::FounderLost.remedy();
-    for name in SHARED.iter().chain(&KEPT) {
-        assert!(words.contains(name), "the remedy should mention {name}: {words}");
+    let remedy = Reason::FounderLost.remedy();
+    for name in SHARE_FILES.iter().chain(&STATE_FILES) {
+        assert!(remedy.contains(name), "the remedy should mention {name}: {remedy}");
     }
     fs::remove_dir_all(grove.path("jetstream")).unwrap();
-    for name in SHARED {
+    for name in SHARE_FILES {
         fs::remove_file(grove.path("share").join(name.replace("FOREST", "grove"))).unwrap();
     }
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
     registry["nodes"].as_object_mut().unwrap().remove("grove").unwrap();
     fs::write(&grove.registry, registry.to_string()).unwrap();
-    for name in KEPT {
+    for name in STATE_FILES {
         let path = grove.path("state").join(name.trim_end_matches('/'));
         if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }.unwrap();
     }
     grove.start();
-    let health = grove.until_pass();
+    let health = grove.wait_until_healthy();
     assert_eq!(
         health["checks"]["nats:jetstream"][0]["observedValue"], 2,
         "expected a new meta group of the node and its witness"

@@ -5,14 +5,14 @@ use std::fs;
 use std::net::TcpListener;
 
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
+use forest_tests::node::{Node, node_builder};
 use forest_tests::process;
-use forest_tests::wait::{until, until_value};
+use forest_tests::wait::{wait_until, wait_for_value};
 use rustix::process::Signal;
 
-use crate::common::faulty_engine::{grove, heals, real, script};
+use crate::common::faulty_engine::{start_node_with_engine, assert_recovers, install_real_engine, write_fake_engine};
 
-fn tail(node: &Node) -> String {
+fn log_tail(node: &Node) -> String {
     let health = node.health();
     let lines = health["engine"]["log_tail"].as_array().into_iter().flatten();
     lines.filter_map(serde_json::Value::as_str).collect()
@@ -21,65 +21,65 @@ fn tail(node: &Node) -> String {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn missing_engine_binary_is_reported_until_it_is_installed() {
-    let (node, engine) = grove(|_| {});
+    let (node, engine) = start_node_with_engine(|_| {});
     let agent = node.agent_pid();
-    let check = node.until_reason("engine:process", "engine_missing");
+    let check = node.wait_for_reason("engine:process", "engine_missing");
     assert!(check["output"].as_str().unwrap().contains(&engine.display().to_string()), "{check:#}");
     assert_eq!(node.get("/health").unwrap().code, 503);
-    real(&engine);
-    heals(node, &engine, agent);
+    install_real_engine(&engine);
+    assert_recovers(node, &engine, agent);
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn non_executable_engine_is_reported_until_it_is_replaced() {
-    let (node, engine) = grove(|path| fs::write(path, "#!/bin/sh\n").unwrap());
+    let (node, engine) = start_node_with_engine(|path| fs::write(path, "#!/bin/sh\n").unwrap());
     let agent = node.agent_pid();
-    let check = node.until_reason("engine:process", "engine_not_executable");
+    let check = node.wait_for_reason("engine:process", "engine_not_executable");
     assert!(check["output"].as_str().unwrap().contains(&engine.display().to_string()), "{check:#}");
-    real(&engine);
-    heals(node, &engine, agent);
+    install_real_engine(&engine);
+    assert_recovers(node, &engine, agent);
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn crash_loop_is_reported_with_exit_code_and_log_tail() {
-    let (node, engine) = grove(|path| script(path, "echo 'the moon is full' >&2; exit 3"));
+    let (node, engine) = start_node_with_engine(|path| write_fake_engine(path, "echo 'the moon is full' >&2; exit 3"));
     let agent = node.agent_pid();
-    let check = node.until_reason("engine:process", "engine_crash_loop");
+    let check = node.wait_for_reason("engine:process", "engine_crash_loop");
     assert_eq!(check["status"], "fail");
     assert!(check["output"].as_str().unwrap().contains("the moon is full"), "{check:#}");
     let health = node.health();
     assert_eq!(health["engine"]["last_exit"]["code"], 3);
     assert!(health["engine"]["restarts"].as_u64().unwrap() >= 4);
-    assert!(tail(&node).contains("the moon is full"));
-    real(&engine);
-    heals(node, &engine, agent);
+    assert!(log_tail(&node).contains("the moon is full"));
+    install_real_engine(&engine);
+    assert_recovers(node, &engine, agent);
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn engine_that_ignores_sigterm_is_reported_and_killed() {
-    let (mut node, engine) = grove(|path| script(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done"));
-    until("the engine is running", || tail(&node).contains("ignoring-sigterm").then_some(()));
+    let (mut node, engine) = start_node_with_engine(|path| write_fake_engine(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done"));
+    wait_until("the engine is running", || log_tail(&node).contains("ignoring-sigterm").then_some(()));
     let pid = node.engine_pid();
     // Removing the node makes the agent stop the engine while the agent itself keeps running.
-    let registry = until("the node's registry entry is written", || {
+    let registry = wait_until("the node's registry entry is written", || {
         fs::read_to_string(&node.registry).ok().filter(|text| text.contains("grove-node-1"))
     });
     let mut json: serde_json::Value = serde_json::from_str(&registry).unwrap();
     json["forests"]["grove"]["removed"]["grove-node-1"] = "2026-11-22T20:16:55Z".into();
     fs::write(&node.registry, json.to_string()).unwrap();
-    node.until_reason("engine:process", "engine_ignores_term");
-    until("the engine is killed", || (!process::runs(pid)).then_some(()));
-    node.until_reason("engine:process", "removed");
+    node.wait_for_reason("engine:process", "engine_ignores_term");
+    wait_until("the engine is killed", || (!process::is_running(pid)).then_some(()));
+    node.wait_for_reason("engine:process", "removed");
     // Undo the removal.
     json["forests"]["grove"].as_object_mut().unwrap().remove("removed");
     fs::write(&node.registry, json.to_string()).unwrap();
     let marker = node.path("state/removed");
     fs::remove_file(&marker).unwrap();
     // Wait until the script has installed its trap. Before that, SIGTERM would stop it immediately.
-    until("a new engine runs and ignores SIGTERM", || {
+    wait_until("a new engine runs and ignores SIGTERM", || {
         // If the agent read the registry just before the change, it may write the removal marker again.
         let _ = fs::remove_file(&marker);
         let pid = node.health()["engine"]["pid"].as_u64()?;
@@ -90,33 +90,33 @@ fn engine_that_ignores_sigterm_is_reported_and_killed() {
     // The engine is also killed at agent shutdown. Until then the agent keeps responding and reports that it is
     // stopping.
     node.signal(Signal::TERM);
-    until_value("/health reports the step `stopping`", || node.health()["step"].clone(), |step| step == "stopping");
-    until_value(
+    wait_for_value("/health reports the step `stopping`", || node.health()["step"].clone(), |step| step == "stopping");
+    wait_for_value(
         "the engine:process check reports the stop",
         || node.check("engine:process"),
         |check| check["reason"] == "engine_stopped" || check["reason"] == "engine_ignores_term",
     );
     assert!(node.get("/events").unwrap().json().to_string().contains("stopping"));
-    assert_eq!(node.ended(), Some(0));
+    assert_eq!(node.wait_for_exit(), Some(0));
     assert_eq!(node.processes(), []);
-    real(&engine);
+    install_real_engine(&engine);
     node.start();
     let agent = node.agent_pid();
-    heals(node, &engine, agent);
+    assert_recovers(node, &engine, agent);
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn client_port_conflict_is_reported_until_the_port_is_free() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let holder = TcpListener::bind((grove.ip, 4222)).unwrap();
     grove.start();
-    let check = grove.until_reason("engine:process", "engine_port_taken");
+    let check = grove.wait_for_reason("engine:process", "engine_port_taken");
     let output = check["output"].as_str().unwrap();
     assert!(output.contains("4222") && output.contains(&format!("pid {}", std::process::id())), "{output}");
-    assert!(!tail(&grove).is_empty());
+    assert!(!log_tail(&grove).is_empty());
     drop(holder);
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -124,17 +124,17 @@ fn client_port_conflict_is_reported_until_the_port_is_free() {
 #[ignore = "needs nats-server: make test"]
 fn foreign_server_on_the_monitoring_port_is_not_mistaken_for_the_engine() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).prepare();
+    let mut grove = node_builder("grove-node-1", &server).prepare();
     let mut command = std::process::Command::new(&server);
     command.args(["-a", &grove.ip.to_string(), "-p", "4999", "-m", "8222", "--name", "foreign"]);
-    let mut stranger = command.stderr(std::process::Stdio::null()).spawn().unwrap();
+    let mut foreign_server = command.stderr(std::process::Stdio::null()).spawn().unwrap();
     let monitor = (grove.ip, 8222).into();
-    until("the foreign server responds", || forest_tests::http::get(monitor, "/varz").ok());
+    wait_until("the foreign server responds", || forest_tests::http::get(monitor, "/varz").ok());
     grove.start();
-    grove.until_reason("engine:process", "engine_port_taken");
+    grove.wait_for_reason("engine:process", "engine_port_taken");
     assert_ne!(grove.check("nats:server")["status"], "pass");
-    process::signal(stranger.id(), Signal::KILL);
-    stranger.wait().unwrap();
-    grove.until_pass();
+    process::signal(foreign_server.id(), Signal::KILL);
+    foreign_server.wait().unwrap();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
 }

@@ -7,35 +7,35 @@ use std::os::unix::fs::symlink;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
-use forest_tests::node::{Node, node};
-use forest_tests::wait::until_value;
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, process};
 use rustix::fs::{CWD, FileType, Mode, makedev, mknodat};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// Maximum growth of the agent's peak memory, in KiB.
-const MOST_MEMORY: u64 = 64 << 10;
+const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
 
 /// Creates a file system object at the path. Returns `false` if the system does not permit it.
-type Put = fn(&Path) -> bool;
+type CreateFile = fn(&Path) -> bool;
 
-const THINGS: [(&str, Put); 6] = [
-    ("a pipe stands there", |path| make(path, FileType::Fifo)),
+const HOSTILE_FILES: [(&str, CreateFile); 6] = [
+    ("a pipe stands there", |path| make_special_file(path, FileType::Fifo)),
     ("a symbolic link stands there", |path| symlink("/dev/zero", path).is_ok()),
     ("a directory stands there", |path| fs::create_dir_all(path.join("full")).is_ok()),
     ("a socket stands there", |path| UnixListener::bind(path).is_ok()),
-    ("a device stands there", |path| make(path, FileType::CharacterDevice) && fs::File::open(path).is_ok()),
-    ("too big: ", |path| sixty_megabytes(path).is_ok()),
+    ("a device stands there", |path| make_special_file(path, FileType::CharacterDevice) && fs::File::open(path).is_ok()),
+    ("too big: ", |path| write_oversized_registry(path).is_ok()),
 ];
 
 /// Creates a FIFO, or a device node for `/dev/zero`.
-fn make(path: &Path, kind: FileType) -> bool {
+fn make_special_file(path: &Path, kind: FileType) -> bool {
     mknodat(CWD, path, kind, Mode::from_raw_mode(0o600), makedev(1, 5)).is_ok()
 }
 
 /// Writes a valid registry of 60 MB.
-fn sixty_megabytes(path: &Path) -> std::io::Result<()> {
+fn write_oversized_registry(path: &Path) -> std::io::Result<()> {
     let mut file = fs::File::create(path)?;
     file.write_all(b"{\"forests\":{},\"nodes\":{},\"bulk\":[1")?;
     let part = b",1".repeat(1 << 20);
@@ -43,84 +43,84 @@ fn sixty_megabytes(path: &Path) -> std::io::Result<()> {
     file.write_all(b"]}")
 }
 
-fn clear(path: &Path) {
+fn remove_path(path: &Path) {
     match fs::symlink_metadata(path) {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path).unwrap(),
+        Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(path).unwrap(),
         Ok(_) => fs::remove_file(path).unwrap(),
         Err(_) => {}
     }
 }
 
 /// Starts a node, waits until it is healthy, and returns it with its engine's pid.
-fn well() -> (Node, u32) {
-    let grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+fn healthy_node() -> (Node, u32) {
+    let grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let engine = grove.engine_pid();
     (grove, engine)
 }
 
-fn put_in_place_of(name: &str) {
-    let (mut grove, engine) = well();
+fn assert_hostile_files_are_reported(name: &str) {
+    let (mut grove, engine) = healthy_node();
     let path = grove.path("share").join(name);
     let before = process::peak_memory(grove.agent_pid());
-    for (told, put) in THINGS {
+    for (expected_text, create) in HOSTILE_FILES {
         let good = fs::read(&path).unwrap();
-        clear(&path);
-        if put(&path) {
-            until_value(
-                &format!("{name}: {told}"),
+        remove_path(&path);
+        if create(&path) {
+            wait_for_value(
+                &format!("{name}: {expected_text}"),
                 || grove.check("registry:entry"),
                 |check| {
                     let output = check["output"].as_str().unwrap_or_default();
-                    check["reason"] == "registry_corrupt" && output.contains(told) && output.contains(name)
+                    check["reason"] == "registry_corrupt" && output.contains(expected_text) && output.contains(name)
                 },
             );
-            grove.until_code("/livez", 200);
-            grove.until_code("/readyz", 200);
+            grove.wait_for_status_code("/livez", 200);
+            grove.wait_for_status_code("/readyz", 200);
         }
-        clear(&path);
+        remove_path(&path);
         fs::write(&path, &good).unwrap();
-        grove.until_pass();
-        assert_eq!(grove.engine_pid(), engine, "{told}");
+        grove.wait_until_healthy();
+        assert_eq!(grove.engine_pid(), engine, "{expected_text}");
     }
-    let taken = process::peak_memory(grove.agent_pid()).saturating_sub(before);
-    assert!(taken < MOST_MEMORY, "the agent's peak memory grew by {taken} KiB");
+    let growth = process::peak_memory(grove.agent_pid()).saturating_sub(before);
+    assert!(growth < MAX_MEMORY_GROWTH_KIB, "the agent's peak memory grew by {growth} KiB");
     assert_eq!(grove.stop(), Some(0));
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn special_or_oversized_file_in_place_of_the_registry_is_reported() {
-    put_in_place_of("registry.json");
+    assert_hostile_files_are_reported("registry.json");
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn special_or_oversized_file_in_place_of_the_cluster_record_is_reported() {
-    put_in_place_of("secrets/grove.json");
+    assert_hostile_files_are_reported("secrets/grove.json");
 }
 
 /// The engine restarts from cached state, and keeps running when the share is restored.
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn engine_restarts_while_the_share_files_are_fifos() {
-    let (mut grove, engine) = well();
+    let (mut grove, engine) = healthy_node();
     let files = ["registry.json", "secrets/grove.json"].map(|name| grove.path("share").join(name));
     let good = files.each_ref().map(|path| fs::read(path).unwrap());
     for path in &files {
-        clear(path);
-        assert!(make(path, FileType::Fifo));
+        remove_path(path);
+        assert!(make_special_file(path, FileType::Fifo));
     }
-    grove.until_reason("registry:entry", "registry_corrupt");
+    grove.wait_for_reason("registry:entry", "registry_corrupt");
     process::signal(engine, Signal::KILL);
-    until_value("a new engine is running", || grove.engine_pid(), |pid| *pid != engine);
-    grove.until_code("/readyz", 200);
+    wait_for_value("a new engine is running", || grove.engine_pid(), |pid| *pid != engine);
+    grove.wait_for_status_code("/readyz", 200);
     for (path, good) in files.iter().zip(good) {
-        clear(path);
+        remove_path(path);
         fs::write(path, good).unwrap();
     }
     let engine = grove.engine_pid();
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), engine);
     assert_eq!(grove.stop(), Some(0));
 }
@@ -129,9 +129,9 @@ fn engine_restarts_while_the_share_files_are_fifos() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
-    let (mut grove, engine) = well();
+    let (mut grove, engine) = healthy_node();
     // This node is never started, so nothing listens on its address.
-    let other = node("other", &nats::server()).prepare();
+    let other = node_builder("other", &nats::server()).prepare();
     let good = fs::read(&grove.registry).unwrap();
     let mut registry: Value = serde_json::from_slice(&good).unwrap();
     let entry = |id: String, port: usize| json!({"id": id, "ip": other.ip.to_string(), "metadata": {"cluster_port": port.to_string()}});
@@ -139,7 +139,7 @@ fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
     entries.push(entry("portless".to_owned(), 0));
     entries.extend((1..=3000).map(|n| entry(format!("x-{n}"), 10_000 + n)));
     fs::write(&grove.registry, registry.to_string()).unwrap();
-    let check = until_value(
+    let check = wait_for_value(
         "the peers:reachable check lists the ignored entries",
         || grove.check("peers:reachable"),
         |check| {
@@ -152,12 +152,12 @@ fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
         let config = fs::read_to_string(grove.path("run/nats-server.conf")).unwrap_or_default();
         config.matches(&format!("{}:", other.ip)).count()
     };
-    until_value("the engine's config contains routes to the new entries", routes, |routes| *routes > 0);
+    wait_for_value("the engine's config contains routes to the new entries", routes, |routes| *routes > 0);
     assert!(routes() <= 255, "{} routes", routes());
 
     fs::write(&grove.registry, &good).unwrap();
-    until_value("the routes are removed from the engine's config", routes, |routes| *routes == 0);
-    grove.until_pass();
+    wait_for_value("the routes are removed from the engine's config", routes, |routes| *routes == 0);
+    grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), engine);
     assert_eq!(grove.stop(), Some(0));
 }

@@ -7,36 +7,36 @@ use std::path::Path;
 use std::time::Duration;
 
 use forest_tests::bounded;
-use forest_tests::node::{agent_binary, node};
-use forest_tests::running::HANG;
-use forest_tests::wait::{moment, until, until_value};
+use forest_tests::node::{agent_binary, node_builder};
+use forest_tests::running::EXIT_TIMEOUT;
+use forest_tests::wait::{sleep_before_fault, wait_until, wait_for_value};
 use forest_tests::{http, nats, process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
 
-use crate::common::schema::check;
+use crate::common::schema::assert_matches_schema;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn single_node_converges() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).start();
+    let mut grove = node_builder("grove-node-1", &server).start();
     let ready = |health: &Value| health["status"] == "pass" && health["step"] == "ready";
-    let health = until_value("the node is ready", || grove.health(), ready);
+    let health = wait_for_value("the node is ready", || grove.health(), ready);
     assert_eq!(health["engine"]["kind"], "nats-server");
     assert_eq!(health["engine"]["version"], nats::NEWEST_VERSION);
     let registry = fs::read_to_string(&grove.registry).unwrap();
     assert!(registry.contains("\"grove-node-1\"") && registry.contains(&grove.ip.to_string()));
     let varz = http::get((grove.ip, 8222).into(), "/varz").unwrap().json();
     assert_eq!(varz["server_name"], "grove-node-1");
-    grove.until_code("/readyz", 200);
-    grove.until_code("/livez", 200);
+    grove.wait_for_status_code("/readyz", 200);
+    grove.wait_for_status_code("/livez", 200);
     assert!(!grove.get("/events").unwrap().json()["events"].as_array().unwrap().is_empty());
     assert!(grove.get("/health").unwrap().head.contains("application/health+json"));
     assert_eq!(grove.get("/nonsense").unwrap().code, 404);
-    grove.until_succeeds(&["status"]);
-    grove.until_succeeds(&["check"]);
+    grove.retry_until_success(&["status"]);
+    grove.retry_until_success(&["check"]);
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
 }
@@ -45,27 +45,27 @@ fn single_node_converges() {
 #[ignore = "needs nats-server: make test"]
 fn restarted_agent_adopts_the_engine_after_sigkill() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &server).start();
+    grove.wait_until_healthy();
     let engine = grove.engine_pid();
     grove.signal(Signal::KILL);
-    assert_eq!(grove.ended(), None);
-    assert!(process::runs(engine), "the engine should survive the agent's death");
+    assert_eq!(grove.wait_for_exit(), None);
+    assert!(process::is_running(engine), "the engine should survive the agent's death");
     let log = grove.path("state/log/engine.log");
-    let written = fs::read_to_string(&log).unwrap();
+    let previous_log = fs::read_to_string(&log).unwrap();
     grove.start();
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), engine);
-    assert!(fs::read_to_string(&log).unwrap().starts_with(&written), "the engine log should be appended to, not truncated");
+    assert!(fs::read_to_string(&log).unwrap().starts_with(&previous_log), "the engine log should be appended to, not truncated");
     assert_eq!(grove.health()["engine"]["restarts"], 0);
     // The agent detects the exit of an adopted engine and restarts it.
     process::signal(engine, Signal::KILL);
-    let next = until("a new engine is running", || {
+    let next = wait_until("a new engine is running", || {
         grove.health()["engine"]["pid"].as_u64().filter(|pid| *pid != u64::from(engine))
     });
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
-    assert!(!process::runs(u32::try_from(next).unwrap()));
+    assert!(!process::is_running(u32::try_from(next).unwrap()));
     assert_eq!(grove.processes(), []);
 }
 
@@ -73,29 +73,29 @@ fn restarted_agent_adopts_the_engine_after_sigkill() {
 #[ignore = "needs nats-server: make test"]
 fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).prepare();
+    let mut grove = node_builder("grove-node-1", &server).prepare();
     // The agent runs from a private copy, so that the test can replace the binary.
     let binary = grove.path("forest-agent");
-    programs::copy(&agent_binary(), &binary);
-    grove.start_with(&binary);
-    grove.until_pass();
+    programs::copy_executable(&agent_binary(), &binary);
+    grove.start_with_binary(&binary);
+    grove.wait_until_healthy();
     let (agent, engine) = (grove.agent_pid(), grove.engine_pid());
-    programs::copy(&agent_binary(), &binary);
+    programs::copy_executable(&agent_binary(), &binary);
     let exe = || fs::read_link(format!("/proc/{agent}/exe")).unwrap().display().to_string();
     assert!(exe().ends_with("(deleted)"), "the agent should still run from the deleted binary");
     grove.signal(Signal::HUP);
-    until_value("the agent runs the new binary", exe, |path| !path.ends_with("(deleted)"));
-    grove.until_pass();
+    wait_for_value("the agent runs the new binary", exe, |path| !path.ends_with("(deleted)"));
+    grove.wait_until_healthy();
     assert_eq!((grove.agent_pid(), grove.engine_pid()), (agent, engine));
     // The engine is still a child of the agent, so the agent learns which signal killed it.
     process::signal(engine, Signal::KILL);
-    let exit = until_value(
+    let exit = wait_for_value(
         "the agent reports the engine's exit",
         || grove.health()["engine"]["last_exit"].clone(),
         |exit| !exit.is_null(),
     );
     assert_eq!(exit["signal"], 9);
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
 }
@@ -110,7 +110,7 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
         digest.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     let url = |path: &Path| format!("file://{}", path.display());
-    let mut grove = node("grove-node-1", Path::new("ENGINE")).prepare();
+    let mut grove = node_builder("grove-node-1", Path::new("ENGINE")).prepare();
     let (engine, agent, newer) = (grove.path("nats-server"), grove.path("forest-agent"), grove.path("newer"));
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let download = format!(
@@ -120,18 +120,18 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
         sha256(old)
     );
     fs::write(grove.path("agent.yaml"), config.replace("ENGINE", &download)).unwrap();
-    programs::copy(&agent_binary(), &agent);
-    programs::copy(&agent_binary(), &newer);
+    programs::copy_executable(&agent_binary(), &agent);
+    programs::copy_executable(&agent_binary(), &newer);
     fs::OpenOptions::new().append(true).open(&newer).unwrap().write_all(b"newer").unwrap();
-    grove.start_with(&agent);
-    let before = grove.until_pass();
+    grove.start_with_binary(&agent);
+    let before = grove.wait_until_healthy();
     let upgrade = |args: &[&str]| {
-        let output = bounded::output(
-            grove.command_of(&agent, &[&["upgrade", "--json"], args].concat()).env("PATH", ""),
+        let output = bounded::run_with_timeout(
+            grove.command_with_binary(&agent, &[&["upgrade", "--json"], args].concat()).env("PATH", ""),
         );
-        let told =
+        let response =
             serde_json::from_slice::<Value>(&output.stdout).unwrap_or_else(|err| panic!("{err}: {output:?}"));
-        (output.status.code(), told)
+        (output.status.code(), response)
     };
     let (new_engine, new_engine_sha256) = (url(new), sha256(new));
     let engine_args = ["--engine", &new_engine, "--engine-sha256", &new_engine_sha256];
@@ -158,30 +158,30 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
     );
     assert!(fs::read(&agent).unwrap() == fs::read(agent_binary()).unwrap(), "the dry run replaced the agent");
     assert!(!grove.path("forest-agent.new").exists());
-    let (code, told) = upgrade(&agent_args);
-    assert_eq!(code, Some(0), "{told:#}");
-    check("upgrade", &told);
-    assert_eq!(told["pid"], before["engine"]["pid"], "upgrading the agent should not restart the engine");
+    let (code, response) = upgrade(&agent_args);
+    assert_eq!(code, Some(0), "{response:#}");
+    assert_matches_schema("upgrade", &response);
+    assert_eq!(response["pid"], before["engine"]["pid"], "upgrading the agent should not restart the engine");
     assert_eq!(fs::read_link(format!("/proc/{}/exe", grove.agent_pid())).unwrap(), agent);
     assert_eq!(sha256(&agent), newer_sha256);
-    let (code, told) = upgrade(&[&agent_args[..], &engine_args[..]].concat());
-    assert_eq!(code, Some(0), "{told:#}");
-    check("upgrade", &told);
+    let (code, response) = upgrade(&[&agent_args[..], &engine_args[..]].concat());
+    assert_eq!(code, Some(0), "{response:#}");
+    assert_matches_schema("upgrade", &response);
     assert!(
-        told["pid"] != before["engine"]["pid"] && told["version"] != before["engine"]["version"],
-        "{told:#}"
+        response["pid"] != before["engine"]["pid"] && response["version"] != before["engine"]["version"],
+        "{response:#}"
     );
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     assert!(
         config.contains("# fetched") && config.contains(&new_engine) && !config.contains(&sha256(old)),
         "{config}"
     );
-    assert_eq!(upgrade(&engine_args).1, told, "repeating the upgrade should change nothing");
+    assert_eq!(upgrade(&engine_args).1, response, "repeating the upgrade should change nothing");
     assert_eq!(grove.stop(), Some(0));
 }
 
 /// Returns the mask of signals that the main thread of `pid` has blocked.
-fn blocked(pid: u32) -> u64 {
+fn blocked_signals(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("SigBlk:")).unwrap();
     u64::from_str_radix(line.trim(), 16).unwrap()
@@ -190,18 +190,18 @@ fn blocked(pid: u32) -> u64 {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     for millis in (0..=60).step_by(5) {
         grove.start();
         let engine = grove.engine_pid();
         // The Go runtime occasionally blocks all signals for a moment.
-        until("the engine has unblocked SIGHUP, SIGINT and SIGTERM", || (blocked(engine) & 0x4003 == 0).then_some(()));
+        wait_until("the engine has unblocked SIGHUP, SIGINT and SIGTERM", || (blocked_signals(engine) & 0x4003 == 0).then_some(()));
         grove.signal(Signal::HUP);
-        moment(Duration::from_millis(millis));
+        sleep_before_fault(Duration::from_millis(millis));
         grove.signal(Signal::TERM);
         // Send a second SIGTERM during shutdown.
         grove.signal(Signal::TERM);
-        assert_eq!(grove.ended(), Some(0), "SIGTERM sent {millis} ms after SIGHUP");
+        assert_eq!(grove.wait_for_exit(), Some(0), "SIGTERM sent {millis} ms after SIGHUP");
         assert_eq!(grove.processes(), [], "SIGTERM sent {millis} ms after SIGHUP");
     }
 }
@@ -210,25 +210,25 @@ fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
 #[ignore = "needs nats-server: make test"]
 fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).prepare();
+    let mut grove = node_builder("grove-node-1", &server).prepare();
     let binary = grove.path("forest-agent");
-    programs::copy(&agent_binary(), &binary);
-    grove.start_with(&binary);
-    grove.until_pass();
+    programs::copy_executable(&agent_binary(), &binary);
+    grove.start_with_binary(&binary);
+    grove.wait_until_healthy();
     let good = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     fs::write(grove.path("agent.yaml"), format!("{good}nonsense: 1\n")).unwrap();
     grove.signal(Signal::HUP);
-    until("the refused reload is logged", || grove.log().contains("not reloading").then_some(()));
+    wait_until("the refused reload is logged", || grove.log().contains("not reloading").then_some(()));
     fs::write(grove.path("agent.yaml"), &good).unwrap();
     fs::write(grove.path("broken"), "no executable").unwrap();
     fs::rename(grove.path("broken"), &binary).unwrap();
     grove.signal(Signal::HUP);
-    until("the second refused reload is logged", || {
+    wait_until("the second refused reload is logged", || {
         (grove.log().matches("not reloading").count() == 2).then_some(())
     });
     let events = grove.get("/events").unwrap().body;
     assert_eq!(events.matches("not reloading").count(), 2, "{events}");
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -236,17 +236,17 @@ fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
 #[ignore = "needs nats-server: make test"]
 fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &server).start();
+    grove.wait_until_healthy();
     let second = grove.run(&["run"]);
     assert_eq!(second.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&second.stderr);
     assert!(stderr.contains(&format!("pid {}", grove.agent_pid())), "{stderr}");
     // The second agent is still refused after the first has re-executed itself.
     grove.signal(Signal::HUP);
-    until("the agent has reloaded", || grove.log().contains("took over").then_some(()));
+    wait_until("the agent has reloaded", || grove.log().contains("took over").then_some(()));
     assert_eq!(grove.run(&["run"]).status.code(), Some(1));
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
 }
@@ -254,26 +254,26 @@ fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn reload_reports_restart_needed_when_the_engine_config_changed() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let engine = grove.engine_pid();
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     fs::write(grove.path("agent.yaml"), config.replace(":8222", ":9222")).unwrap();
     grove.signal(Signal::HUP);
-    let check = grove.until_reason("engine:process", "engine_restart_needed");
+    let check = grove.wait_for_reason("engine:process", "engine_restart_needed");
     assert_eq!((&check["status"], &check["observedValue"]), (&"warn".into(), &engine.into()));
-    grove.until_reason("nats:server", "nats_unreachable");
+    grove.wait_for_reason("nats:server", "nats_unreachable");
     let engine_step = || {
         let check = grove.run(&["check", "--json"]);
-        let answer: Value = serde_json::from_slice(&check.stdout).unwrap();
-        answer["steps"].as_array().unwrap().iter().find(|step| step["name"] == "engine").unwrap().clone()
+        let report: Value = serde_json::from_slice(&check.stdout).unwrap();
+        report["steps"].as_array().unwrap().iter().find(|step| step["name"] == "engine").unwrap().clone()
     };
-    until_value("`check` reports the most severe failing health check", engine_step, |step| {
+    wait_for_value("`check` reports the most severe failing health check", engine_step, |step| {
         step["reason"] == "nats_unreachable"
     });
     // A restart applies the new config.
     process::signal(engine, Signal::KILL);
-    grove.until_pass();
+    grove.wait_until_healthy();
     // The event log recorded the change.
     let events = grove.get("/events").unwrap().json().to_string();
     assert!(events.contains("\"step\":\"engine:process\""), "{events}");
@@ -284,17 +284,17 @@ fn reload_reports_restart_needed_when_the_engine_config_changed() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn event_stream_delivers_events_as_they_happen() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let mut stream = TcpStream::connect(grove.health_address()).unwrap();
-    stream.set_read_timeout(Some(HANG)).unwrap();
+    stream.set_read_timeout(Some(EXIT_TIMEOUT)).unwrap();
     stream.write_all(b"GET /events?follow HTTP/1.1\r\nHost: grove\r\n\r\n").unwrap();
     let mut lines = BufReader::new(stream).lines().map(Result::unwrap);
     assert!(lines.any(|line| line == "content-type: text/event-stream"));
     assert!(lines.any(|line| line.starts_with(':')), "the event stream should start with a comment line");
     process::signal(grove.engine_pid(), Signal::KILL);
-    let heard = lines.find(|line| line.contains("\"step\":\"engine:process\"")).unwrap();
-    let event: Value = serde_json::from_str(heard.strip_prefix("data: ").unwrap()).unwrap();
+    let event_line = lines.find(|line| line.contains("\"step\":\"engine:process\"")).unwrap();
+    let event: Value = serde_json::from_str(event_line.strip_prefix("data: ").unwrap()).unwrap();
     assert_ne!(event["status"], "pass", "{event}");
     assert_eq!(grove.stop(), Some(0));
 }
@@ -302,25 +302,25 @@ fn event_stream_delivers_events_as_they_happen() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let engine = grove.engine_pid();
     // Break the node-info step, which blocks the engine step.
     fs::remove_file(grove.path("node-info.json")).unwrap();
     fs::create_dir(grove.path("node-info.json")).unwrap();
-    let check = grove.until_reason("engine:process", "node_info_write");
+    let check = grove.wait_for_reason("engine:process", "node_info_write");
     assert_eq!(check["status"], "warn", "the engine should keep running");
     let mut json: Value = serde_json::from_str(&fs::read_to_string(&grove.registry).unwrap()).unwrap();
     json["forests"]["grove"]["removed"]["grove-node-1"] = "2026-11-22T20:16:55Z".into();
     fs::write(&grove.registry, json.to_string()).unwrap();
-    let check = grove.until_reason("engine:process", "removed");
+    let check = grove.wait_for_reason("engine:process", "removed");
     let output = check["output"].as_str().unwrap();
     assert!(output.contains("forest-agent rejoin"), "{output}");
-    until("the engine has stopped", || (!process::runs(engine)).then_some(()));
+    wait_until("the engine has stopped", || (!process::is_running(engine)).then_some(()));
     // Any node can mark any other as removed. `leave` must therefore report that no data was evacuated, because callers
     // use it to decide whether the machine can be destroyed.
-    let told: Value = serde_json::from_slice(&grove.run(&["leave", "--json"]).stdout).unwrap();
-    assert_eq!((&told["status"], &told["emptied"]), (&"left".into(), &false.into()), "{told:#}");
+    let result: Value = serde_json::from_slice(&grove.run(&["leave", "--json"]).stdout).unwrap();
+    assert_eq!((&result["status"], &result["emptied"]), (&"left".into(), &false.into()), "{result:#}");
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -328,22 +328,22 @@ fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn engine_that_dies_before_the_agent_has_a_launch_command_is_restarted() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let engine = grove.engine_pid();
     grove.signal(Signal::KILL);
-    grove.ended();
+    grove.wait_for_exit();
     fs::rename(grove.path("jetstream"), grove.path("elsewhere")).unwrap();
     fs::write(grove.path("jetstream"), "").unwrap();
     grove.start();
-    grove.until_reason("engine:process", "data_dir");
+    grove.wait_for_reason("engine:process", "data_dir");
     process::signal(engine, Signal::KILL);
-    until("the engine process has exited", || (!process::runs(engine)).then_some(()));
-    until("the agent reports the engine's exit", || (grove.health()["engine"]["last_exit"].is_object()).then_some(()));
+    wait_until("the engine process has exited", || (!process::is_running(engine)).then_some(()));
+    wait_until("the agent reports the engine's exit", || (grove.health()["engine"]["last_exit"].is_object()).then_some(()));
     // Wait for twice the first restart delay, so that a start attempt fails for lack of a command.
-    moment(Duration::from_secs(3));
+    sleep_before_fault(Duration::from_secs(3));
     fs::remove_file(grove.path("jetstream")).unwrap();
     fs::rename(grove.path("elsewhere"), grove.path("jetstream")).unwrap();
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_ne!(grove.engine_pid(), engine);
 }

@@ -4,26 +4,26 @@ use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
-use forest_tests::wait::{until, until_value};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::{wait_until, wait_for_value};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::schema::check;
+use crate::common::schema::assert_matches_schema;
 
 /// Runs an agent command with `--json` and returns its output.
-fn printed(node: &Node, args: &[&str]) -> Value {
+fn json_output(node: &Node, args: &[&str]) -> Value {
     let output = node.run(&[args, &["--json"]].concat());
     serde_json::from_slice(&output.stdout).unwrap_or_else(|err| panic!("{args:?}: {err}: {output:?}"))
 }
 
 /// Asserts that each JSON endpoint matches its schema and that the web page is served.
 fn check_endpoints(node: &Node) {
-    check("health", &node.health());
+    assert_matches_schema("health", &node.health());
     for name in ["forest", "events", "livez", "readyz"] {
-        check(name, &node.get(&format!("/{name}")).unwrap().json());
+        assert_matches_schema(name, &node.get(&format!("/{name}")).unwrap().json());
     }
-    check("error", &node.get("/nothing").unwrap().json());
+    assert_matches_schema("error", &node.get("/nothing").unwrap().json());
     let page = node.get("/").unwrap();
     assert!(page.head.contains("text/html") && page.head.contains("default-src 'none'"), "{}", page.head);
     assert!(page.body.contains("grove-node-1"), "{}", page.body);
@@ -32,66 +32,66 @@ fn check_endpoints(node: &Node) {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn all_agent_json_output_matches_its_schema() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     // These commands run before the agent is started.
-    let planned = printed(&grove, &["register", "--dry-run"]);
-    check("register", &planned);
-    assert_eq!(planned["action"], "add");
-    let outlook = printed(&grove, &["check"]);
-    check("check", &outlook);
-    assert_eq!(outlook["status"], "would_change");
-    check("error", &printed(&grove, &["status"]));
+    let plan = json_output(&grove, &["register", "--dry-run"]);
+    assert_matches_schema("register", &plan);
+    assert_eq!(plan["action"], "add");
+    let report = json_output(&grove, &["check"]);
+    assert_matches_schema("check", &report);
+    assert_eq!(report["status"], "would_change");
+    assert_matches_schema("error", &json_output(&grove, &["status"]));
 
     grove.start();
-    until_value("the agent responds on /health", || grove.health(), |health| !health.is_null());
+    wait_for_value("the agent responds on /health", || grove.health(), |health| !health.is_null());
     check_endpoints(&grove);
-    grove.until_pass();
+    grove.wait_until_healthy();
     check_endpoints(&grove);
-    check("health", &printed(&grove, &["status", "--wait", "60s"]));
-    let planned = printed(&grove, &["register", "--dry-run"]);
-    check("register", &planned);
-    assert_eq!(planned["action"], "none");
-    check("check", &printed(&grove, &["check"]));
-    let refused = printed(&grove, &["promote"]);
-    check("error", &refused);
+    assert_matches_schema("health", &json_output(&grove, &["status", "--wait", "60s"]));
+    let plan = json_output(&grove, &["register", "--dry-run"]);
+    assert_matches_schema("register", &plan);
+    assert_eq!(plan["action"], "none");
+    assert_matches_schema("check", &json_output(&grove, &["check"]));
+    let refused = json_output(&grove, &["promote"]);
+    assert_matches_schema("error", &refused);
     assert_eq!(refused["error"]["reason"], "not_supported");
-    metrics_are_those_of_health(&grove);
+    assert_metrics_match_health(&grove);
 
     forest_tests::process::signal(grove.engine_pid(), Signal::KILL);
-    let ill =
-        until_value("/health reports the engine's exit", || grove.health(), |health| !health["engine"]["last_exit"].is_null());
-    check("health", &ill);
+    let unhealthy =
+        wait_for_value("/health reports the engine's exit", || grove.health(), |health| !health["engine"]["last_exit"].is_null());
+    assert_matches_schema("health", &unhealthy);
     check_endpoints(&grove);
     assert_eq!(grove.stop(), Some(0));
 
     std::fs::write(grove.path("agent.yaml"), "forest_id: 7\n").unwrap();
-    check("error", &printed(&grove, &["check"]));
+    assert_matches_schema("error", &json_output(&grove, &["check"]));
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn livez_schema_rejects_invalid_documents() {
     let good = json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"});
-    check("livez", &good);
+    assert_matches_schema("livez", &good);
     for wrong in [
         json!({"status": "warn", "forest_id": "grove", "node_id": "grove-node-1", "instance": "i"}),
         json!({"status": "pass", "forest_id": "Grove", "node_id": "grove-node-1", "instance": "i"}),
         json!({"status": "pass", "forest_id": "grove", "node_id": "grove-node-1"}),
     ] {
-        assert!(catch_unwind(|| check("livez", &wrong)).is_err(), "{wrong}");
+        assert!(catch_unwind(|| assert_matches_schema("livez", &wrong)).is_err(), "{wrong}");
     }
 }
 
-fn metrics_are_those_of_health(node: &Node) {
+fn assert_metrics_match_health(node: &Node) {
     // Under load, a healthy node may briefly fail a check.
-    let (answer, health) = until("/metrics and /health both report a healthy node", || {
-        let (answer, health) = (node.get("/metrics")?, node.health());
-        let passes = parse(&answer.body).get("forest_agent_health_status") == Some(&0.0);
-        (passes && health["status"] == "pass").then_some((answer, health))
+    let (response, health) = wait_until("/metrics and /health both report a healthy node", || {
+        let (response, health) = (node.get("/metrics")?, node.health());
+        let passes = parse_metrics(&response.body).get("forest_agent_health_status") == Some(&0.0);
+        (passes && health["status"] == "pass").then_some((response, health))
     });
-    assert!(answer.head.contains("application/openmetrics-text; version=1.0.0"), "{}", answer.head);
-    let found = parse(&answer.body);
-    let value = |name: &str| *found.get(name).unwrap_or_else(|| panic!("metric {name} is missing from {}", answer.body));
+    assert!(response.head.contains("application/openmetrics-text; version=1.0.0"), "{}", response.head);
+    let samples = parse_metrics(&response.body);
+    let value = |name: &str| *samples.get(name).unwrap_or_else(|| panic!("metric {name} is missing from {}", response.body));
     for (check, status) in health["checks"].as_object().unwrap() {
         assert_eq!(status[0]["status"], "pass");
         assert_eq!(value(&format!("forest_agent_check_status{{check=\"{check}\"}}")), 0.0);
@@ -118,20 +118,20 @@ fn metrics_are_those_of_health(node: &Node) {
     assert!(value("forest_agent_acts_duration_seconds_total{step=\"registry\"}") > 0.0);
     assert_eq!((value("forest_agent_peers_known"), value("forest_agent_peers_reachable")), (0.0, 0.0));
     assert!(value("forest_agent_registry_age_seconds") < 60.0 && value("forest_agent_uptime_seconds") >= 0.0);
-    assert!(found.keys().any(|name| name.starts_with("forest_agent_node_info{")
+    assert!(samples.keys().any(|name| name.starts_with("forest_agent_node_info{")
         && name.contains("node_id=\"grove-node-1\"")
         && name.contains("forest_id=\"grove\"")));
 }
 
 /// Parses OpenMetrics text and returns the samples, keyed by name and labels. As the specification requires, HELP and
 /// TYPE must precede the samples of each family, and the text must end with the EOF marker.
-fn parse(text: &str) -> BTreeMap<String, f64> {
+fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
     let body = text.strip_suffix("# EOF\n").expect("the metrics should end with `# EOF`");
     let (mut families, mut samples) = (BTreeMap::<&str, (bool, bool)>::new(), BTreeMap::new());
     for line in body.lines() {
-        if let Some(told) = line.strip_prefix("# ") {
-            let mut words = told.splitn(3, ' ');
-            let (kind, name, text) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap());
+        if let Some(comment) = line.strip_prefix("# ") {
+            let mut args = comment.splitn(3, ' ');
+            let (kind, name, text) = (args.next().unwrap(), args.next().unwrap(), args.next().unwrap());
             let family = families.entry(name).or_default();
             match kind {
                 "HELP" => family.0 = !text.is_empty(),

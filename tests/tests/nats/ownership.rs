@@ -4,7 +4,7 @@ use std::fs;
 use std::io::Write as _;
 use std::process::{Command, Stdio};
 
-use forest_tests::node::built;
+use forest_tests::node::built_binary;
 use forest_tests::process::{self, signal};
 use forest_tests::{bounded, nats, owned, programs};
 use rustix::process::Signal;
@@ -28,34 +28,34 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
         let home = tempfile::tempdir().unwrap();
         clear_umask();
         let command = |args: &[&str]| {
-            let mut command = Command::new(built("morpheus"));
+            let mut command = Command::new(built_binary("morpheus"));
             command.args(args).env("HOME", home.path()).env_remove("MORPHEUS_CONFIG");
             command.env_remove("XDG_CONFIG_HOME").env("XDG_STATE_HOME", home.path().join("state"));
             command
         };
-        let done = |args: &[&str]| {
-            let output = bounded::output(&mut command(args));
+        let run_ok = |args: &[&str]| {
+            let output = bounded::run_with_timeout(&mut command(args));
             assert!(output.status.success(), "{args:?}: {output:?}");
         };
-        done(&["init"]);
+        run_ok(&["init"]);
         let mut set = command(&["config", "set", "secrets.hetzner_api_token"]);
         let mut set = set.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
         set.stdin.take().unwrap().write_all(b"t0ken-of-the-cli\n").unwrap();
         assert!(set.wait().unwrap().success());
         let engine = home.path().join("nats-server");
-        programs::copy(&nats::server(), &engine);
+        programs::copy_executable(&nats::server(), &engine);
         let engine = engine.to_str().unwrap();
-        done(&["plant", "local", "small", "--name", "grove", "--engine-binary", engine, "--timeout", "10m"]);
-        done(&["rotate-secrets", "grove", "--yes", "--timeout", "10m"]);
+        run_ok(&["plant", "local", "small", "--name", "grove", "--engine-binary", engine, "--timeout", "10m"]);
+        run_ok(&["rotate-secrets", "grove", "--yes", "--timeout", "10m"]);
 
         let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.json")).unwrap();
         let mut secrets = passwords(&serde_json::from_slice(&secrets).unwrap());
         assert!(secrets.len() >= 2, "{}", secrets.len());
         secrets.push("t0ken-of-the-cli".to_owned());
-        let count = owned::check(home.path(), &secrets);
+        let count = owned::assert_safe_permissions(home.path(), &secrets);
         assert!(count > 40, "{count}");
-        done(&["teardown", "grove", "--yes"]);
-        for (pid, _) in process::of_directory(home.path()) {
+        run_ok(&["teardown", "grove", "--yes"]);
+        for (pid, _) in process::processes_using(home.path()) {
             signal(pid, Signal::KILL);
         }
     });

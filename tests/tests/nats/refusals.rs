@@ -3,8 +3,8 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use forest_tests::node::{Node, node};
-use forest_tests::wait::{until, until_value};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::{wait_until, wait_for_value};
 use forest_tests::{bounded, nats};
 
 #[test]
@@ -12,7 +12,7 @@ use forest_tests::{bounded, nats};
 fn invalid_config_fails_every_command_without_creating_files() {
     for command in ["run", "register", "check", "status", "install"] {
         let grove =
-            node("grove-node-1", "/bin/true".as_ref()).config("password: hunter2\nnonsense: 1").prepare();
+            node_builder("grove-node-1", "/bin/true".as_ref()).config("password: hunter2\nnonsense: 1").prepare();
         let output = grove.run(&[command]);
         assert_eq!(output.status.code(), Some(78), "{command}");
         let stderr = String::from_utf8_lossy(&output.stderr);
@@ -26,21 +26,21 @@ fn invalid_config_fails_every_command_without_creating_files() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn missing_config_error_names_the_file() {
-    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     fs::remove_file(grove.path("agent.yaml")).unwrap();
     let output = grove.run(&["check", "--json"]);
     assert_eq!(output.status.code(), Some(78));
-    let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert!(answer["error"]["message"].as_str().unwrap().contains("agent.yaml"), "{answer}");
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert!(report["error"]["message"].as_str().unwrap().contains("agent.yaml"), "{report}");
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn usage_errors_exit_with_2() {
-    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     for args in [&["regster"][..], &["register", "--dryrun"], &[]] {
         let mut command = std::process::Command::new(forest_tests::node::agent_binary());
-        let output = bounded::output(command.args(args));
+        let output = bounded::run_with_timeout(command.args(args));
         assert_eq!(output.status.code(), Some(2), "{args:?}");
     }
     drop(grove);
@@ -49,7 +49,7 @@ fn usage_errors_exit_with_2() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn status_without_an_agent_says_how_to_start_one() {
-    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     let output = grove.run(&["status"]);
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -59,14 +59,14 @@ fn status_without_an_agent_says_how_to_start_one() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn status_fails_and_names_the_node_when_another_agent_responds() {
-    let other = node("grove-node-2", &nats::server()).start();
-    until("the other node's agent responds", || other.get("/livez"));
-    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let other = node_builder("grove-node-2", &nats::server()).start();
+    wait_until("the other node's agent responds", || other.get("/livez"));
+    let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let health = |ip| format!("health: \"{ip}:8223\"");
     fs::write(grove.path("agent.yaml"), config.replace(&health(grove.ip), &health(other.ip))).unwrap();
     // Retry, because a response that takes more than two seconds is reported as a timeout.
-    let output = until("`status` reaches the other node's agent", || {
+    let output = wait_until("`status` reaches the other node's agent", || {
         let output = grove.run(&["status"]);
         (!String::from_utf8_lossy(&output.stderr).contains("no answer within")).then_some(output)
     });
@@ -78,59 +78,59 @@ fn status_fails_and_names_the_node_when_another_agent_responds() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn check_reports_unusable_directories_and_port_conflicts() {
-    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
+    let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
     fs::write(grove.path("run"), "").unwrap();
     fs::write(grove.path("jetstream"), "").unwrap();
-    let held = std::net::TcpListener::bind((grove.ip, 6222)).unwrap();
-    let answer: serde_json::Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
-    let steps = answer["steps"].as_array().unwrap();
+    let listener = std::net::TcpListener::bind((grove.ip, 6222)).unwrap();
+    let report: serde_json::Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
+    let steps = report["steps"].as_array().unwrap();
     for (name, reason) in
         [("state_dir", "state_dir"), ("data_dir", "data_dir"), ("engine", "engine_port_taken")]
     {
         let step = steps.iter().find(|step| step["name"] == name).unwrap();
         assert_eq!((&step["status"], &step["reason"]), (&"would_fail".into(), &reason.into()), "{step:#}");
     }
-    drop(held);
+    drop(listener);
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn check_reports_no_failure_on_a_node_that_starts_cleanly() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     // Simulate a first start, with only `agent.yaml` and an empty mounted share.
     fs::create_dir_all(grove.registry.parent().unwrap()).unwrap();
-    let checked = |grove: &Node| {
+    let run_check = |grove: &Node| {
         let output = grove.run(&["check", "--json"]);
-        let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-        (output.status.code(), answer)
+        let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+        (output.status.code(), report)
     };
-    let (code, answer) = checked(&grove);
-    assert_eq!((code, &answer["status"]), (Some(0), &"would_change".into()), "{answer:#}");
+    let (code, report) = run_check(&grove);
+    assert_eq!((code, &report["status"]), (Some(0), &"would_change".into()), "{report:#}");
     assert!(!grove.path("state").exists(), "`check` should not create the state directory");
-    let begun = Instant::now();
+    let started_at = Instant::now();
     grove.start();
-    grove.until_pass();
+    grove.wait_until_healthy();
     // Transient startup states are logged as warnings once they have lasted 20 seconds.
-    let is_slow = begun.elapsed() > Duration::from_secs(20);
+    let is_slow = started_at.elapsed() > Duration::from_secs(20);
     let warnings: Vec<String> =
         grove.log().lines().filter(|line| line.contains(" WARN ")).map(str::to_owned).collect();
     assert!(is_slow || warnings.is_empty(), "a healthy start should log no warnings: {warnings:#?}");
-    until_value(
+    wait_for_value(
         "`check` reports no pending changes",
-        || checked(&grove),
-        |(code, answer)| *code == Some(0) && answer["status"] == "ok",
+        || run_check(&grove),
+        |(code, report)| *code == Some(0) && report["status"] == "ok",
     );
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn check_covers_every_step_and_creates_no_files() {
-    let grove = node("grove-node-1", "/nonexistent/nats-server".as_ref()).prepare();
+    let grove = node_builder("grove-node-1", "/nonexistent/nats-server".as_ref()).prepare();
     let output = grove.run(&["check", "--json"]);
     assert_eq!(output.status.code(), Some(1));
-    let answer: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(answer["status"], "would_fail", "{answer:#}");
-    let steps = answer["steps"].as_array().unwrap();
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(report["status"], "would_fail", "{report:#}");
+    let steps = report["steps"].as_array().unwrap();
     let names: Vec<_> = steps.iter().map(|step| step["name"].as_str().unwrap()).collect();
     assert_eq!(
         names,
@@ -152,9 +152,9 @@ fn check_covers_every_step_and_creates_no_files() {
             "front"
         ]
     );
-    let of = |name: &str| steps.iter().find(|step| step["name"] == name).unwrap();
-    assert_eq!(of("binaries")["status"], "would_fail");
-    assert_eq!(of("binaries")["reason"], "engine_missing");
-    assert_eq!(of("registry")["status"], "would_change");
+    let step_named = |name: &str| steps.iter().find(|step| step["name"] == name).unwrap();
+    assert_eq!(step_named("binaries")["status"], "would_fail");
+    assert_eq!(step_named("binaries")["reason"], "engine_missing");
+    assert_eq!(step_named("registry")["status"], "would_change");
     assert_eq!(fs::read_dir(grove.dir.path()).unwrap().count(), 1, "`check` created files");
 }

@@ -5,19 +5,19 @@ use std::fs;
 use forest_tests::bounded::{self};
 use serde_json::{Value, json};
 
-use crate::common::registrars::{Registrars, with_reader};
+use crate::common::registrars::{RegisterFixture, with_concurrent_reader};
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
-    let registrars = Registrars::new(64);
-    let ((), reads) = with_reader(&registrars.registry(), || {
+    let registrars = RegisterFixture::new(64);
+    let ((), reads) = with_concurrent_reader(&registrars.registry(), || {
         std::thread::scope(|scope| {
             for worker in 0..16 {
                 let registrars = &registrars;
                 scope.spawn(move || {
                     for n in (1..=64).filter(|n| n % 16 == worker) {
-                        let output = bounded::output(&mut registrars.command(n));
+                        let output = bounded::run_with_timeout(&mut registrars.command(n));
                         let stderr = String::from_utf8_lossy(&output.stderr);
                         assert!(output.status.success(), "node {n}: {stderr}");
                     }
@@ -25,26 +25,26 @@ fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
             }
         });
     });
-    assert_eq!(registrars.ids().len(), 64);
+    assert_eq!(registrars.registered_ids().len(), 64);
     assert!(reads > 0);
-    let again = bounded::output(registrars.command(7).args(["--dry-run", "--json"]));
-    let answer: Value = serde_json::from_slice(&again.stdout).unwrap();
-    assert_eq!(answer["action"], "none");
+    let dry_run = bounded::run_with_timeout(registrars.command(7).args(["--dry-run", "--json"]));
+    let plan: Value = serde_json::from_slice(&dry_run.stdout).unwrap();
+    assert_eq!(plan["action"], "none");
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn dry_run_prints_the_diff_and_changes_nothing() {
-    let registrars = Registrars::new(1);
-    let output = bounded::output(registrars.command(1).args(["--dry-run", "--json"]));
+    let registrars = RegisterFixture::new(1);
+    let output = bounded::run_with_timeout(registrars.command(1).args(["--dry-run", "--json"]));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(answer["action"], "add");
-    assert_eq!(answer["forest_id"], "grove");
-    assert_eq!(answer["node_id"], "grove-node-1");
-    assert_eq!(answer["registry"], json!(registrars.registry()));
-    assert_eq!(answer["entry"]["ip"], "fd00::1");
-    assert!(answer["diff"].as_str().unwrap().contains("+        \"id\": \"grove-node-1\""), "{answer:#}");
+    let plan: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(plan["action"], "add");
+    assert_eq!(plan["forest_id"], "grove");
+    assert_eq!(plan["node_id"], "grove-node-1");
+    assert_eq!(plan["registry"], json!(registrars.registry()));
+    assert_eq!(plan["entry"]["ip"], "fd00::1");
+    assert!(plan["diff"].as_str().unwrap().contains("+        \"id\": \"grove-node-1\""), "{plan:#}");
     let mut names: Vec<_> =
         fs::read_dir(registrars.dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
     names.sort();
@@ -55,7 +55,7 @@ fn dry_run_prints_the_diff_and_changes_nothing() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
-    let registrars = Registrars::new(1);
+    let registrars = RegisterFixture::new(1);
     let before = r#"{
   "version": 1,
   "x-top": {"deep": [1.10, 12345678901234567890123]},
@@ -77,19 +77,19 @@ fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
         });
         let text: String = lines.collect();
         fs::write(&config, text).unwrap();
-        let output = bounded::output(&mut registrars.command(1));
+        let output = bounded::run_with_timeout(&mut registrars.command(1));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     let text = fs::read_to_string(registrars.registry()).unwrap();
-    for kept in
+    for fragment in
         ["1.10", "12345678901234567890123", "1e400", "\"x-first\": true", "\"x-meta\": \"kept\"", "fd00::99"]
     {
         assert!(
-            text.contains(kept) || text.contains(&kept.replace("1e400", "1e+400")),
-            "{kept} is missing from the registry: {text}"
+            text.contains(fragment) || text.contains(&fragment.replace("1e400", "1e+400")),
+            "{fragment} is missing from the registry: {text}"
         );
     }
-    let keys: Vec<_> = registrars.read().as_object().unwrap().keys().cloned().collect();
+    let keys: Vec<_> = registrars.read_registry().as_object().unwrap().keys().cloned().collect();
     assert_eq!(keys[..4], ["version", "x-top", "forests", "nodes"]);
-    assert_eq!(registrars.read()["nodes"]["grove"][0]["ip"], "127.9.0.99");
+    assert_eq!(registrars.read_registry()["nodes"]["grove"][0]["ip"], "127.9.0.99");
 }

@@ -6,12 +6,12 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use forest_core::authority::{Authority, LIFETIME};
-use forest_core::registry::Document as _;
-use forest_core::secrets::{Record, Secrets};
-use forest_tests::node::{Node, node};
+use forest_core::authority::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::registry::SharedDocument as _;
+use forest_core::secrets::{ClusterRecord, ClusterDocument};
+use forest_tests::node::{Node, node_builder};
 use forest_tests::process::signal;
-use forest_tests::wait::until;
+use forest_tests::wait::wait_until;
 use forest_tests::{http, nats, route};
 use jiff::Timestamp;
 use rustix::process::Signal;
@@ -20,30 +20,30 @@ use serde_json::{Value, json};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The kinds of invalid credentials that a rogue server presents.
-const ROGUES: [&str; 4] =
+const ROGUE_CASES: [&str; 4] =
     ["no password", "no certificate", "another forest's certificate", "an old certificate"];
 
 /// Returns the TLS lines of the rogue server's `cluster` block for the case `case`.
-fn shows(what: &str, record: &Record, ip: IpAddr, dir: &Path) -> String {
-    let (authority, now) = (record.authority.as_ref().unwrap(), Timestamp::now());
-    match what {
+fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) -> String {
+    let (ca, now) = (record.ca.as_ref().unwrap(), Timestamp::now());
+    match case {
         "no certificate" => String::new(),
         "another forest's certificate" => {
-            let other = Authority::generate(&"grove".parse().unwrap(), now).unwrap();
+            let other = CertificateAuthority::generate(&"grove".parse().unwrap(), now).unwrap();
             // The rogue trusts the forest's CA, so any rejection comes from the forest.
-            route::tls(&route::certificate(&other, ip, now, LIFETIME), authority, dir)
+            route::tls_config(&route::issue_certificate(&other, ip, now, DEFAULT_CERTIFICATE_TTL), ca, dir)
         }
         "an old certificate" => {
-            route::tls(&route::certificate(authority, ip, now - DAY * 9, DAY), authority, dir)
+            route::tls_config(&route::issue_certificate(ca, ip, now - DAY * 9, DAY), ca, dir)
         }
-        _ => route::as_one_of(record, ip, dir),
+        _ => route::trusted_tls_config(record, ip, dir),
     }
 }
 
-fn start(server: &Path, grove: &Node, what: &str, ip: IpAddr) -> Child {
+fn start_rogue_server(server: &Path, grove: &Node, case: &str, ip: IpAddr) -> Child {
     let secrets = fs::read(grove.path("share/secrets/grove.json")).unwrap();
-    let record = Secrets::parse(&secrets).unwrap().record().unwrap().clone();
-    let user = match what {
+    let record = ClusterDocument::parse(&secrets).unwrap().record().unwrap().clone();
+    let user = match case {
         "no password" => String::new(),
         _ => format!("{}:{}@", record.route.user, record.route.password.expose()),
     };
@@ -53,7 +53,7 @@ fn start(server: &Path, grove: &Node, what: &str, ip: IpAddr) -> Child {
          cluster {{ name: grove, listen: \"{ip}:6222\", {tls}\nroutes: [\"nats://{user}{of}:6222\", \"nats://{user}{of}:6223\"] }}\n",
         store = grove.path("rogue").display(),
         of = grove.ip,
-        tls = shows(what, &record, ip, &grove.path("")),
+        tls = tls_config_for(case, &record, ip, &grove.path("")),
     );
     let config = grove.path("rogue.conf");
     fs::write(&config, text).unwrap();
@@ -64,22 +64,22 @@ fn start(server: &Path, grove: &Node, what: &str, ip: IpAddr) -> Child {
 #[ignore = "needs nats-server: make test"]
 fn server_without_a_valid_password_and_certificate_cannot_join() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &server).start();
+    grove.wait_until_healthy();
     let ip: IpAddr = "127.254.254.254".parse().unwrap();
-    for what in ROGUES {
-        let refused = || {
+    for case in ROGUE_CASES {
+        let rejection_counts = || {
             let log = |name: &str| fs::read_to_string(grove.path(&format!("state/log/{name}.log"))).unwrap();
             ["engine", "witness"].map(|name| {
                 let log = log(name).to_lowercase();
                 ["tls route handshake error", "authentication error"].map(|word| log.matches(word).count())
             })
         };
-        let before = refused();
-        let mut rogue = start(&server, &grove, what, ip);
+        let before = rejection_counts();
+        let mut rogue = start_rogue_server(&server, &grove, case, ip);
         // Both the engine and the witness must reject it.
-        until(&format!("the engine and the witness both reject the rogue server ({what})"), || {
-            refused().iter().zip(&before).all(|(now, before)| now != before).then_some(())
+        wait_until(&format!("the engine and the witness both reject the rogue server ({case})"), || {
+            rejection_counts().iter().zip(&before).all(|(now, before)| now != before).then_some(())
         });
         let id = http::get((ip, 8222).into(), "/varz").unwrap().json();
         let id = id["server_id"].as_str().unwrap().to_owned();
@@ -87,10 +87,10 @@ fn server_without_a_valid_password_and_certificate_cannot_join() {
         let meta = http::get((grove.ip, 8222).into(), "/jsz").unwrap().json();
         signal(rogue.id(), Signal::KILL);
         rogue.wait().unwrap();
-        assert!(!routes.contains(&id), "{what}: {routes}");
-        assert_eq!(meta["meta_cluster"]["cluster_size"], 2, "{what}: the meta group should have only the node and its witness: {meta:#}");
+        assert!(!routes.contains(&id), "{case}: {routes}");
+        assert_eq!(meta["meta_cluster"]["cluster_size"], 2, "{case}: the meta group should have only the node and its witness: {meta:#}");
     }
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
 }
@@ -101,16 +101,16 @@ fn server_without_a_valid_password_and_certificate_cannot_join() {
 #[ignore = "needs nats-server: make test"]
 fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
     let server = nats::server();
-    let mut grove = node("grove-node-1", &server).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &server).start();
+    grove.wait_until_healthy();
     let secrets = fs::read(grove.path("share/secrets/grove.json")).unwrap();
-    let record = Secrets::parse(&secrets).unwrap().record().unwrap().clone();
-    let (ip, another): (IpAddr, IpAddr) =
+    let record = ClusterDocument::parse(&secrets).unwrap().record().unwrap().clone();
+    let (ip, other_ip): (IpAddr, IpAddr) =
         ("127.254.254.253".parse().unwrap(), "127.254.254.252".parse().unwrap());
     let text = format!(
         "server_name: grove-node-2\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\
          cluster {{ name: grove, listen: \"{ip}:6222\", {} }}\n",
-        route::as_one_of(&record, another, &grove.path("")),
+        route::trusted_tls_config(&record, other_ip, &grove.path("")),
     );
     let config = grove.path("rogue.conf");
     fs::write(&config, text).unwrap();
@@ -121,7 +121,7 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    until("the rogue server responds on its monitoring port", || http::get((ip, 8222).into(), "/varz").ok());
+    wait_until("the rogue server responds on its monitoring port", || http::get((ip, 8222).into(), "/varz").ok());
 
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
     let entry = json!({"id": "grove-node-2", "ip": ip, "forest_id": "grove"});
@@ -130,11 +130,11 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
     fs::write(&new, registry.to_string()).unwrap();
     fs::rename(&new, &grove.registry).unwrap();
 
-    until("the engine logs the certificate's address mismatch", || {
+    wait_until("the engine logs the certificate's address mismatch", || {
         let log = fs::read_to_string(grove.path("state/log/engine.log")).unwrap();
-        log.contains(&format!("certificate is valid for {another}, not {ip}")).then_some(())
+        log.contains(&format!("certificate is valid for {other_ip}, not {ip}")).then_some(())
     });
-    let check = grove.until_reason("peers:reachable", "peer_no_route");
+    let check = grove.wait_for_reason("peers:reachable", "peer_no_route");
     assert!(check["output"].as_str().unwrap().contains("grove-node-2"), "{check:#}");
     signal(rogue.id(), Signal::KILL);
     rogue.wait().unwrap();

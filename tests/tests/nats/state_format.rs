@@ -5,8 +5,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use forest_core::program::Sha256;
-use forest_tests::node::{agent_binary, node};
-use forest_tests::wait::until;
+use forest_tests::node::{agent_binary, node_builder};
+use forest_tests::wait::wait_until;
 use forest_tests::{bounded, nats, programs};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -29,8 +29,8 @@ fn snapshot(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
     let version_file = grove.path("state/format.json");
     assert_eq!(fs::read_to_string(&version_file).unwrap(), r#"{"format_version":1}"#);
@@ -63,8 +63,8 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
             assert!(stderr.contains(expected), "{command}: {stderr}");
         }
     }
-    let checked: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
-    assert_eq!(checked["steps"][1]["reason"], "state_format", "{checked:#}");
+    let report: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
+    assert_eq!(report["steps"][1]["reason"], "state_format", "{report:#}");
     assert!(snapshot(grove.dir.path()) == before, "a refused command changed a file");
     assert_eq!(grove.processes(), []);
 }
@@ -72,20 +72,20 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let installed = grove.path("forest-agent");
-    programs::copy(&agent_binary(), &installed);
-    grove.start_with(&installed);
-    grove.until_pass();
+    programs::copy_executable(&agent_binary(), &installed);
+    grove.start_with_binary(&installed);
+    grove.wait_until_healthy();
     let server_pid = grove.engine_pid();
     let incompatible = grove.path("incompatible");
     write_incompatible_agent(&incompatible);
     let running_binary = format!("/proc/{}/exe", grove.agent_pid());
 
     let url = format!("file://{}", incompatible.display());
-    let sha256 = Sha256::of(fs::read(&incompatible).unwrap()).to_string();
+    let sha256 = Sha256::digest(fs::read(&incompatible).unwrap()).to_string();
     let args = ["upgrade", "--json", "--agent", &url, "--agent-sha256", &sha256];
-    let output = bounded::output(&mut grove.command_of(&installed, &args));
+    let output = bounded::run_with_timeout(&mut grove.command_with_binary(&installed, &args));
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["error"]["reason"], "state_format", "{output:?}");
     assert!(result["error"]["message"].as_str().unwrap().contains("reads only format 9"), "{result:#}");
@@ -95,10 +95,10 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
     // A package manager replaces the file and reloads the agent.
     fs::rename(&incompatible, &installed).unwrap();
     grove.signal(Signal::HUP);
-    until("the reload is refused", || {
+    wait_until("the reload is refused", || {
         grove.get("/events")?.body.contains("reads only format 9").then_some(())
     });
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), server_pid);
     assert_eq!(grove.stop(), Some(0));
 }
@@ -107,15 +107,15 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
 #[ignore = "needs nats-server: make test"]
 fn unknown_format_on_the_share_is_reported_and_the_server_keeps_running() {
     // With this stale limit, the agent would replace a corrupt document within a second.
-    let mut grove = node("grove-node-1", &nats::server()).impatient(500).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(500).start();
+    grove.wait_until_healthy();
     // The shape is invalid in format 1, both for the registry and for the cluster record.
     let future = r#"{"format_version": 2, "nodes": 7, "founder": 7}"#;
 
     for file in ["share/registry.json", "share/secrets/grove.json"] {
         let path = grove.path(file);
         let server_pid = grove.engine_pid();
-        let original = until("the agent reports the unknown format", || {
+        let original = wait_until("the agent reports the unknown format", || {
             // The agent may be in the middle of an update that replaces this write.
             let is_reported = grove.check("registry:entry")["reason"] == "share_format";
             let current = fs::read_to_string(&path).unwrap();
@@ -135,12 +135,12 @@ fn unknown_format_on_the_share_is_reported_and_the_server_keeps_running() {
         // A restarted agent starts its server from the copies in its state directory.
         assert_eq!(grove.stop(), Some(0));
         grove.start();
-        grove.until_reason("registry:entry", "share_format");
-        grove.until_code("/readyz", 200);
+        grove.wait_for_reason("registry:entry", "share_format");
+        grove.wait_for_status_code("/readyz", 200);
         assert_eq!(fs::read_to_string(&path).unwrap(), future, "{file} was overwritten");
 
         fs::rename(original, &path).unwrap();
-        grove.until_pass();
+        grove.wait_until_healthy();
     }
     assert_eq!(grove.stop(), Some(0));
 }

@@ -3,35 +3,35 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use forest_tests::client::Client;
-use forest_tests::node::{Node, node};
-use forest_tests::wait::until;
+use forest_tests::client::JetStreamClient;
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::wait_until;
 use forest_tests::{nats, process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::incompatible::assert_explains_unsupported;
-use crate::common::streams::{MESSAGES, compressed, messages};
+use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
 
-fn told(grove: &Node, args: &[&str]) -> (Option<i32>, Value) {
+fn run_json(grove: &Node, args: &[&str]) -> (Option<i32>, Value) {
     let output = grove.run(args);
     (output.status.code(), serde_json::from_slice(&output.stdout).unwrap())
 }
 
-fn names_both(text: &Value) {
+fn assert_names_both_versions(text: &Value) {
     let text = text.as_str().unwrap();
     assert!(text.contains(nats::NEWEST_VERSION) && text.contains(nats::OLDEST_SUPPORTED_VERSION), "{text}");
 }
 
 /// Starts a node with a private copy of the engine binary, and publishes messages to it.
-fn planted(new: &Path) -> (Node, PathBuf, Client) {
+fn start_node_with_stream(new: &Path) -> (Node, PathBuf, JetStreamClient) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("nats-server");
-    programs::copy(new, &engine);
-    let grove = node("grove-node-1", &engine).start();
-    grove.until_pass();
-    let client = Client::connect(&[grove.client_address()]);
-    compressed(&client, 1);
+    programs::copy_executable(new, &engine);
+    let grove = node_builder("grove-node-1", &engine).start();
+    grove.wait_until_healthy();
+    let client = JetStreamClient::connect(&[grove.client_address()]);
+    create_compressed_orders(&client, 1);
     (grove, engine, client)
 }
 
@@ -40,38 +40,38 @@ fn planted(new: &Path) -> (Node, PathBuf, Client) {
 fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     let new = nats::server();
     let old = nats::oldest_supported();
-    let (mut grove, engine, client) = planted(&new);
-    until("the registry entry records the engine version", || {
+    let (mut grove, engine, client) = start_node_with_stream(&new);
+    wait_until("the registry entry records the engine version", || {
         fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
     });
-    programs::copy(&old, &engine);
+    programs::copy_executable(&old, &engine);
     // The running engine is unaffected, but `restart` and `check` report the downgrade.
-    let check = grove.until_reason("engine:process", "engine_downgrade");
+    let check = grove.wait_for_reason("engine:process", "engine_downgrade");
     assert_eq!(check["status"], "warn");
-    names_both(&check["output"]);
-    let (code, refused) = told(&grove, &["restart", "--json"]);
+    assert_names_both_versions(&check["output"]);
+    let (code, refused) = run_json(&grove, &["restart", "--json"]);
     assert_eq!((code, &refused["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{refused:#}");
-    names_both(&refused["error"]["message"]);
-    let (code, seen) = told(&grove, &["check", "--json"]);
-    assert!(code == Some(1) && seen.to_string().contains("engine_downgrade"), "{seen:#}");
+    assert_names_both_versions(&refused["error"]["message"]);
+    let (code, report) = run_json(&grove, &["check", "--json"]);
+    assert!(code == Some(1) && report.to_string().contains("engine_downgrade"), "{report:#}");
     let pid = grove.engine_pid();
     process::signal(pid, Signal::KILL);
-    let check = until("the agent refuses to start the older engine", || {
+    let check = wait_until("the agent refuses to start the older engine", || {
         let check = grove.check("engine:process");
         (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(check)
     });
-    names_both(&check["output"]);
+    assert_names_both_versions(&check["output"]);
     // A restarted agent refuses it too, even if the version file is lost.
     assert_eq!(grove.stop(), Some(0));
     fs::remove_file(grove.path("state/engine-version.json")).unwrap();
     grove.start();
-    until("the restarted agent refuses to start the older engine", || {
+    wait_until("the restarted agent refuses to start the older engine", || {
         let check = grove.check("engine:process");
         (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(())
     });
-    programs::copy(&new, &engine);
-    grove.until_pass();
-    assert_eq!(messages(&client), MESSAGES);
+    programs::copy_executable(&new, &engine);
+    grove.wait_until_healthy();
+    assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
     fs::remove_dir_all(engine.parent().unwrap()).unwrap();
@@ -83,14 +83,14 @@ fn agent_reports_an_unsupported_engine_and_recovers_when_it_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let engine = dir.path().join("nats-server");
     nats::write_unsupported(&engine);
-    let mut grove = node("grove-node-1", &engine).start();
+    let mut grove = node_builder("grove-node-1", &engine).start();
     let agent = grove.agent_pid();
 
-    let check = grove.until_reason("engine:process", "engine_unsupported");
+    let check = grove.wait_for_reason("engine:process", "engine_unsupported");
     assert_explains_unsupported(&check["output"]);
 
-    programs::copy(&nats::server(), &engine);
-    grove.until_pass();
+    programs::copy_executable(&nats::server(), &engine);
+    grove.wait_until_healthy();
     assert_eq!(grove.agent_pid(), agent);
     assert_eq!(grove.stop(), Some(0));
 }
@@ -102,13 +102,13 @@ fn agent_reports_an_unsupported_witness_and_recovers_when_it_is_replaced() {
     let witness = dir.path().join("witness");
     nats::write_unsupported(&witness);
     let config = format!("witness: {{ binary: {} }}", witness.display());
-    let mut grove = node("grove-node-1", &nats::server()).config(&config).start();
+    let mut grove = node_builder("grove-node-1", &nats::server()).config(&config).start();
 
-    let check = grove.until_reason("nats:jetstream", "engine_unsupported");
+    let check = grove.wait_for_reason("nats:jetstream", "engine_unsupported");
     assert_explains_unsupported(&check["output"]);
 
-    programs::copy(&nats::server(), &witness);
-    grove.until_pass();
+    programs::copy_executable(&nats::server(), &witness);
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -120,15 +120,15 @@ fn agent_check_refuses_an_unsupported_engine_witness_or_nimsforest() {
     nats::write_unsupported(&old);
     let nimsforest = dir.path().join("forest");
     let build_info = format!("dep\tgithub.com/nats-io/nats-server/v2\tv{}\t", nats::UNSUPPORTED_VERSION);
-    programs::script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
+    programs::write_script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
     let old_witness = format!("witness: {{ binary: {} }}", old.display());
 
     for builder in [
-        node("grove-node-1", &old),
-        node("grove-node-1", &nats::server()).config(&old_witness),
-        node("grove-node-1", &nimsforest).kind("nimsforest"),
+        node_builder("grove-node-1", &old),
+        node_builder("grove-node-1", &nats::server()).config(&old_witness),
+        node_builder("grove-node-1", &nimsforest).engine_kind("nimsforest"),
     ] {
-        let (code, report) = told(&builder.prepare(), &["check", "--json"]);
+        let (code, report) = run_json(&builder.prepare(), &["check", "--json"]);
         assert_eq!(code, Some(1), "{report:#}");
         let steps = report["steps"].as_array().unwrap();
         let engine = steps.iter().find(|step| step["name"] == "engine").unwrap();
@@ -143,9 +143,9 @@ fn agent_install_refuses_an_unsupported_engine() {
     let dir = tempfile::tempdir().unwrap();
     let engine = dir.path().join("nats-server");
     nats::write_unsupported(&engine);
-    let grove = node("grove-node-1", &engine).prepare();
+    let grove = node_builder("grove-node-1", &engine).prepare();
 
-    let (code, result) = told(&grove, &["install", "--json"]);
+    let (code, result) = run_json(&grove, &["install", "--json"]);
 
     assert_eq!(code, Some(1), "{result:#}");
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");

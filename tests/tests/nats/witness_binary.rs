@@ -2,14 +2,14 @@
 
 use std::fs;
 
-use forest_tests::node::{Node, node};
-use forest_tests::wait::until_value;
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, owned};
 use sha2::{Digest, Sha256};
 
 /// Starts a single node, which therefore runs the witness, with a `file://` download for the witness binary.
-fn grove(sha256: &str) -> Node {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
+fn node_with_witness_download(sha256: &str) -> Node {
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let (binary, url) = (grove.path("bin/witness"), nats::server());
     let lines = format!(
         "witness:\n  binary: {}\n  download: {{ url: \"file://{}\", sha256: \"{sha256}\" }}\n",
@@ -30,10 +30,10 @@ fn witness_binary_is_downloaded_and_started() {
         let bytes = fs::read(nats::server()).unwrap();
         let sha256: String = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
         clear_umask();
-        let grove = grove(&sha256);
-        let health = grove.until_pass();
-        for made in ["bin", "jetstream", "run", "share", "state", "node-info.json"] {
-            assert!(owned::check(&grove.path(made), &[]) > 0, "{made}");
+        let grove = node_with_witness_download(&sha256);
+        let health = grove.wait_until_healthy();
+        for name in ["bin", "jetstream", "run", "share", "state", "node-info.json"] {
+            assert!(owned::assert_safe_permissions(&grove.path(name), &[]) > 0, "{name}");
         }
         assert_eq!(health["checks"]["nats:jetstream"][0]["observedValue"], 2, "the meta group should have the engine and the witness");
         assert_eq!(fs::read(grove.path("bin/witness")).unwrap(), bytes);
@@ -43,8 +43,8 @@ fn witness_binary_is_downloaded_and_started() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn witness_binary_with_a_wrong_checksum_is_reported_and_not_installed() {
-    let grove = grove(&"0".repeat(64));
-    let check = until_value(
+    let grove = node_with_witness_download(&"0".repeat(64));
+    let check = wait_for_value(
         "the checksum mismatch is reported",
         || grove.health()["checks"]["nats:jetstream"][0].clone(),
         |check| check["reason"] == "download_sha256",

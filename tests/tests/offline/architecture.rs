@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Each crate's directory, with the dependencies that are forbidden for it.
-const IMPORT_RULE: [(&str, &[&str]); 4] = [
+const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
     ("core", &["forest-agent", "morpheus", "forest-tests", "tokio", "reqwest", "axum"]),
     ("agent", &["morpheus", "forest-tests"]),
     ("cli", &["forest-agent", "forest-tests"]),
@@ -13,11 +13,11 @@ const IMPORT_RULE: [(&str, &[&str]); 4] = [
 ];
 
 /// The one module that may lock a file.
-const LOCKS: &str = "core/src/registry/flock.rs";
+const FLOCK_MODULE: &str = "core/src/registry/flock.rs";
 
 #[test]
 fn crates_have_no_forbidden_dependencies() {
-    for (folder, forbidden) in IMPORT_RULE {
+    for (folder, forbidden) in FORBIDDEN_DEPENDENCIES {
         let manifest = read(&format!("{folder}/Cargo.toml"));
         let dependencies = dependencies(&manifest);
         assert!(!dependencies.is_empty(), "{folder}");
@@ -39,10 +39,10 @@ fn xtask_requires_only_dependencies_of_the_two_programs() {
         section.take_while(|line| !line.starts_with('[')).collect::<Vec<_>>()
     });
     assert!(!xtask.is_empty());
-    let programs = ["forest-agent.workspace = true", "morpheus.workspace = true"];
+    let binaries = ["forest-agent.workspace = true", "morpheus.workspace = true"];
     for line in xtask.iter().filter(|line| line.contains('=') && !line.contains("optional = true")) {
         assert!(
-            agent.contains(line) || cli.contains(line) || programs.contains(line),
+            agent.contains(line) || cli.contains(line) || binaries.contains(line),
             "neither program declares `{line}`; put it behind a feature of xtask"
         );
     }
@@ -50,18 +50,18 @@ fn xtask_requires_only_dependencies_of_the_two_programs() {
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let drawn = drawn_floors();
-    assert!(drawn.contains_key("agent/src"), "docs/ARCHITECTURE.md lists no layers for agent/src");
-    for (folder, floors) in drawn {
-        let floor = |module: &str| floors.iter().position(|floor| floor.iter().any(|name| name == module));
+    let documented = documented_layers();
+    assert!(documented.contains_key("agent/src"), "docs/ARCHITECTURE.md lists no layers for agent/src");
+    for (folder, layers) in documented {
+        let layer = |module: &str| layers.iter().position(|layer| layer.iter().any(|name| name == module));
         for file in sources() {
             let Some(module) = file.strip_prefix(&format!("{folder}/")).and_then(module_of) else { continue };
-            let own = floor(module).unwrap_or_else(|| {
+            let own = layer(module).unwrap_or_else(|| {
                 panic!("{folder}/{module} is in no layer: add it to docs/ARCHITECTURE.md, above its imports")
             });
             for other in imports(&read(&file)).iter().filter(|other| *other != module) {
                 assert!(
-                    floor(other).is_none_or(|below| below > own),
+                    layer(other).is_none_or(|below| below > own),
                     "{file} imports crate::{other}, which is not in a lower layer than {module}. Move the \
                      shared code to a lower layer or pass it in as a value; if {module} belongs in a higher \
                      layer, move it there in docs/ARCHITECTURE.md"
@@ -89,10 +89,10 @@ fn lints_are_never_suppressed_with_allow() {
 
 #[test]
 fn files_are_locked_in_one_module() {
-    let elsewhere =
-        |line: &String| line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(LOCKS);
-    let found: Vec<_> = lines_with("", "fs2::").into_iter().filter(elsewhere).collect();
-    assert_eq!(found, [""; 0], "file locking is allowed only in {LOCKS}");
+    let is_elsewhere =
+        |line: &String| line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(FLOCK_MODULE);
+    let matches: Vec<_> = lines_with("", "fs2::").into_iter().filter(is_elsewhere).collect();
+    assert_eq!(matches, [""; 0], "file locking is allowed only in {FLOCK_MODULE}");
 }
 
 /// Package sources belong in each machine's own configuration. `Cargo.lock` is exempt because Cargo generates it.
@@ -110,16 +110,16 @@ fn no_file_names_the_host_of_a_package_registry() {
 }
 
 /// Returns the module layers listed in `docs/ARCHITECTURE.md`, keyed by directory, with the highest layer first.
-fn drawn_floors() -> BTreeMap<String, Vec<Vec<String>>> {
+fn documented_layers() -> BTreeMap<String, Vec<Vec<String>>> {
     let text = read("docs/ARCHITECTURE.md");
-    let drawings = text.split("```text\nfloors of ").skip(1);
-    let drawing = |drawing: &str| {
-        let mut lines = drawing.lines().take_while(|line| *line != "```");
+    let diagrams = text.split("```text\nfloors of ").skip(1);
+    let diagram = |diagram: &str| {
+        let mut lines = diagram.lines().take_while(|line| *line != "```");
         let folder = lines.next().unwrap_or_default().to_owned();
         let modules = |line: &str| line.split_whitespace().map(str::to_owned).collect();
         (folder, lines.map(modules).collect())
     };
-    drawings.map(drawing).collect()
+    diagrams.map(diagram).collect()
 }
 
 /// Returns the top-level module of a path relative to `src`, or `None` for crate roots and test code.
@@ -135,29 +135,29 @@ fn module_of(path: &str) -> Option<&str> {
 fn imports(text: &str) -> BTreeSet<String> {
     let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
     let code: Vec<_> = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
-    let mut found = BTreeSet::new();
+    let mut modules = BTreeSet::new();
     let name = |text: &str| text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
     for rest in code.join("\n").split("crate::").skip(1) {
         let Some(list) = rest.strip_prefix('{') else {
-            found.insert(name(rest));
+            modules.insert(name(rest));
             continue;
         };
-        let (mut depth, mut begins) = (0, true);
-        for (at, c) in list.char_indices() {
+        let (mut depth, mut at_item_start) = (0, true);
+        for (index, c) in list.char_indices() {
             match c {
                 '}' if depth == 0 => break,
                 '{' => depth += 1,
                 '}' => depth -= 1,
-                ',' if depth == 0 => begins = true,
-                c if begins && c.is_alphabetic() => {
-                    found.insert(name(&list[at..]));
-                    begins = false;
+                ',' if depth == 0 => at_item_start = true,
+                c if at_item_start && c.is_alphabetic() => {
+                    modules.insert(name(&list[index..]));
+                    at_item_start = false;
                 }
                 _ => {}
             }
         }
     }
-    found
+    modules
 }
 
 fn root() -> PathBuf {
@@ -170,7 +170,7 @@ fn read(file: &str) -> String {
 
 /// Returns the paths of all project files, relative to the root. Build output and installed tools are excluded.
 fn files() -> BTreeSet<String> {
-    let mut found = BTreeSet::new();
+    let mut paths = BTreeSet::new();
     let mut folders = vec![PathBuf::new()];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(root().join(&folder)).expect("the directory should be readable") {
@@ -182,11 +182,11 @@ fn files() -> BTreeSet<String> {
             {
                 folders.push(path);
             } else if kind.is_file() && path != Path::new(".git") {
-                found.insert(path.to_str().expect("the path should be valid UTF-8").to_owned());
+                paths.insert(path.to_str().expect("the path should be valid UTF-8").to_owned());
             }
         }
     }
-    found
+    paths
 }
 
 fn sources() -> Vec<String> {
@@ -195,13 +195,13 @@ fn sources() -> Vec<String> {
 
 /// Returns the non-comment lines in `folder` that contain `text`, formatted as `file: line`.
 fn lines_with(folder: &str, text: &str) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut matches = Vec::new();
     for file in sources().iter().filter(|file| Path::new(file).starts_with(folder)) {
         let content = read(file);
         let code = content.lines().filter(|line| !line.trim_start().starts_with("//"));
-        found.extend(code.filter(|line| line.contains(text)).map(|line| format!("{file}: {line}")));
+        matches.extend(code.filter(|line| line.contains(text)).map(|line| format!("{file}: {line}")));
     }
-    found
+    matches
 }
 
 /// Returns the crate names in all dependency sections of a manifest.

@@ -2,67 +2,67 @@
 
 use std::path::Path;
 
-use forest_agent::testing::settings::{Settings, Sources};
-use forest_cloud_init::{Engine, Fetch, Gifts, Share, UserData};
-use forest_core::agent_yaml::File;
-use forest_core::program::{Download, EngineKind};
+use forest_agent::testing::settings::{AgentSettings, AllowedSources};
+use forest_cloud_init::{EngineSource, AgentDownload, LaunchOptionRefs, ShareAccess, UserData};
+use forest_core::agent_yaml::EngineFileEntry;
+use forest_core::program::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";
 
-fn download(url: &str) -> Download {
-    Download { url: url.parse().unwrap(), sha256: DIGEST.parse().unwrap() }
+fn download(url: &str) -> DownloadSource {
+    DownloadSource { url: url.parse().unwrap(), sha256: DIGEST.parse().unwrap() }
 }
 
 /// Renders the user data, extracts the `content: |` block of `agent.yaml` as cloud-init would, and parses it.
-fn settings(username: &str) -> Settings {
+fn config_from_user_data(username: &str) -> AgentSettings {
     let plan = UserData {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
-        share: Share {
+        share: ShareAccess {
             source: "//u12345.your-storagebox.de/backup/morpheus".into(),
             username: username.into(),
             password: Secret::from("correct horse"),
         },
-        agent: Fetch { download: download("https://box.test/forest-agent"), login: true },
-        engine: Engine {
+        agent: AgentDownload { download: download("https://box.test/forest-agent"), uses_share_login: true },
+        engine: EngineSource {
             kind: EngineKind::Nimsforest,
             download: Some(download("file:///mnt/forest/bin/forest")),
         },
         witness: Some(download("file:///mnt/forest/bin/nats-server")),
-        gifts: Gifts {
+        launch_options: LaunchOptionRefs {
             secrets: vec!["ANTHROPIC_API_KEY".to_owned()],
-            files: vec![File {
+            files: vec![EngineFileEntry {
                 path: "forest.yaml".into(),
                 source: "/mnt/forest/bin/engine-file-5891b5b522d5df08".into(),
                 sha256: DIGEST.parse().unwrap(),
             }],
         },
-        monitoring_closed: true,
+        monitoring_peers_only: true,
     };
     let text = plan.render().unwrap();
     let lines = text.expose().lines().skip_while(|line| *line != "- path: /etc/morpheus/agent.yaml");
     let block = lines.skip(3).map_while(|line| line.strip_prefix("    "));
     let yaml: String = block.map(|line| format!("{line}\n")).collect();
-    Settings::parse(&yaml, Path::new("agent.yaml")).unwrap_or_else(|err| panic!("{err}:\n{yaml}"))
+    AgentSettings::parse(&yaml, Path::new("agent.yaml")).unwrap_or_else(|err| panic!("{err}:\n{yaml}"))
 }
 
 #[test]
 fn agent_parses_the_config_from_the_user_data() {
-    let settings = settings("u12345");
+    let settings = config_from_user_data("u12345");
     let share = settings.share.unwrap();
     assert_eq!((share.host.as_str(), share.path.as_str()), ("u12345.your-storagebox.de", "backup/morpheus"));
     assert_eq!(share.password_file, Path::new("/etc/morpheus/storagebox.password"));
     assert_eq!(settings.engine.kind.as_str(), "nimsforest");
-    let gifts = &settings.engine.gifts;
+    let launch_options = &settings.engine.launch_options;
     assert_eq!(
-        (gifts.secrets[0].as_str(), gifts.files[0].path.as_path()),
+        (launch_options.secrets[0].as_str(), launch_options.files[0].path.as_path()),
         ("ANTHROPIC_API_KEY", "forest.yaml".as_ref())
     );
     assert_eq!(settings.engine.download.unwrap().url.as_str(), "file:///mnt/forest/bin/forest");
     assert_eq!(settings.witness.download.unwrap().url.as_str(), "file:///mnt/forest/bin/nats-server");
     assert_eq!(settings.registry, Path::new("/mnt/forest/registry.json"));
-    assert_eq!(settings.firewall.monitoring_from, Sources::Peers(Vec::new()));
+    assert_eq!(settings.firewall.monitoring_from, AllowedSources::Peers(Vec::new()));
 }
 
 #[test]
@@ -71,6 +71,6 @@ fn usernames_with_yaml_special_characters_round_trip() {
         "007", "yes", "~", "null", "1e3", "a b", "#a", "- a", "\"", "'", "\\", "$(x)", "{a}", "é",
         "\u{2028}", " a ",
     ] {
-        assert_eq!(settings(name).share.unwrap().username, name);
+        assert_eq!(config_from_user_data(name).share.unwrap().username, name);
     }
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use forest_core::reason::Reason;
 
-const MARK: &str = "<!-- reasons: the table below is the code's; FOREST_WRITE_DOCS=1 make test writes it -->";
+const TABLE_MARKER: &str = "<!-- reasons: the table below is the code's; FOREST_WRITE_DOCS=1 make test writes it -->";
 
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -14,24 +14,24 @@ fn root() -> PathBuf {
 fn reason_code_table_matches_the_code() {
     let path = root().join("docs/health.md");
     let text = std::fs::read_to_string(&path).unwrap();
-    let (before, _) = text.split_once(MARK).expect("docs/health.md should contain the table marker");
-    let mut due = format!("{before}{MARK}\n\n| code | what it means | what to do |\n| --- | --- | --- |\n");
+    let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
+    let mut expected = format!("{before}{TABLE_MARKER}\n\n| code | what it means | what to do |\n| --- | --- | --- |\n");
     for reason in Reason::ALL {
-        due.push_str(&format!("| `{reason}` | {} | {} |\n", reason.meaning().trim(), reason.remedy()));
+        expected.push_str(&format!("| `{reason}` | {} | {} |\n", reason.meaning().trim(), reason.remedy()));
     }
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
-        std::fs::write(&path, &due).unwrap();
+        std::fs::write(&path, &expected).unwrap();
     }
     let text = std::fs::read_to_string(&path).unwrap();
-    assert!(text == due, "docs/health.md is out of date; run FOREST_WRITE_DOCS=1 make test");
+    assert!(text == expected, "docs/health.md is out of date; run FOREST_WRITE_DOCS=1 make test");
 }
 
 #[test]
 fn relative_links_in_the_docs_resolve() {
-    let at_top = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name));
+    let top_level = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name));
     let book = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
     let documents =
-        at_top.into_iter().chain(book).filter(|path| path.extension().is_some_and(|end| end == "md"));
+        top_level.into_iter().chain(book).filter(|path| path.extension().is_some_and(|end| end == "md"));
     for path in documents {
         let text = std::fs::read_to_string(&path).unwrap();
         let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());

@@ -17,17 +17,17 @@ fn install(root: &Path, check_status: u8) -> Output {
     fs::create_dir(dist.join(&name)).unwrap();
     let binary = format!("#!/bin/sh\n[ \"$1\" != check-state ] || exit {check_status}\n");
     for program in ["forest-agent", "morpheus"] {
-        programs::script(&dist.join(&name).join(program), &binary);
+        programs::write_script(&dist.join(&name).join(program), &binary);
     }
-    let packed = bounded::output(Command::new("tar").current_dir(dist).args(["-czf", &archive, &name]));
+    let packed = bounded::run_with_timeout(Command::new("tar").current_dir(dist).args(["-czf", &archive, &name]));
     assert!(packed.status.success(), "{packed:?}");
-    let digests = format!("{}  {archive}", Sha256::of(fs::read(dist.join(&archive)).unwrap()));
+    let digests = format!("{}  {archive}", Sha256::digest(fs::read(dist.join(&archive)).unwrap()));
     let script = dist.join("install.sh");
     fs::write(&script, include_str!("../../../packaging/install.sh").replace("@DIGESTS@", &digests)).unwrap();
 
     let mut command = Command::new("sh");
     command.arg(script).arg("--prefix").arg(root).args(["morpheus", "forest-agent"]);
-    bounded::output(command.env("FOREST_AGENT_CONFIG", root.join("agent.yaml")))
+    bounded::run_with_timeout(command.env("FOREST_AGENT_CONFIG", root.join("agent.yaml")))
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use std::fs;
 
 use forest_tests::nats;
-use forest_tests::wait::until_value;
+use forest_tests::wait::wait_for_value;
 
-use crate::common::faulty_engine::{grove, heals, script};
+use crate::common::faulty_engine::{start_node_with_engine, assert_recovers, write_fake_engine};
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -13,10 +13,10 @@ fn log_flood_is_reported_and_the_log_size_stays_bounded() {
     // The script writes 100 MB of log lines and then starts a real server.
     let server = nats::server().display().to_string();
     let body = format!("yes 'the same line over and over' | head -c 100000000\nexec {server} \"$@\"");
-    let (node, engine) = grove(|path| script(path, &body));
+    let (node, engine) = start_node_with_engine(|path| write_fake_engine(path, &body));
     let agent = node.agent_pid();
-    node.until_reason("engine:process", "engine_log_flood");
-    let rotated = until_value(
+    node.wait_for_reason("engine:process", "engine_log_flood");
+    let rotated = wait_for_value(
         "the log size is within its limit",
         || {
             let files = fs::read_dir(node.path("state/log")).unwrap();
@@ -25,5 +25,5 @@ fn log_flood_is_reported_and_the_log_size_stays_bounded() {
         |bytes| *bytes < 60_000_000,
     );
     assert!(rotated > 0);
-    heals(node, &engine, agent);
+    assert_recovers(node, &engine, agent);
 }

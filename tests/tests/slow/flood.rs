@@ -3,9 +3,9 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use forest_tests::flood::Flood;
-use forest_tests::node::{agent_binary, node};
-use forest_tests::wait::until;
+use forest_tests::flood::ConnectionFlood;
+use forest_tests::node::{agent_binary, node_builder};
+use forest_tests::wait::wait_until;
 use forest_tests::{nats, process, programs};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
@@ -14,49 +14,49 @@ use tokio::runtime::Runtime;
 use tokio::task::JoinSet;
 
 /// Maximum memory use of the agent, in bytes.
-const MEMORY: u64 = 64 << 20;
+const MAX_MEMORY_BYTES: u64 = 64 << 20;
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
     // Test with the systemd unit's file descriptor limit (or the hard limit, if that is lower) and with a very low one.
     for limit in ["65536 2>/dev/null || ulimit -n $(ulimit -Hn)", "256"] {
-        let mut grove = node("grove-node-1", &nats::server()).prepare();
+        let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
         let limited = grove.path("limited");
         let agent = agent_binary().display().to_string();
-        programs::script(&limited, &format!("#!/bin/sh\nulimit -n {limit}\nexec {agent} \"$@\"\n"));
-        grove.start_with(&limited);
-        grove.until_pass();
+        programs::write_script(&limited, &format!("#!/bin/sh\nulimit -n {limit}\nexec {agent} \"$@\"\n"));
+        grove.start_with_binary(&limited);
+        grove.wait_until_healthy();
         let engine = grove.engine_pid();
 
-        let flood = Flood::start(grove.health_address(), 10_000);
-        let killed = Instant::now();
+        let flood = ConnectionFlood::start(grove.health_address(), 10_000);
+        let killed_at = Instant::now();
         process::signal(engine, Signal::KILL);
-        let (mut answers, mut memory) = (Vec::new(), 0);
-        until("a new engine is healthy", || {
-            let asked = Instant::now();
+        let (mut latencies, mut memory) = (Vec::new(), 0);
+        wait_until("a new engine is healthy", || {
+            let requested_at = Instant::now();
             // The test only requires a response during the flood. `make bench` measures the latency.
             let health = grove.health();
-            answers.push(asked.elapsed());
-            memory = memory.max(process::memory(grove.agent_pid()));
+            latencies.push(requested_at.elapsed());
+            memory = memory.max(process::resident_memory(grove.agent_pid()));
             let pid = health["engine"]["pid"].as_u64().filter(|pid| *pid != u64::from(engine));
             pid.filter(|_| health["checks"]["nats:server"][0]["status"] == "pass")
         });
-        let back = killed.elapsed();
-        answers.sort();
-        let slow = answers[answers.len() * 9 / 10];
-        println!("{limit}: recovered in {back:?}, {} responses, p90 {slow:?}, {} KiB", answers.len(), memory >> 10);
-        assert!(memory < MEMORY, "the agent uses {} MiB of memory", memory >> 20);
+        let recovery_time = killed_at.elapsed();
+        latencies.sort();
+        let p90 = latencies[latencies.len() * 9 / 10];
+        println!("{limit}: recovered in {recovery_time:?}, {} responses, p90 {p90:?}, {} KiB", latencies.len(), memory >> 10);
+        assert!(memory < MAX_MEMORY_BYTES, "the agent uses {} MiB of memory", memory >> 20);
         drop(flood);
-        grove.until_pass();
+        grove.wait_until_healthy();
         assert_eq!(grove.stop(), Some(0));
     }
 }
 
 /// Number of simulated browsers that show the node's web page.
-const PAGES: u8 = 100;
+const PAGE_COUNT: u8 = 100;
 /// Number of browsers per source address.
-const AT_ONE: u8 = 15;
+const PAGES_PER_ADDRESS: u8 = 15;
 
 async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream> {
     let socket = TcpSocket::new_v4().unwrap();
@@ -68,12 +68,12 @@ async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream>
 }
 
 /// Waits for an event and then reloads, as the web page does. Returns the page size in bytes.
-async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender<()>) -> usize {
+async fn reload_page_on_event(to: SocketAddr, from: Ipv4Addr, subscribed: tokio::sync::mpsc::Sender<()>) -> usize {
     let mut lines = get(to, from, "/events?follow").await.lines();
-    let mut listens = Some(listens);
+    let mut subscribed = Some(subscribed);
     while let Some(line) = lines.next_line().await.unwrap() {
         if line.starts_with(':') {
-            drop(listens.take());
+            drop(subscribed.take());
         }
         if line.starts_with("data:") {
             // A response that does not start within five seconds is aborted, and a user would then reload.
@@ -93,24 +93,24 @@ async fn page(to: SocketAddr, from: Ipv4Addr, listens: tokio::sync::mpsc::Sender
 #[test]
 #[ignore = "slow: make test-full"]
 fn hundred_open_pages_receive_an_event_without_blocking_the_agent() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let (engine, to) = (grove.engine_pid(), grove.health_address());
     let (runtime, mut pages) = (Runtime::new().unwrap(), JoinSet::new());
-    let (listens, mut all_listen) = tokio::sync::mpsc::channel(1);
-    for n in 0..PAGES {
-        let from = Ipv4Addr::new(127, 0, 78, n / AT_ONE + 1);
-        pages.spawn_on(page(to, from, listens.clone()), runtime.handle());
+    let (subscribed, mut all_subscribed) = tokio::sync::mpsc::channel(1);
+    for n in 0..PAGE_COUNT {
+        let from = Ipv4Addr::new(127, 0, 78, n / PAGES_PER_ADDRESS + 1);
+        pages.spawn_on(reload_page_on_event(to, from, subscribed.clone()), runtime.handle());
     }
-    drop(listens);
+    drop(subscribed);
     // The channel closes once every page has subscribed and dropped its sender.
-    assert_eq!(runtime.block_on(all_listen.recv()), None);
+    assert_eq!(runtime.block_on(all_subscribed.recv()), None);
     process::signal(engine, Signal::KILL);
     let sizes = runtime.block_on(pages.join_all());
-    assert_eq!(sizes.len(), usize::from(PAGES));
-    grove.until_pass();
-    let memory = process::memory(grove.agent_pid());
-    println!("{PAGES} pages of {} bytes, {} KiB", sizes[0], memory >> 10);
-    assert!(memory < MEMORY, "the agent uses {} MiB of memory", memory >> 20);
+    assert_eq!(sizes.len(), usize::from(PAGE_COUNT));
+    grove.wait_until_healthy();
+    let memory = process::resident_memory(grove.agent_pid());
+    println!("{PAGE_COUNT} pages of {} bytes, {} KiB", sizes[0], memory >> 10);
+    assert!(memory < MAX_MEMORY_BYTES, "the agent uses {} MiB of memory", memory >> 20);
     assert_eq!(grove.stop(), Some(0));
 }

@@ -8,131 +8,131 @@ use std::path::PathBuf;
 
 use async_nats::jetstream::stream;
 use forest_core::registry::{
-    FsDoor, Limits, Outcome, Owner, Registry, SystemClock, UpdateOptions, bury, edit_forest, update,
+    FsBackend, RegistryTimeouts, UpdateOutcome, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone, edit_forest, update,
 };
 use forest_core::time::rfc3339;
-use forest_tests::client::{Client, make};
-use forest_tests::node::{Node, node};
-use forest_tests::wait::{until, until_value};
+use forest_tests::client::{JetStreamClient, create_stream_with_retry};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::{wait_until, wait_for_value};
 use forest_tests::{http, nats};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
 /// The expected outcome for a file that is damaged while its node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum End {
+enum ExpectedRecovery {
     /// The agent restores the contents.
-    Back,
+    Restored,
     /// The file stays damaged, because it is not needed before the next start, or not at all.
-    Left,
+    Tolerated,
 }
-use End::{Back, Left};
+use ExpectedRecovery::{Restored, Tolerated};
 
 /// Groups of files that are damaged together, with the expected outcome.
-const ROWS: &[(&[&str], End)] = &[
-    (&["state/limits.json"], Back),
-    (&["state/cluster.json"], Back),
-    (&["state/engine-version.json"], Back),
-    (&["state/store.json"], Back),
-    (&["jetstream/forest-store.json"], Back),
-    (&["state/registry.json"], Back),
-    (&["state/secrets.json"], Back),
-    (&["state/format.json"], Left),
-    (&["state/instance"], Left),
-    (&["state/removed"], Left),
-    (&["state/leave.json"], Left),
-    (&["state/take-over.json"], Left),
-    (&["state/restart.json"], Left),
-    (&["state/events.json"], Left),
-    (&["state/log/engine.log"], Left),
-    (&["state/log/engine.position"], Left),
-    (&["run/nats-server.conf"], Back),
-    (&["run/nats-server.door"], Left),
-    (&["run/witness.conf"], Back),
-    (&["run/witness-credentials.json"], Back),
-    (&["run/engine-started.json"], Back),
-    (&["run/engine-behind.json"], Left),
-    (&["run/children.json"], Left),
-    (&["node-info.json"], Back),
-    (&["share/registry.json"], Back),
-    (&["share/registry.json", "share/.registry.last-good.json"], Back),
-    (&["share/secrets/grove.json"], Back),
-    (&["share/secrets/grove.json", "share/secrets/.grove.last-good.json"], Back),
+const DAMAGE_CASES: &[(&[&str], ExpectedRecovery)] = &[
+    (&["state/limits.json"], Restored),
+    (&["state/cluster.json"], Restored),
+    (&["state/engine-version.json"], Restored),
+    (&["state/store.json"], Restored),
+    (&["jetstream/forest-store.json"], Restored),
+    (&["state/registry.json"], Restored),
+    (&["state/secrets.json"], Restored),
+    (&["state/format.json"], Tolerated),
+    (&["state/instance"], Tolerated),
+    (&["state/removed"], Tolerated),
+    (&["state/leave.json"], Tolerated),
+    (&["state/take-over.json"], Tolerated),
+    (&["state/restart.json"], Tolerated),
+    (&["state/events.json"], Tolerated),
+    (&["state/log/engine.log"], Tolerated),
+    (&["state/log/engine.position"], Tolerated),
+    (&["run/nats-server.conf"], Restored),
+    (&["run/nats-server.door"], Tolerated),
+    (&["run/witness.conf"], Restored),
+    (&["run/witness-credentials.json"], Restored),
+    (&["run/engine-started.json"], Restored),
+    (&["run/engine-behind.json"], Tolerated),
+    (&["run/children.json"], Tolerated),
+    (&["node-info.json"], Restored),
+    (&["share/registry.json"], Restored),
+    (&["share/registry.json", "share/.registry.last-good.json"], Restored),
+    (&["share/secrets/grove.json"], Restored),
+    (&["share/secrets/grove.json", "share/secrets/.grove.last-good.json"], Restored),
 ];
 
 /// Returns a file's damaged contents, given its current (`now`) and older (`before`) contents. `None` deletes the file.
-type Damage = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
+type DamageFn = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_recovers_from_truncated_state_files() {
-    damaged_by(|now, _| Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() }));
+    assert_recovers_from(|now, _| Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() }));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_recovers_from_empty_state_files() {
-    damaged_by(|_, _| Some(Vec::new()));
+    assert_recovers_from(|_, _| Some(Vec::new()));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_recovers_from_deleted_state_files() {
-    damaged_by(|_, _| None);
+    assert_recovers_from(|_, _| None);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_recovers_from_rolled_back_state_files() {
-    damaged_by(|now, before| Some(if before.is_empty() { now.to_vec() } else { before.to_vec() }));
+    assert_recovers_from(|now, before| Some(if before.is_empty() { now.to_vec() } else { before.to_vec() }));
 }
 
-fn damaged_by(damage: Damage) {
-    let mut grove = node("grove-node-1", &nats::server()).impatient(1500).prepare();
+fn assert_recovers_from(damage: DamageFn) {
+    let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(1500).prepare();
     // This limit exceeds any real disk. Recomputed limits would be lower, which a running server does not accept.
     fs::create_dir(grove.path("state")).unwrap();
     fs::write(grove.path("state/limits.json"), r#"{"max_memory":67108864,"max_file":2199023255552}"#)
         .unwrap();
     grove.start();
-    grove.until_pass();
-    let mut bench = Bench { before: all_files(&grove), grove };
-    bench.goes_on();
+    grove.wait_until_healthy();
+    let mut fixture = DamageFixture { before: all_files(&grove), grove };
+    fixture.advance_state();
 
-    for (files, end) in ROWS {
-        let engine = bench.grove.engine_pid();
-        let said = bench.damage(files, damage);
-        bench.until_well(&format!("after damaging {files:?}"));
-        if *end == Back {
-            for (file, said) in said {
-                until_value(&format!("{file} is restored"), || bench.said(&file), |found| *found == said);
+    for (files, recovery) in DAMAGE_CASES {
+        let engine = fixture.grove.engine_pid();
+        let content = fixture.damage(files, damage);
+        fixture.wait_until_healthy(&format!("after damaging {files:?}"));
+        if *recovery == Restored {
+            for (file, content) in content {
+                wait_for_value(&format!("{file} is restored"), || fixture.read_normalized(&file), |current| *current == content);
             }
         }
-        assert_eq!(bench.grove.engine_pid(), engine, "damaging {files:?} restarted the engine");
-        assert_eq!(bench.limits(), json!([67_108_864, 2_199_023_255_552_u64]), "{files:?}");
+        assert_eq!(fixture.grove.engine_pid(), engine, "damaging {files:?} restarted the engine");
+        assert_eq!(fixture.limits(), json!([67_108_864, 2_199_023_255_552_u64]), "{files:?}");
     }
 
     // Damage the files of a stopped node, one location at a time.
-    for place in ["share/registry", "share/secrets", "run", "state"] {
-        assert_eq!(bench.grove.stop(), Some(0));
-        let files = ROWS.iter().flat_map(|(files, _)| *files);
-        let of_place = |file: &&&str| file.replace("share/.", "share/").starts_with(place);
-        let files: Vec<&str> = files.filter(of_place).copied().collect();
-        bench.damage(&files, damage);
-        bench.grove.start();
-        bench.until_well(&format!("after damaging {place} before a start"));
-        bench.knows_all();
+    for prefix in ["share/registry", "share/secrets", "run", "state"] {
+        assert_eq!(fixture.grove.stop(), Some(0));
+        let files = DAMAGE_CASES.iter().flat_map(|(files, _)| *files);
+        let has_prefix = |file: &&&str| file.replace("share/.", "share/").starts_with(prefix);
+        let files: Vec<&str> = files.filter(has_prefix).copied().collect();
+        fixture.damage(&files, damage);
+        fixture.grove.start();
+        fixture.wait_until_healthy(&format!("after damaging {prefix} before a start"));
+        fixture.assert_state_preserved();
     }
-    assert_eq!(bench.grove.stop(), Some(0));
+    assert_eq!(fixture.grove.stop(), Some(0));
 }
 
-struct Bench {
+struct DamageFixture {
     grove: Node,
     /// The older contents of all files.
     before: Vec<(String, Vec<u8>)>,
 }
 
 fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
-    let names = ROWS.iter().flat_map(|(files, _)| *files);
+    let names = DAMAGE_CASES.iter().flat_map(|(files, _)| *files);
     let read = |name: &&str| Some(((*name).to_owned(), fs::read(grove.path(name)).ok()?));
     let mut files: Vec<_> = names.filter_map(read).collect();
     // Simulate the file's contents during bootstrap.
@@ -141,52 +141,52 @@ fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-impl Bench {
+impl DamageFixture {
     /// Advances the state: edits the forest record as the CLI would, adds a tombstone and publishes a message.
-    fn goes_on(&mut self) {
-        let (grove, gone) = ("grove".parse().unwrap(), "grove-node-3".parse().unwrap());
+    fn advance_state(&mut self) {
+        let (grove, removed_node) = ("grove".parse().unwrap(), "grove-node-3".parse().unwrap());
         let change = |registry: &Registry| {
-            let known = edit_forest(registry, &grove, Timestamp::now(), |record| {
+            let edited = edit_forest(registry, &grove, Timestamp::now(), |record| {
                 record.insert("created_at".to_owned(), "then".into());
                 record.insert("next_node".to_owned(), 4.into());
             });
-            Ok::<_, Infallible>(bury(&known.unwrap(), &grove, &gone, Timestamp::now()))
+            Ok::<_, Infallible>(add_tombstone(&edited.unwrap(), &grove, &removed_node, Timestamp::now()))
         };
-        let door = FsDoor::open(&self.grove.path("share"), None).unwrap();
-        let (owner, options) = (Owner::current("laptop"), UpdateOptions::default());
-        let done = update(&door, &SystemClock, &owner, &Limits::default(), &options, change).unwrap();
-        assert_eq!(done, Outcome::Committed { restored: None });
-        let client = Client::connect(&[self.grove.client_address()]);
+        let backend = FsBackend::open(&self.grove.path("share"), None).unwrap();
+        let (owner, options) = (ProcessIdentity::current("laptop"), UpdateOptions::default());
+        let outcome = update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
+        assert_eq!(outcome, UpdateOutcome::Committed { restored: None });
+        let client = JetStreamClient::connect(&[self.grove.client_address()]);
         client.run(|js| async move {
             let subjects = vec!["orders.>".to_owned()];
             let config = stream::Config { name: "orders".to_owned(), subjects, ..stream::Config::default() };
-            make(&js, config).await;
+            create_stream_with_retry(&js, config).await;
             js.publish("orders.new", "1".into()).await.unwrap().await.unwrap();
         });
-        until_value(
+        wait_for_value(
             "the node has cached the updated registry",
-            || self.said("state/registry.json"),
-            |kept| kept["forests"]["grove"]["next_node"] == 4,
+            || self.read_normalized("state/registry.json"),
+            |cached| cached["forests"]["grove"]["next_node"] == 4,
         );
     }
 
     /// Damages `files` and returns their previous contents.
-    fn damage(&self, files: &[&str], damage: Damage) -> Vec<(String, Value)> {
+    fn damage(&self, files: &[&str], damage: DamageFn) -> Vec<(String, Value)> {
         let damaged = files.iter().map(|file| {
-            let (path, said) = (self.grove.path(file), self.said(file));
+            let (path, content) = (self.grove.path(file), self.read_normalized(file));
             let now = fs::read(&path).unwrap_or_default();
             let before = self.before.iter().find(|(name, _)| name == file);
             match damage(&now, before.map_or(&[], |(_, text)| text)) {
                 Some(text) => fs::write(&path, text).unwrap(),
                 None => drop(fs::remove_file(&path)),
             }
-            ((*file).to_owned(), said)
+            ((*file).to_owned(), content)
         });
         damaged.collect()
     }
 
     /// Returns a file's contents without the `updated_at` and `revision` fields.
-    fn said(&self, file: &str) -> Value {
+    fn read_normalized(&self, file: &str) -> Value {
         let text = fs::read(self.grove.path(file)).unwrap_or_default();
         let mut value: Value = serde_json::from_slice(&text)
             .unwrap_or_else(|_| Value::String(String::from_utf8_lossy(&text).into_owned()));
@@ -200,21 +200,21 @@ impl Bench {
     /// Waits until a check that ran after this call reports the node as healthy. Meanwhile it deletes quarantined
     /// files, as an operator would.
     #[track_caller]
-    fn until_well(&self, what: &str) {
+    fn wait_until_healthy(&self, description: &str) {
         let since = rfc3339(Timestamp::now());
-        until_value(
-            &format!("the node is healthy {what}"),
-            || self.look(),
+        wait_for_value(
+            &format!("the node is healthy {description}"),
+            || self.health_after_clearing_quarantine(),
             |health| {
-                let looked = health["checks"]["registry:entry"][0]["time"].as_str();
+                let checked_at = health["checks"]["registry:entry"][0]["time"].as_str();
                 health["status"] == "pass"
                     && health["step"] == "ready"
-                    && looked.is_some_and(|time| time > &*since)
+                    && checked_at.is_some_and(|time| time > &*since)
             },
         );
     }
 
-    fn look(&self) -> Value {
+    fn health_after_clearing_quarantine(&self) -> Value {
         for dir in ["share", "share/secrets"] {
             let files =
                 fs::read_dir(self.grove.path(dir)).into_iter().flatten().flatten().map(|file| file.path());
@@ -230,15 +230,15 @@ impl Bench {
     }
 
     /// Waits until the stream has its message and the registry has the CLI's changes.
-    fn knows_all(&self) {
-        until("the stream has its message", || {
+    fn assert_state_preserved(&self) {
+        wait_until("the stream has its message", || {
             let jsz = http::get((self.grove.ip, 8222).into(), "/jsz").ok()?.json();
             (jsz["messages"] == 1).then_some(())
         });
         // A check that was running during the last write has not seen that write.
-        until_value(
+        wait_for_value(
             "the registry has the data that the CLI recorded",
-            || self.said("share/registry.json")["forests"]["grove"].clone(),
+            || self.read_normalized("share/registry.json")["forests"]["grove"].clone(),
             |record| record["next_node"] == 4 && record["removed"]["grove-node-3"].is_string(),
         );
     }
@@ -247,25 +247,25 @@ impl Bench {
 #[test]
 #[ignore = "slow: make test-full"]
 fn registry_data_dropped_by_another_program_is_restored_and_reported() {
-    let grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
-    let mut bench = Bench { before: Vec::new(), grove };
-    bench.goes_on();
+    let grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
+    let mut fixture = DamageFixture { before: Vec::new(), grove };
+    fixture.advance_state();
     // NimsForest's own library writes the registry without the `forests` key.
-    let mut registry = bench.said("share/registry.json");
+    let mut registry = fixture.read_normalized("share/registry.json");
     registry.as_object_mut().unwrap().remove("forests");
     registry["nodes"]["wood"] = json!([{"id": "wood-1", "ip": "fd00::9", "forest_id": "wood"}]);
-    until("the agent reports registry_behind", || {
+    wait_until("the agent reports registry_behind", || {
         // This write bypasses the lease, so the lease holder may overwrite it. Repeat it in that case.
-        if bench.said("share/registry.json").get("forests").is_some() {
-            fs::write(bench.grove.path("share/registry.json"), registry.to_string()).unwrap();
+        if fixture.read_normalized("share/registry.json").get("forests").is_some() {
+            fs::write(fixture.grove.path("share/registry.json"), registry.to_string()).unwrap();
         }
-        bench.grove.get("/events")?.body.contains("registry_behind").then_some(())
+        fixture.grove.get("/events")?.body.contains("registry_behind").then_some(())
     });
-    bench.until_well("after the forest record was dropped");
-    bench.knows_all();
+    fixture.wait_until_healthy("after the forest record was dropped");
+    fixture.assert_state_preserved();
     assert_eq!(
-        bench.said("share/registry.json")["nodes"]["wood"][0]["id"],
+        fixture.read_normalized("share/registry.json")["nodes"]["wood"][0]["id"],
         "wood-1",
         "the other program's entry should be kept"
     );
@@ -276,7 +276,7 @@ fn registry_data_dropped_by_another_program_is_restored_and_reported() {
 fn agents_start_on_registry_entries_written_by_legacy_tools() {
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
-    let node = |n: u8| node(&format!("grove-node-{n}"), &nats::server()).registry(&registry).prepare();
+    let node = |n: u8| node_builder(&format!("grove-node-{n}"), &nats::server()).registry(&registry).prepare();
     let mut nodes = [node(1), node(2)];
     let listed: Vec<Value> = nodes
         .iter()
@@ -285,7 +285,7 @@ fn agents_start_on_registry_entries_written_by_legacy_tools() {
     fs::write(&registry, json!({"nodes": {"grove": listed}}).to_string()).unwrap();
     nodes.iter_mut().for_each(Node::start);
     for node in &mut nodes {
-        node.until_pass();
+        node.wait_until_healthy();
     }
     for node in &mut nodes {
         assert_eq!(node.stop(), Some(0));
@@ -295,13 +295,13 @@ fn agents_start_on_registry_entries_written_by_legacy_tools() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn joining_node_reports_secrets_lost_when_the_cluster_record_is_missing() {
-    let mut grove = node("grove-node-2", &nats::server()).prepare();
+    let mut grove = node_builder("grove-node-2", &nats::server()).prepare();
     let listed = json!([{"id": "grove-node-1", "ip": "127.9.9.9", "metadata": {"instance": "x"}}]);
     fs::create_dir(grove.path("share")).unwrap();
     fs::write(&grove.registry, json!({"nodes": {"grove": listed}}).to_string()).unwrap();
     grove.start();
-    grove.until_reason("registry:entry", "secrets_lost");
-    grove.until_reason("engine:process", "secrets_lost");
+    grove.wait_for_reason("registry:entry", "secrets_lost");
+    grove.wait_for_reason("engine:process", "secrets_lost");
     assert_eq!(grove.stop(), Some(0));
 }
 
@@ -309,18 +309,18 @@ fn joining_node_reports_secrets_lost_when_the_cluster_record_is_missing() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_with_a_tombstone_is_not_a_peer_even_if_it_is_listed_again() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
     registry["forests"]["grove"]["removed"]["grove-node-2"] = "2026-11-22T20:16:55Z".into();
     let entry = json!({"id": "grove-node-2", "ip": "127.9.9.9", "forest_id": "grove"});
     registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
     fs::write(&grove.registry, registry.to_string()).unwrap();
-    until("the node has cached the edited registry", || {
+    wait_until("the node has cached the edited registry", || {
         fs::read_to_string(grove.path("state/registry.json")).ok()?.contains("127.9.9.9").then_some(())
     });
     let since = rfc3339(Timestamp::now());
-    let check = until_value(
+    let check = wait_for_value(
         "the peers are probed again",
         || grove.check("peers:reachable"),
         |check| check["time"].as_str().is_some_and(|time| time > &*since),

@@ -2,55 +2,55 @@
 
 use std::process::Output;
 
-use forest_tests::lab::Lab;
+use forest_tests::lab::TestNetwork;
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
+use forest_tests::node::{Node, node_builder};
 use serde_json::Value;
 
 /// A host with a node that is configured but not started.
-struct Scene {
-    lab: Lab,
+struct AddressFixture {
+    lab: TestNetwork,
     node: Node,
 }
 
-impl Scene {
+impl AddressFixture {
     fn new() -> Self {
-        let lab = Lab::new(1).unwrap();
-        let node = node("grove-node-1", &nats::server()).host(&lab.host(1), lab.address(1)).auto().prepare();
-        Self { lab, node }
+        let network = TestNetwork::new(1).unwrap();
+        let node = node_builder("grove-node-1", &nats::server()).host(&network.namespace(1), network.address(1)).auto_address().prepare();
+        Self { lab: network, node }
     }
 
     /// Runs `ip` on the host once for each line of arguments.
-    fn ip(&self, lines: &[&str]) {
+    fn run_ip(&self, lines: &[&str]) {
         for line in lines {
-            let words: Vec<_> = ["ip"].into_iter().chain(line.split_whitespace()).collect();
-            self.lab.run(1, &words).unwrap();
+            let args: Vec<_> = ["ip"].into_iter().chain(line.split_whitespace()).collect();
+            self.lab.run(1, &args).unwrap();
         }
     }
 
-    fn set(&self, setting: &str) {
+    fn sysctl(&self, setting: &str) {
         self.lab.run(1, &["sysctl", "-qw", setting]).unwrap();
     }
 
     /// Returns the address that `register --dry-run` would write, and the explanation from `check`.
-    fn taken(&self) -> (String, String) {
+    fn selected_address(&self) -> (String, String) {
         let json = |output: Output| -> Value { serde_json::from_slice(&output.stdout).unwrap() };
-        let planned = json(self.node.run(&["register", "--dry-run", "--json"]));
-        let checked = json(self.node.run(&["check", "--json"]));
-        let steps = checked["steps"].as_array().unwrap();
+        let plan = json(self.node.run(&["register", "--dry-run", "--json"]));
+        let report = json(self.node.run(&["check", "--json"]));
+        let steps = report["steps"].as_array().unwrap();
         let step = steps.iter().find(|step| step["name"] == "address").unwrap();
-        (planned["entry"]["ip"].as_str().unwrap().to_owned(), step["detail"].as_str().unwrap().to_owned())
+        (plan["entry"]["ip"].as_str().unwrap().to_owned(), step["detail"].as_str().unwrap().to_owned())
     }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
-    let scene = Scene::new();
-    let own = scene.lab.address(1).to_string();
-    assert_eq!(scene.taken().0, own);
-    scene.set("net.ipv6.conf.eth0.use_tempaddr=2");
-    scene.ip(&[
+    let fixture = AddressFixture::new();
+    let own = fixture.lab.address(1).to_string();
+    assert_eq!(fixture.selected_address().0, own);
+    fixture.sysctl("net.ipv6.conf.eth0.use_tempaddr=2");
+    fixture.run_ip(&[
         "-6 address add 2001:db8:1::5/64 dev eth0 nodad preferred_lft 0",
         "address add 203.0.113.5/24 dev eth0 preferred_lft 0",
         "-6 address add fd5a:f0e5:8::1/64 dev eth0 nodad mngtmpaddr",
@@ -71,12 +71,12 @@ fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
         "-6 address add fec0::15/64 dev eth0 nodad",
     ]);
     // Duplicate address detection now takes minutes, so the next address stays tentative.
-    scene.set("net.ipv6.conf.eth0.dad_transmits=600");
-    scene.ip(&["-6 address add 2001:db8:5::1/64 dev eth0"]);
+    fixture.sysctl("net.ipv6.conf.eth0.dad_transmits=600");
+    fixture.run_ip(&["-6 address add 2001:db8:5::1/64 dev eth0"]);
 
-    let (ip, why) = scene.taken();
-    assert_eq!(ip, own, "{why}");
-    for told in [
+    let (ip, explanation) = fixture.selected_address();
+    assert_eq!(ip, own, "{explanation}");
+    for expected in [
         "2001:db8:1::5 of eth0 (deprecated)",
         "203.0.113.5 of eth0 (deprecated)",
         "2001:db8:2::1 of incusbr0 (a bridge within this host)",
@@ -85,17 +85,17 @@ fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
         "2001:db8:5::1 of eth0 (tentative)",
         "of eth0 (temporary)",
     ] {
-        assert!(why.contains(told), "{told}: {why}");
+        assert!(explanation.contains(expected), "{expected}: {explanation}");
     }
-    let shown = String::from_utf8(scene.node.run(&["register", "--dry-run"]).stdout).unwrap();
-    assert!(shown.contains(&format!("address {own} of eth0: ")), "{shown}");
+    let stdout = String::from_utf8(fixture.node.run(&["register", "--dry-run"]).stdout).unwrap();
+    assert!(stdout.contains(&format!("address {own} of eth0: ")), "{stdout}");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
-    let scene = Scene::new();
-    scene.ip(&[
+    let fixture = AddressFixture::new();
+    fixture.run_ip(&[
         "address add 203.0.113.5/24 dev eth0",
         "route add default via 203.0.113.1",
         "link add tap0 type veth peer name tap1",
@@ -105,11 +105,11 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
         "link set eth1 up",
         "-6 address add 2001:db8::1/64 dev eth1 nodad",
     ]);
-    let (ip, why) = scene.taken();
-    assert_eq!(ip, "203.0.113.5", "{why}");
-    assert!(why.contains("of eth0: public IPv4 on the interface of the default route"), "{why}");
+    let (ip, explanation) = fixture.selected_address();
+    assert_eq!(ip, "203.0.113.5", "{explanation}");
+    assert!(explanation.contains("of eth0: public IPv4 on the interface of the default route"), "{explanation}");
 
-    scene.ip(&[
+    fixture.run_ip(&[
         "address flush dev eth0",
         "link add vmbr0 type bridge",
         "link set eth0 master vmbr0",
@@ -117,20 +117,20 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
         "address add 203.0.113.5/24 dev vmbr0",
         "route add default via 203.0.113.1",
     ]);
-    let (ip, why) = scene.taken();
-    assert_eq!(ip, "203.0.113.5", "{why}");
-    assert!(why.contains("of vmbr0: "), "{why}");
+    let (ip, explanation) = fixture.selected_address();
+    assert_eq!(ip, "203.0.113.5", "{explanation}");
+    assert!(explanation.contains("of vmbr0: "), "{explanation}");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn registered_address_is_kept_while_it_exists() {
-    let scene = Scene::new();
-    let own = scene.lab.address(1).to_string();
-    assert!(scene.node.run(&["register"]).status.success());
-    scene.ip(&["-6 address add 2001:db8::9/64 dev eth0 nodad", "-6 route add default dev eth0"]);
-    let (ip, why) = scene.taken();
-    assert_eq!(ip, own, "{why}");
-    scene.ip(&[&format!("-6 address del {own}/64 dev eth0")]);
-    assert_eq!(scene.taken().0, "2001:db8::9", "a one-off command should not wait for a removed address");
+    let fixture = AddressFixture::new();
+    let own = fixture.lab.address(1).to_string();
+    assert!(fixture.node.run(&["register"]).status.success());
+    fixture.run_ip(&["-6 address add 2001:db8::9/64 dev eth0 nodad", "-6 route add default dev eth0"]);
+    let (ip, explanation) = fixture.selected_address();
+    assert_eq!(ip, own, "{explanation}");
+    fixture.run_ip(&[&format!("-6 address del {own}/64 dev eth0")]);
+    assert_eq!(fixture.selected_address().0, "2001:db8::9", "a one-off command should not wait for a removed address");
 }

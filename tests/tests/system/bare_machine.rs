@@ -4,25 +4,25 @@ use std::path::Path;
 use std::process::Command;
 
 use forest_tests::bounded;
-use forest_tests::node::{agent_binary, node};
-use forest_tests::wait::until;
+use forest_tests::node::{agent_binary, node_builder};
+use forest_tests::wait::wait_until;
 use forest_tests::{nats, programs};
 
 /// Containers often have no machine id. The first agent then generates a replacement.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
-    let (program, agent) = (grove.path("on-such-a-machine"), agent_binary().display().to_string());
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
+    let (binary, agent) = (grove.path("on-such-a-machine"), agent_binary().display().to_string());
     let text = format!(
         "#!/bin/sh\n[ -e /etc/machine-id ] || exec {agent} \"$@\"\n\
          exec unshare --mount sh -c 'mount --bind /dev/null /etc/machine-id && exec {agent} \"$@\"' sh \"$@\"\n"
     );
-    programs::script(&program, &text);
-    grove.start_with(&program);
-    grove.until_pass();
-    until("`forest-agent status` succeeds", || {
-        bounded::output(&mut grove.command_of(&program, &["status"])).status.success().then_some(())
+    programs::write_script(&binary, &text);
+    grove.start_with_binary(&binary);
+    grove.wait_until_healthy();
+    wait_until("`forest-agent status` succeeds", || {
+        bounded::run_with_timeout(&mut grove.command_with_binary(&binary, &["status"])).status.success().then_some(())
     });
     assert_eq!(grove.stop(), Some(0));
 }
@@ -30,16 +30,16 @@ fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn install_fails_with_a_clear_error_without_systemd() {
-    let grove = node("grove-node-1", "/bin/true".as_ref()).prepare();
-    let program = grove.path("without-systemd");
+    let grove = node_builder("grove-node-1", "/bin/true".as_ref()).prepare();
+    let binary = grove.path("without-systemd");
     // systemd is detected by a directory in /run.
     let script = format!(
         "#!/bin/sh\nexec unshare --mount sh -c 'mount -t tmpfs tmpfs /run && exec {} \"$@\"' sh \"$@\"\n",
         agent_binary().display()
     );
-    programs::script(&program, &script);
+    programs::write_script(&binary, &script);
 
-    let output = bounded::output(&mut grove.command_of(&program, &["install"]));
+    let output = bounded::run_with_timeout(&mut grove.command_with_binary(&binary, &["install"]));
 
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("systemd"), "{output:?}");
@@ -54,11 +54,11 @@ fn systemd_rates_the_exposure_of_the_agents_unit_as_low() {
     let mut analyze = Command::new("systemd-analyze");
     analyze.args(["security", "--offline=true", "--no-pager"]).arg(unit.canonicalize().unwrap());
 
-    let output = bounded::output(&mut analyze);
+    let output = bounded::run_with_timeout(&mut analyze);
 
     assert!(output.status.success(), "systemd 250 or newer is required: {output:?}");
     let text = String::from_utf8_lossy(&output.stdout);
-    let verdict = text.lines().find(|line| line.contains("Overall exposure level")).unwrap();
-    let level = verdict.split(": ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
+    let summary = text.lines().find(|line| line.contains("Overall exposure level")).unwrap();
+    let level = summary.split(": ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap();
     assert!(level.parse::<f32>().unwrap() <= MAX_EXPOSURE, "{text}");
 }

@@ -14,9 +14,9 @@ for dir in etc run usr/sbin; do mount --bind "$dir" "/$dir"; done
 exec dpkg --admindir "$PWD/dpkg" --log /dev/null --force-bad-path "$@""#;
 
 /// A node whose state has the format in `etc/format`.
-struct Node(TempDir);
+struct PackageHost(TempDir);
 
-impl Node {
+impl PackageHost {
     fn new() -> Self {
         let node = Self(tempfile::tempdir().unwrap());
         for dir in ["etc/morpheus", "etc/systemd/system", "run/systemd/system", "usr/sbin", "dpkg"] {
@@ -36,7 +36,7 @@ impl Node {
     fn dpkg(&self, args: &[&str]) -> Output {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", ISOLATED_DPKG, "sh"]).args(args);
-        bounded::output(command.current_dir(self.0.path()))
+        bounded::run_with_timeout(command.current_dir(self.0.path()))
     }
 
     /// Builds and installs a package whose agent reads only the state format `format`.
@@ -48,11 +48,11 @@ impl Node {
             "Package: forest-agent\nVersion: {version}\nArchitecture: all\nMaintainer: test\nDescription: test\n"
         );
         fs::write(self.path("package/DEBIAN/control"), control).unwrap();
-        programs::script(
+        programs::write_script(
             &self.path("package/DEBIAN/prerm"),
             include_str!("../../../packaging/forest-agent/prerm"),
         );
-        programs::script(
+        programs::write_script(
             &self.path("package/DEBIAN/postrm"),
             include_str!("../../../packaging/forest-agent/postrm"),
         );
@@ -61,7 +61,7 @@ impl Node {
              [ \"$(cat /etc/format)\" = {format} ] || {{ echo 'state_format: unknown format' >&2; exit 78; }}\n\
              [ \"$1\" != uninstall ] || touch /etc/uninstalled\n"
         );
-        programs::script(&self.path("package/usr/sbin/forest-agent"), &agent);
+        programs::write_script(&self.path("package/usr/sbin/forest-agent"), &agent);
         let built = self.dpkg(&["--build", "package", "package.deb"]);
         assert!(built.status.success(), "{built:?}");
         self.dpkg(&["--install", "package.deb"])
@@ -79,7 +79,7 @@ impl Node {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_state() {
-    let node = Node::new();
+    let node = PackageHost::new();
     node.assert_installed(1, &node.install(1, 1));
 
     let refused = node.install(2, 2);
@@ -93,7 +93,7 @@ fn upgrade_is_rolled_back_if_the_new_agent_cannot_read_the_state() {
 #[ignore = "needs root and system packages: make test-system"]
 fn package_is_removed_and_uninstalls_only_a_node_whose_state_it_reads() {
     for format in [1, 2] {
-        let node = Node::new();
+        let node = PackageHost::new();
         node.assert_installed(1, &node.install(1, format));
 
         let removed = node.dpkg(&["--remove", "forest-agent"]);

@@ -2,17 +2,17 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::lab::Lab;
+use forest_tests::lab::TestNetwork;
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
-use forest_tests::wait::{until, until_value};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::{wait_until, wait_for_value};
 
 /// Returns the sorted ids of the peers that the node's `peers:reachable` check reports as unreachable.
-fn unreachable(node: &Node) -> Vec<String> {
+fn unreachable_peers(node: &Node) -> Vec<String> {
     let check = node.check("peers:reachable");
     let peers = check["peers"].as_array().cloned().unwrap_or_default();
-    let silent = peers.iter().filter(|peer| peer["tcp"] == false || peer["route"] == false);
-    let mut names: Vec<_> = silent.filter_map(|peer| peer["node_id"].as_str().map(str::to_owned)).collect();
+    let unreachable_nodes = peers.iter().filter(|peer| peer["tcp"] == false || peer["route"] == false);
+    let mut names: Vec<_> = unreachable_nodes.filter_map(|peer| peer["node_id"].as_str().map(str::to_owned)).collect();
     names.sort();
     names
 }
@@ -20,13 +20,13 @@ fn unreachable(node: &Node) -> Vec<String> {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn partition_is_reported_on_both_sides_and_heals() {
-    let lab = Lab::new(3).unwrap();
+    let network = TestNetwork::new(3).unwrap();
     let share = tempfile::tempdir().unwrap();
     let server = nats::server();
     let mut nodes: Vec<Node> = (1..=3)
         .map(|n| {
-            node(&format!("grove-node-{n}"), &server)
-                .host(&lab.host(n), lab.address(n))
+            node_builder(&format!("grove-node-{n}"), &server)
+                .host(&network.namespace(n), network.address(n))
                 .registry(share.path().join("registry.json"))
                 // The documented detection time applies to the default poll interval.
                 .poll_interval("5s")
@@ -34,7 +34,7 @@ fn partition_is_reported_on_both_sides_and_heals() {
         })
         .collect();
     for node in &nodes {
-        until_value(
+        wait_for_value(
             "the three nodes form a healthy cluster",
             || node.health(),
             |health| {
@@ -45,24 +45,24 @@ fn partition_is_reported_on_both_sides_and_heals() {
         );
     }
 
-    lab.cut(3).unwrap();
-    let cut = Instant::now();
-    for (node, silent) in
+    network.disconnect(3).unwrap();
+    let cut_at = Instant::now();
+    for (node, unreachable_nodes) in
         nodes.iter().zip([&["grove-node-3"][..], &["grove-node-3"], &["grove-node-1", "grove-node-2"]])
     {
-        until_value(
+        wait_for_value(
             "the node reports its unreachable peers",
-            || (unreachable(node), node.check("peers:reachable")["status"].clone()),
-            |(names, status)| names == silent && status == "warn",
+            || (unreachable_peers(node), node.check("peers:reachable")["status"].clone()),
+            |(names, status)| names == unreachable_nodes && status == "warn",
         );
     }
     // The documented detection time is ten seconds. The margin allows for load from other tests.
-    println!("all nodes reported the partition after {:.1?}", cut.elapsed());
-    assert!(cut.elapsed() < Duration::from_secs(100), "{:?}", cut.elapsed());
+    println!("all nodes reported the partition after {:.1?}", cut_at.elapsed());
+    assert!(cut_at.elapsed() < Duration::from_secs(100), "{:?}", cut_at.elapsed());
 
-    lab.connect(3).unwrap();
+    network.reconnect(3).unwrap();
     for node in &nodes {
-        until("the node is healthy again", || (node.health()["status"] == "pass").then_some(()));
+        wait_until("the node is healthy again", || (node.health()["status"] == "pass").then_some(()));
     }
     for node in &mut nodes {
         assert_eq!(node.stop(), Some(0));

@@ -4,85 +4,85 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
-use forest_tests::client::Client;
-use forest_tests::node::node;
-use forest_tests::wait::until_value;
+use forest_tests::client::JetStreamClient;
+use forest_tests::node::node_builder;
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, process, programs};
 use rustix::process::Signal;
 
-use crate::common::streams::{MESSAGES, compressed, messages};
+use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
 
 /// The uid of `nobody`, which exists on every machine.
-const NOBODY: u32 = 65534;
+const UNPRIVILEGED_UID: u32 = 65534;
 
 /// Returns the effective uid and capabilities of a process.
-fn rights(pid: u32) -> Option<(u32, u64)> {
+fn uid_and_capabilities(pid: u32) -> Option<(u32, u64)> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let field = |key: &str| status.lines().find_map(|line| line.strip_prefix(key)).unwrap().trim();
     let uid = field("Uid:").split_whitespace().nth(1).unwrap().parse().unwrap();
     Some((uid, u64::from_str_radix(field("CapEff:"), 16).unwrap()))
 }
 
-fn all_of(dir: &Path, uid: u32) {
+fn assert_owned_by(dir: &Path, uid: u32) {
     assert_eq!(fs::symlink_metadata(dir).unwrap().uid(), uid, "{}", dir.display());
     for entry in fs::read_dir(dir).into_iter().flatten() {
-        all_of(&entry.unwrap().path(), uid);
+        assert_owned_by(&entry.unwrap().path(), uid);
     }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
-    let mut grove = node("grove-node-1", "/nowhere".as_ref()).prepare();
+    let mut grove = node_builder("grove-node-1", "/nowhere".as_ref()).prepare();
     let server = grove.path("nats-server");
-    programs::copy(&nats::server(), &server);
+    programs::copy_executable(&nats::server(), &server);
     let config = grove.path("agent.yaml");
     let text = fs::read_to_string(&config).unwrap().replace("/nowhere", &server.display().to_string());
     fs::write(&config, &text).unwrap();
     grove.start();
-    grove.until_pass();
-    let client = Client::connect(&[grove.client_address()]);
-    compressed(&client, 1);
+    grove.wait_until_healthy();
+    let client = JetStreamClient::connect(&[grove.client_address()]);
+    create_compressed_orders(&client, 1);
     let engine = grove.engine_pid();
-    assert_eq!(rights(engine).unwrap().0, 0);
+    assert_eq!(uid_and_capabilities(engine).unwrap().0, 0);
 
     grove.signal(Signal::KILL);
-    assert_eq!(grove.ended(), None);
+    assert_eq!(grove.wait_for_exit(), None);
     fs::write(&config, text.replace("engine:\n", "engine:\n  user: nobody\n")).unwrap();
     fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o700)).unwrap();
     grove.start();
     // The user cannot enter the directory. This is reported before a restart would stop the working engine.
-    let check = grove.until_reason("engine:process", "engine_user");
+    let check = grove.wait_for_reason("engine:process", "engine_user");
     assert!(check["output"].as_str().unwrap().contains("nobody cannot enter"), "{check}");
     fs::set_permissions(grove.dir.path(), Permissions::from_mode(0o711)).unwrap();
-    grove.until_pass();
+    grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), engine, "changing the user should not restart the engine");
-    grove.until_succeeds(&["restart"]);
+    grove.retry_until_success(&["restart"]);
 
     assert_ne!(grove.engine_pid(), engine);
-    assert_eq!(messages(&client), MESSAGES);
+    assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
     let servers = || -> Vec<_> {
         let servers = grove.processes().into_iter().filter(|(_, line)| line.contains("nats-server -c"));
-        servers.filter_map(|(pid, _)| rights(pid)).collect()
+        servers.filter_map(|(pid, _)| uid_and_capabilities(pid)).collect()
     };
-    until_value("the engine and the witness run as the service user", servers, |servers| *servers == [(NOBODY, 0); 2]);
-    all_of(&grove.path("jetstream/jetstream"), NOBODY);
+    wait_for_value("the engine and the witness run as the service user", servers, |servers| *servers == [(UNPRIVILEGED_UID, 0); 2]);
+    assert_owned_by(&grove.path("jetstream/jetstream"), UNPRIVILEGED_UID);
     let config = fs::metadata(grove.path("run/nats-server.conf")).unwrap();
     assert_eq!((config.uid(), config.mode() & 0o777), (0, 0o640), "the config should be readable only by root and the service group");
     assert_eq!(grove.stop(), Some(0));
-    assert!(!process::runs(engine));
+    assert!(!process::is_running(engine));
     assert_eq!(grove.processes(), []);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn unknown_service_user_is_reported_and_the_agent_keeps_running() {
-    let grove = node("grove-node-1", &nats::server()).prepare();
+    let grove = node_builder("grove-node-1", &nats::server()).prepare();
     let config = grove.path("agent.yaml");
     let text = fs::read_to_string(&config).unwrap().replace("engine:\n", "engine:\n  user: nobody-here\n");
     fs::write(&config, text).unwrap();
     let mut grove = grove;
     grove.start();
-    let check = grove.until_reason("engine:process", "engine_user");
+    let check = grove.wait_for_reason("engine:process", "engine_user");
     assert!(check["output"].as_str().unwrap().contains("nobody-here"), "{check}");
 }

@@ -5,15 +5,15 @@ use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 
 use forest_tests::nats;
-use forest_tests::node::{Node, node};
-use forest_tests::wait::until_value;
+use forest_tests::node::{Node, node_builder};
+use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
 /// Configures a loopback share that cannot be mounted. If the kernel lacks CIFS, the port accepts connections and the
 /// mount reports the missing support. Otherwise the port is closed.
-fn give_share(grove: &Node) -> TcpListener {
+fn configure_unmountable_share(grove: &Node) -> TcpListener {
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let port = if cifs() { 1 } else { server.local_addr().unwrap().port() };
+    let port = if has_cifs() { 1 } else { server.local_addr().unwrap().port() };
     let mountpoint = grove.path("mnt");
     let password = grove.path("password");
     fs::write(&password, "hunter2\n").unwrap();
@@ -30,33 +30,33 @@ fn give_share(grove: &Node) -> TcpListener {
     server
 }
 
-fn cifs() -> bool {
+fn has_cifs() -> bool {
     fs::read_to_string("/proc/filesystems").unwrap().contains("\tcifs\n")
 }
 
-fn reason() -> &'static str {
-    if cifs() { "share_unreachable" } else { "share_no_cifs" }
+fn expected_reason() -> &'static str {
+    if has_cifs() { "share_unreachable" } else { "share_no_cifs" }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn new_node_reports_the_mount_failure_and_starts_no_engine() {
-    let mut grove = node("grove-node-1", &nats::server()).prepare();
-    let _server = give_share(&grove);
+    let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
+    let _server = configure_unmountable_share(&grove);
     grove.start();
-    let check = grove.until_reason("share:mounted", reason());
+    let check = grove.wait_for_reason("share:mounted", expected_reason());
     assert_eq!(check["status"], "warn");
     assert!(check["output"].as_str().unwrap().contains("//127.0.0.1/backup"), "{check:#}");
-    grove.until_reason("registry:entry", reason());
-    grove.until_reason("engine:process", "engine_waits_for_registry");
+    grove.wait_for_reason("registry:entry", expected_reason());
+    grove.wait_for_reason("engine:process", "engine_waits_for_registry");
     // The mountpoint may exist, but nothing may be written under it while it is not mounted.
     assert!(fs::read_dir(grove.path("mnt")).map_or(0, Iterator::count) == 0);
-    let answer: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
-    let steps = answer["steps"].as_array().unwrap();
+    let report: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
+    let steps = report["steps"].as_array().unwrap();
     let share = steps.iter().find(|step| step["name"] == "share").unwrap();
     // `check` cannot always predict whether the kernel can load CIFS, but it always detects that nothing is mounted.
-    assert_ne!(share["status"], "ok", "{answer:#}");
-    assert!(!grove.log().contains("hunter2") && !answer.to_string().contains("hunter2"));
+    assert_ne!(share["status"], "ok", "{report:#}");
+    assert!(!grove.log().contains("hunter2") && !report.to_string().contains("hunter2"));
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
 }
@@ -64,13 +64,13 @@ fn new_node_reports_the_mount_failure_and_starts_no_engine() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn node_with_cached_state_starts_without_the_share() {
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
-    let _server = give_share(&grove);
+    let _server = configure_unmountable_share(&grove);
     grove.start();
-    grove.until_reason("share:mounted", reason());
-    let health = until_value(
+    grove.wait_for_reason("share:mounted", expected_reason());
+    let health = wait_for_value(
         "the NATS and JetStream checks pass",
         || grove.health(),
         |health| {
@@ -79,7 +79,7 @@ fn node_with_cached_state_starts_without_the_share() {
         },
     );
     assert_eq!(health["status"], "warn");
-    grove.until_code("/readyz", 200);
+    grove.wait_for_status_code("/readyz", 200);
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
 }

@@ -8,13 +8,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context as _, anyhow};
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 
 use super::{NETWORK_TIMEOUT, SourceError, classify_failure, find_by_extension, run};
 
 /// The Debian suites that ship a pinned version. Debian 12's keyring verifies both, and both binaries run on Debian 12.
-const SUITES: [(Version, &str); 2] =
-    [(Version::new(2, 15, 1), "forky"), (Version::new(2, 9, 10), "bookworm")];
+const SUITES: [(NatsVersion, &str); 2] =
+    [(NatsVersion::new(2, 15, 1), "forky"), (NatsVersion::new(2, 9, 10), "bookworm")];
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// The phrases with which apt reports a file that does not match its checksum or signature.
 const VERIFICATION_FAILURES: [&str; 3] = ["Hash Sum mismatch", "File has unexpected size", "BADSIG"];
@@ -32,7 +32,7 @@ Acquire::Retries "0";
 "#;
 
 /// Downloads and unpacks the package in `scratch`, and returns the path of its binary.
-pub(super) fn fetch(version: Version, scratch: &Path) -> Result<PathBuf, SourceError> {
+pub(super) fn fetch(version: NatsVersion, scratch: &Path) -> Result<PathBuf, SourceError> {
     let (_, suite) =
         SUITES.iter().find(|(shipped, _)| *shipped == version).context("no Debian suite has this version")?;
     let mirror = configured_mirror()?;

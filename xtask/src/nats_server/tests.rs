@@ -2,21 +2,21 @@ use forest_core::program::Sha256;
 
 use super::*;
 
-const VERSION: Version = Version::new(2, 15, 1);
+const VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
 
 const WORKING: Source = Source { name: "working", fetch: fake_server };
 const OUTDATED: Source =
-    Source { name: "outdated", fetch: |_, scratch| fake_server(Version::new(2, 14, 0), scratch) };
+    Source { name: "outdated", fetch: |_, scratch| fake_server(NatsVersion::new(2, 14, 0), scratch) };
 const OFFLINE: Source = Source { name: "offline", fetch: |_, _| Err(anyhow!("no route to host").into()) };
 const TAMPERED: Source = Source {
     name: "tampered",
     fetch: |_, _| {
         let url = "https://mirror.example/archive".to_owned();
-        Err(ReleaseError::ChecksumMismatch { url, expected: Sha256::of("a"), actual: Sha256::of("b") }.into())
+        Err(ReleaseError::ChecksumMismatch { url, expected: Sha256::digest("a"), actual: Sha256::digest("b") }.into())
     },
 };
 
-fn fake_server(version: Version, scratch: &Path) -> Result<PathBuf, SourceError> {
+fn fake_server(version: NatsVersion, scratch: &Path) -> Result<PathBuf, SourceError> {
     // A child process writes the file. If this process did, a concurrent fork could inherit the open descriptor, and
     // executing the file would fail with ETXTBSY.
     let script = format!("printf '#!/bin/sh\\necho nats-server: v{version}\\n' >server && chmod +x server");

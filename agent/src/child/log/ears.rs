@@ -1,43 +1,43 @@
 //! Log filter: redacts a child's log lines and selects those that stay relevant for the whole run.
 
-use forest_core::masks::Masks;
+use forest_core::masks::Redactor;
 
 /// Maximum number of lines retained per run.
-const MOST: usize = 20;
+const MAX_RETAINED_LINES: usize = 20;
 
 /// Classification of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Heard {
+pub enum LogLineClass {
     /// The line starts a new run. The lines retained from the previous run are discarded.
-    Start,
+    RunStart,
     /// The line is significant and is retained for the rest of the run.
-    Telling,
-    Passing,
+    Significant,
+    Ordinary,
 }
 
 /// Redaction and classification rules for log lines.
 #[derive(Debug, Clone)]
-pub struct Ears {
-    pub masks: Masks,
+pub struct LogFilter {
+    pub redactor: Redactor,
     /// Classifies a line.
-    pub hear: fn(&str) -> Heard,
+    pub classify: fn(&str) -> LogLineClass,
 }
 
-impl Default for Ears {
+impl Default for LogFilter {
     fn default() -> Self {
-        Self { masks: Masks::default(), hear: |_| Heard::Passing }
+        Self { redactor: Redactor::default(), classify: |_| LogLineClass::Ordinary }
     }
 }
 
-impl Ears {
+impl LogFilter {
     /// Appends `line` to the run's retained lines if it is significant. A line that starts a run replaces them.
-    pub(super) fn keep(&self, kept: &mut Vec<String>, line: &str) {
-        match (self.hear)(line) {
-            Heard::Start => kept.clear(),
-            Heard::Telling if kept.len() < MOST => {}
+    pub(super) fn retain_if_significant(&self, retained: &mut Vec<String>, line: &str) {
+        match (self.classify)(line) {
+            LogLineClass::RunStart => retained.clear(),
+            LogLineClass::Significant if retained.len() < MAX_RETAINED_LINES => {}
             _ => return,
         }
-        kept.push(line.to_owned());
+        retained.push(line.to_owned());
     }
 }
 
@@ -47,14 +47,14 @@ mod tests {
 
     #[test]
     fn filter_retains_the_first_significant_lines_of_the_latest_run() {
-        let hear = |line: &str| match line {
-            "start" => Heard::Start,
-            "chat" => Heard::Passing,
-            _ => Heard::Telling,
+        let classify = |line: &str| match line {
+            "start" => LogLineClass::RunStart,
+            "chat" => LogLineClass::Ordinary,
+            _ => LogLineClass::Significant,
         };
-        let (ears, mut kept) = (Ears { hear, ..Ears::default() }, Vec::new());
-        ["old", "start", "chat"].into_iter().for_each(|line| ears.keep(&mut kept, line));
-        (0..100).for_each(|n| ears.keep(&mut kept, &n.to_string()));
-        assert_eq!((kept.len(), &*kept[0], &*kept[1]), (MOST, "start", "0"));
+        let (filter, mut retained) = (LogFilter { classify, ..LogFilter::default() }, Vec::new());
+        ["old", "start", "chat"].into_iter().for_each(|line| filter.retain_if_significant(&mut retained, line));
+        (0..100).for_each(|n| filter.retain_if_significant(&mut retained, &n.to_string()));
+        assert_eq!((retained.len(), &*retained[0], &*retained[1]), (MAX_RETAINED_LINES, "start", "0"));
     }
 }

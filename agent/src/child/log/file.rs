@@ -24,33 +24,33 @@ pub(super) struct LogFile {
 
 /// The read position in a log file, persisted next to that file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Place {
+pub(super) struct LogPosition {
     pub(super) inode: u64,
     /// Offset of the first byte that has not been processed.
     pub(super) offset: u64,
 }
 
-impl Place {
+impl LogPosition {
     /// Loads the saved position of the log at `path`. Returns `None` if it is missing or damaged.
     pub(super) fn load(path: &Path) -> Option<Self> {
-        serde_json::from_slice(&std::fs::read(place_path(path)).ok()?).ok()
+        serde_json::from_slice(&std::fs::read(position_path(path)).ok()?).ok()
     }
 
     pub(super) fn save(self, path: &Path) -> Result<(), FileError> {
         let text = serde_json::to_vec(&self).unwrap_or_default();
-        let path = place_path(path);
+        let path = position_path(path);
         // Not synced: that would cost one fsync per second, and a lost position only affects a few forwarded lines.
-        match files::put_unsynced(&path, &text, 0o600) {
+        match files::write_atomic_unsynced(&path, &text, 0o600) {
             Err(err) if err.source.kind() == io::ErrorKind::NotFound => {
-                make_dir_of(&path)?;
-                files::put_unsynced(&path, &text, 0o600)
+                create_parent_dir(&path)?;
+                files::write_atomic_unsynced(&path, &text, 0o600)
             }
-            put => put,
+            result => result,
         }
     }
 }
 
-fn place_path(log: &Path) -> PathBuf {
+fn position_path(log: &Path) -> PathBuf {
     log.with_extension("position")
 }
 
@@ -58,12 +58,12 @@ impl LogFile {
     /// Opens or creates the file at `path` and resumes at the saved position. Starts at the end if no position is saved
     /// for this file, and at the beginning if the file has since been truncated.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
-        let file = open_or_make(path)?;
-        let found = file.metadata()?;
-        let offset = match Place::load(path) {
-            Some(place) if place.inode == found.ino() && place.offset > found.len() => 0,
-            Some(place) if place.inode == found.ino() => place.offset,
-            _ => found.len(),
+        let file = open_or_create(path)?;
+        let metadata = file.metadata()?;
+        let offset = match LogPosition::load(path) {
+            Some(position) if position.inode == metadata.ino() && position.offset > metadata.len() => 0,
+            Some(position) if position.inode == metadata.ino() => position.offset,
+            _ => metadata.len(),
         };
         Ok(Self { path: path.to_owned(), file, offset })
     }
@@ -80,7 +80,7 @@ impl LogFile {
         self.offset
     }
 
-    pub(super) fn go_to(&mut self, offset: u64) {
+    pub(super) fn set_offset(&mut self, offset: u64) {
         self.offset = offset;
     }
 
@@ -94,36 +94,36 @@ impl LogFile {
     }
 
     /// Returns the current position minus the `pending` bytes that were read but not yet processed.
-    pub(super) fn place(&self, pending: u64) -> io::Result<Place> {
-        Ok(Place { inode: self.file.metadata()?.ino(), offset: self.offset.saturating_sub(pending) })
+    pub(super) fn position(&self, pending: u64) -> io::Result<LogPosition> {
+        Ok(LogPosition { inode: self.file.metadata()?.ino(), offset: self.offset.saturating_sub(pending) })
     }
 
     /// Switches to the new file if the path has been replaced, and returns whether it did. Call it after reading to the
     /// end. A deleted file is still followed, because the child keeps writing to it.
-    pub(super) fn follow_replaced(&mut self) -> io::Result<bool> {
-        let Ok(found) = std::fs::metadata(&self.path) else {
+    pub(super) fn reopen_if_replaced(&mut self) -> io::Result<bool> {
+        let Ok(metadata) = std::fs::metadata(&self.path) else {
             return Ok(false);
         };
-        let held = self.file.metadata()?;
-        let same = (found.dev(), found.ino()) == (held.dev(), held.ino());
-        if !same {
-            self.file = open_or_make(&self.path)?;
+        let open_metadata = self.file.metadata()?;
+        let is_same_file = (metadata.dev(), metadata.ino()) == (open_metadata.dev(), open_metadata.ino());
+        if !is_same_file {
+            self.file = open_or_create(&self.path)?;
             self.offset = 0;
         }
-        Ok(!same)
+        Ok(!is_same_file)
     }
 
     /// Copies the last `max` bytes to `<path>.0`, plus up to 25 % more that arrives during the copy. Returns the offset
     /// at which the copy ends.
-    pub(super) fn copy(&mut self, max: u64) -> io::Result<u64> {
+    pub(super) fn copy_for_rotation(&mut self, max: u64) -> io::Result<u64> {
         // Allow for output that arrives during the copy, but finish however fast the child writes.
-        let room = max + max / 4;
+        let max_bytes = max + max / 4;
         let len = self.len()?;
-        let from = if len <= room { 0 } else { len - max };
+        let from = if len <= max_bytes { 0 } else { len - max };
         self.file.seek(SeekFrom::Start(from))?;
-        let copy = self.old(0);
-        let copied = with_dir(&copy, OpenOptions::new().write(true).create(true).truncate(true).mode(0o600))
-            .and_then(|mut copy| io::copy(&mut (&self.file).take(room), &mut copy));
+        let copy = self.rotated_path(0);
+        let copied = open_creating_dir(&copy, OpenOptions::new().write(true).create(true).truncate(true).mode(0o600))
+            .and_then(|mut copy| io::copy(&mut (&self.file).take(max_bytes), &mut copy));
         if copied.is_err() {
             let _ = std::fs::remove_file(copy);
         }
@@ -131,9 +131,9 @@ impl LogFile {
     }
 
     /// Renames the copy to `<path>.1` and renumbers the older files, keeping `files` files in total.
-    pub(super) fn shift(&mut self, files: u32) -> io::Result<()> {
+    pub(super) fn shift_rotated_files(&mut self, files: u32) -> io::Result<()> {
         for n in (1..files).rev() {
-            match std::fs::rename(self.old(n - 1), self.old(n)) {
+            match std::fs::rename(self.rotated_path(n - 1), self.rotated_path(n)) {
                 Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
                 _ => {}
             }
@@ -141,11 +141,11 @@ impl LogFile {
         Ok(())
     }
 
-    fn old(&self, n: u32) -> PathBuf {
+    fn rotated_path(&self, n: u32) -> PathBuf {
         self.path.with_extension(format!("log.{n}"))
     }
 
-    pub(super) fn cut(&mut self) -> io::Result<()> {
+    pub(super) fn truncate(&mut self) -> io::Result<()> {
         self.file.set_len(0)?;
         self.offset = 0;
         Ok(())
@@ -153,22 +153,22 @@ impl LogFile {
 }
 
 /// Opens the log at `path` for reading and appending. Creates the file and its directory if necessary.
-pub(in crate::child) fn open_or_make(path: &Path) -> io::Result<File> {
-    with_dir(path, OpenOptions::new().read(true).append(true).create(true).mode(0o600))
+pub(in crate::child) fn open_or_create(path: &Path) -> io::Result<File> {
+    open_creating_dir(path, OpenOptions::new().read(true).append(true).create(true).mode(0o600))
 }
 
 /// Opens `path`, and recreates its directory if that was deleted.
-fn with_dir(path: &Path, options: &OpenOptions) -> io::Result<File> {
+fn open_creating_dir(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.open(path) {
         Err(err) if err.kind() == io::ErrorKind::NotFound => {
-            make_dir_of(path).map_err(io::Error::other)?;
+            create_parent_dir(path).map_err(io::Error::other)?;
             options.open(path)
         }
-        opened => opened,
+        result => result,
     }
 }
 
 /// Creates the parent directory for its owner only, because a child's output may contain secrets.
-fn make_dir_of(path: &Path) -> Result<(), FileError> {
-    path.parent().map_or(Ok(()), files::private_dir)
+fn create_parent_dir(path: &Path) -> Result<(), FileError> {
+    path.parent().map_or(Ok(()), files::create_private_dir)
 }

@@ -3,84 +3,84 @@
 /// Assembles lines from arbitrarily split chunks. Memory use is bounded, because the part of a line beyond the limit is
 /// dropped as it arrives.
 #[derive(Debug)]
-pub(super) struct Splitter {
-    max: usize,
+pub(super) struct LineSplitter {
+    max_line_bytes: usize,
     line: Vec<u8>,
     /// Length of the unterminated line, including dropped bytes.
-    pending: u64,
+    pending_bytes: u64,
     /// Whether the start of the unterminated line was skipped. Such a line is discarded.
-    headless: bool,
+    start_skipped: bool,
 }
 
-impl Splitter {
+impl LineSplitter {
     /// Creates a splitter that truncates lines to the given number of bytes.
-    pub(super) fn new(max: usize) -> Self {
-        Self { max, line: Vec::new(), pending: 0, headless: false }
+    pub(super) fn new(max_line_bytes: usize) -> Self {
+        Self { max_line_bytes, line: Vec::new(), pending_bytes: 0, start_skipped: false }
     }
 
     /// Consumes `bytes` and calls `on_line` with every completed line, without its line feed.
-    pub(super) fn feed(&mut self, bytes: &[u8], mut each: impl FnMut(&[u8])) {
+    pub(super) fn feed(&mut self, bytes: &[u8], mut on_line: impl FnMut(&[u8])) {
         for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let (text, ends) = match piece.strip_suffix(b"\n") {
+            let (text, is_complete) = match piece.strip_suffix(b"\n") {
                 Some(text) => (text, true),
                 None => (piece, false),
             };
-            let room = self.max - self.line.len();
-            self.line.extend_from_slice(&text[..text.len().min(room)]);
-            self.pending += piece.len() as u64;
-            if ends {
-                self.finish(&mut each);
+            let remaining = self.max_line_bytes - self.line.len();
+            self.line.extend_from_slice(&text[..text.len().min(remaining)]);
+            self.pending_bytes += piece.len() as u64;
+            if is_complete {
+                self.finish(&mut on_line);
             }
         }
     }
 
     /// Emits the unterminated line, if any, as a complete line.
-    pub(super) fn finish(&mut self, mut each: impl FnMut(&[u8])) {
-        if self.pending > 0 && !self.headless {
-            each(&self.line);
+    pub(super) fn finish(&mut self, mut on_line: impl FnMut(&[u8])) {
+        if self.pending_bytes > 0 && !self.start_skipped {
+            on_line(&self.line);
         }
         self.line.clear();
-        self.pending = 0;
-        self.headless = false;
+        self.pending_bytes = 0;
+        self.start_skipped = false;
     }
 
     /// Discards the unterminated line and all input up to the next line feed. Call it after skipping bytes.
     pub(super) fn skip(&mut self) {
         self.finish(|_| ());
-        self.headless = true;
+        self.start_skipped = true;
     }
 
     /// Returns the number of bytes consumed for the unterminated line.
-    pub(super) fn pending(&self) -> u64 {
-        self.pending
+    pub(super) fn pending_bytes(&self) -> u64 {
+        self.pending_bytes
     }
 }
 
 /// Converts `line` to a single line of text. Replaces invalid UTF-8 and escapes control characters, so that a child
 /// cannot control a terminal or forge a log line. Masks passwords in URLs, because nats-server logs route URLs with
 /// their credentials.
-pub(super) fn printable(line: &[u8]) -> String {
+pub(super) fn sanitize_line(line: &[u8]) -> String {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
-    let text = masked(&String::from_utf8_lossy(line));
-    let mut shown = String::with_capacity(text.len());
+    let text = mask_url_passwords(&String::from_utf8_lossy(line));
+    let mut output = String::with_capacity(text.len());
     for char in text.chars() {
         if char.is_control() && char != '\t' {
-            shown.extend(char.escape_default());
+            output.extend(char.escape_default());
         } else {
-            shown.push(char);
+            output.push(char);
         }
     }
-    shown
+    output
 }
 
 /// Replaces the password in every `scheme://user:password@host` with `***`.
-fn masked(text: &str) -> String {
+fn mask_url_passwords(text: &str) -> String {
     const SCHEME_END: &str = "://";
-    let mut shown = String::with_capacity(text.len());
+    let mut output = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(at) = rest.find(SCHEME_END) {
         let (before, url) = rest.split_at(at + SCHEME_END.len());
-        shown.push_str(before);
+        output.push_str(before);
         let authority = url.find(|char: char| char.is_whitespace() || "/\"'<>,".contains(char));
         let authority = &url[..authority.unwrap_or(url.len())];
         let (login, has_password) = match authority.rfind('@') {
@@ -90,15 +90,15 @@ fn masked(text: &str) -> String {
         };
         match login.split_once(':') {
             Some((user, rest)) if has_password && (login != authority || !is_port(rest)) => {
-                shown.push_str(user);
-                shown.push_str(":***");
+                output.push_str(user);
+                output.push_str(":***");
             }
-            _ => shown.push_str(login),
+            _ => output.push_str(login),
         }
         rest = &url[login.len()..];
     }
-    shown.push_str(rest);
-    shown
+    output.push_str(rest);
+    output
 }
 
 /// Returns whether the text after a colon could be a port, or the rest of an IPv6 address with its port.
@@ -112,8 +112,8 @@ mod tests {
 
     use super::*;
 
-    fn lines(chunks: &[&[u8]], max: usize) -> Vec<Vec<u8>> {
-        let mut splitter = Splitter::new(max);
+    fn split_chunks(chunks: &[&[u8]], max: usize) -> Vec<Vec<u8>> {
+        let mut splitter = LineSplitter::new(max);
         let mut lines = Vec::new();
         for chunk in chunks {
             splitter.feed(chunk, |line| lines.push(line.to_vec()));
@@ -124,33 +124,33 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lines_do_not_depend_on_chunk_boundaries(text in "[ab\n]{0,60}", cut in 0usize..60) {
-            let cut = cut.min(text.len());
+        fn lines_do_not_depend_on_chunk_boundaries(text in "[ab\n]{0,60}", split_index in 0usize..60) {
+            let split_index = split_index.min(text.len());
             let expected: Vec<Vec<u8>> = text.lines().map(|line| line[..line.len().min(5)].into()).collect();
-            let (head, tail) = text.as_bytes().split_at(cut);
-            prop_assert_eq!(lines(&[head, tail], 5), expected);
+            let (head, tail) = text.as_bytes().split_at(split_index);
+            prop_assert_eq!(split_chunks(&[head, tail], 5), expected);
         }
 
         #[test]
         fn printable_text_has_no_control_characters_except_tab(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
-            prop_assert!(printable(&bytes).chars().all(|char| char == '\t' || !char.is_control()));
+            prop_assert!(sanitize_line(&bytes).chars().all(|char| char == '\t' || !char.is_control()));
         }
     }
 
     #[test]
     fn line_with_a_skipped_start_is_discarded() {
-        let mut splitter = Splitter::new(9);
+        let mut splitter = LineSplitter::new(9);
         let mut lines = Vec::new();
         splitter.feed(b"lost", |line| lines.push(line.to_vec()));
         splitter.skip();
         splitter.feed(b"rest\nwhole\npart", |line| lines.push(line.to_vec()));
         assert_eq!(lines, [b"whole"]);
-        assert_eq!(splitter.pending(), 4);
+        assert_eq!(splitter.pending_bytes(), 4);
     }
 
     #[test]
     fn only_passwords_in_urls_are_masked() {
-        for (line, shown) in [
+        for (line, output) in [
             (
                 "Removed route nats://forest:s3cret@[fd00::1]:6222",
                 "Removed route nats://forest:***@[fd00::1]:6222",
@@ -161,12 +161,12 @@ mod tests {
             ("cut off: nats://forest:s3cr", "cut off: nats://forest:***"),
             ("12:30 :// a:b@c", "12:30 :// a:b@c"),
         ] {
-            assert_eq!(printable(line.as_bytes()), shown);
+            assert_eq!(sanitize_line(line.as_bytes()), output);
         }
     }
 
     #[test]
     fn control_characters_are_escaped_and_invalid_utf8_is_replaced() {
-        assert_eq!(printable(b"\x1b[31mred\xff\r"), "\\u{1b}[31mred\u{fffd}");
+        assert_eq!(sanitize_line(b"\x1b[31mred\xff\r"), "\\u{1b}[31mred\u{fffd}");
     }
 }

@@ -2,85 +2,85 @@
 
 use std::time::{Duration, Instant};
 
-const WINDOW: Duration = Duration::from_secs(1);
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Rate limiter that passes a fixed number of lines per second and counts the rest.
 #[derive(Debug)]
-pub(super) struct Gate {
-    per_window: u32,
-    since: Instant,
-    passed: u32,
-    hidden: Hidden,
+pub(super) struct LineRateLimiter {
+    lines_per_window: u32,
+    window_start: Instant,
+    lines_passed: u32,
+    suppressed: SuppressedOutput,
 }
 
 /// Amount of output that was suppressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) struct Hidden {
+pub(super) struct SuppressedOutput {
     pub(super) lines: u64,
     /// Bytes that were skipped without being split into lines.
     pub(super) bytes: u64,
 }
 
-impl Gate {
+impl LineRateLimiter {
     /// Creates a limiter that passes the given number of lines per second.
-    pub(super) fn new(per_window: u32, now: Instant) -> Self {
-        Self { per_window, since: now, passed: 0, hidden: Hidden::default() }
+    pub(super) fn new(lines_per_window: u32, now: Instant) -> Self {
+        Self { lines_per_window, window_start: now, lines_passed: 0, suppressed: SuppressedOutput::default() }
     }
 
-    pub(super) fn pass(&mut self) -> bool {
-        let open = self.passed < self.per_window;
-        if open {
-            self.passed += 1;
+    pub(super) fn try_pass(&mut self) -> bool {
+        let is_allowed = self.lines_passed < self.lines_per_window;
+        if is_allowed {
+            self.lines_passed += 1;
         } else {
-            self.hidden.lines += 1;
+            self.suppressed.lines += 1;
         }
-        open
+        is_allowed
     }
 
     /// Counts bytes that were skipped without being read.
-    pub(super) fn skipped(&mut self, bytes: u64) {
-        self.hidden.bytes += bytes;
+    pub(super) fn record_skipped(&mut self, bytes: u64) {
+        self.suppressed.bytes += bytes;
     }
 
     /// Starts the next window if the current one has elapsed, and returns what was suppressed in it, if anything.
-    pub(super) fn turn(&mut self, now: Instant) -> Option<Hidden> {
-        if now.duration_since(self.since) < WINDOW {
+    pub(super) fn advance_window(&mut self, now: Instant) -> Option<SuppressedOutput> {
+        if now.duration_since(self.window_start) < RATE_WINDOW {
             return None;
         }
-        self.since = now;
-        self.passed = 0;
-        Some(std::mem::take(&mut self.hidden)).filter(|hidden| *hidden != Hidden::default())
+        self.window_start = now;
+        self.lines_passed = 0;
+        Some(std::mem::take(&mut self.suppressed)).filter(|suppressed| *suppressed != SuppressedOutput::default())
     }
 }
 
 /// Detects a log flood: output at a rate too high to be useful.
 #[derive(Debug)]
-pub(super) struct FloodMeter {
-    limit: u64,
-    hold: Duration,
-    since: Instant,
+pub(super) struct FloodDetector {
+    bytes_per_window: u64,
+    hold_time: Duration,
+    window_start: Instant,
     bytes: u64,
-    until: Option<Instant>,
+    flooding_until: Option<Instant>,
 }
 
-impl FloodMeter {
+impl FloodDetector {
     /// Creates a meter that reports a flood when more than the given number of bytes arrive within a second, and
     /// for the hold time afterwards.
-    pub(super) fn new(limit: u64, hold: Duration, now: Instant) -> Self {
-        Self { limit, hold, since: now, bytes: 0, until: None }
+    pub(super) fn new(bytes_per_window: u64, hold_time: Duration, now: Instant) -> Self {
+        Self { bytes_per_window, hold_time, window_start: now, bytes: 0, flooding_until: None }
     }
 
     /// Records that `bytes` have arrived, and returns whether the log is flooding.
-    pub(super) fn note(&mut self, bytes: u64, now: Instant) -> bool {
-        if now.duration_since(self.since) >= WINDOW {
-            self.since = now;
+    pub(super) fn record(&mut self, bytes: u64, now: Instant) -> bool {
+        if now.duration_since(self.window_start) >= RATE_WINDOW {
+            self.window_start = now;
             self.bytes = 0;
         }
         self.bytes += bytes;
-        if self.bytes > self.limit {
-            self.until = Some(now + self.hold);
+        if self.bytes > self.bytes_per_window {
+            self.flooding_until = Some(now + self.hold_time);
         }
-        self.until.is_some_and(|until| now < until)
+        self.flooding_until.is_some_and(|until| now < until)
     }
 }
 
@@ -91,24 +91,24 @@ mod tests {
     #[test]
     fn lines_over_the_rate_limit_are_counted_and_reported_once() {
         let start = Instant::now();
-        let mut gate = Gate::new(2, start);
-        assert_eq!([(); 5].map(|()| gate.pass()), [true, true, false, false, false]);
-        assert_eq!(gate.turn(start), None);
-        let hidden = Hidden { lines: 3, bytes: 0 };
-        assert_eq!(gate.turn(start + WINDOW), Some(hidden));
-        assert!(gate.pass());
-        assert_eq!(gate.turn(start + 2 * WINDOW), None);
+        let mut limiter = LineRateLimiter::new(2, start);
+        assert_eq!([(); 5].map(|()| limiter.try_pass()), [true, true, false, false, false]);
+        assert_eq!(limiter.advance_window(start), None);
+        let suppressed = SuppressedOutput { lines: 3, bytes: 0 };
+        assert_eq!(limiter.advance_window(start + RATE_WINDOW), Some(suppressed));
+        assert!(limiter.try_pass());
+        assert_eq!(limiter.advance_window(start + 2 * RATE_WINDOW), None);
     }
 
     #[test]
     fn flood_stays_reported_for_the_hold_time() {
         let start = Instant::now();
         let hold = Duration::from_secs(10);
-        let mut meter = FloodMeter::new(100, hold, start);
-        assert!(!meter.note(100, start));
-        assert!(!meter.note(100, start + WINDOW));
-        assert!(meter.note(1, start + WINDOW));
-        assert!(meter.note(0, start + 5 * WINDOW));
-        assert!(!meter.note(0, start + WINDOW + hold));
+        let mut detector = FloodDetector::new(100, hold, start);
+        assert!(!detector.record(100, start));
+        assert!(!detector.record(100, start + RATE_WINDOW));
+        assert!(detector.record(1, start + RATE_WINDOW));
+        assert!(detector.record(0, start + 5 * RATE_WINDOW));
+        assert!(!detector.record(0, start + RATE_WINDOW + hold));
     }
 }

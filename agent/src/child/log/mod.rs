@@ -19,28 +19,28 @@ use std::sync::mpsc;
 
 use tokio::sync::{oneshot, watch};
 
-pub use self::ears::{Ears, Heard};
-pub(super) use self::file::open_or_make;
-pub(super) use self::reader::Reader;
-pub use forest_core::masks::Masks;
+pub use self::ears::{LogFilter, LogLineClass};
+pub(super) use self::file::open_or_create;
+pub(super) use self::reader::LogThread;
+pub use forest_core::masks::Redactor;
 
-use self::reader::{Question, Task};
+use self::reader::{LogRequest, LogCommand};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LogState {
     /// The last lines, oldest first.
     pub(super) tail: Vec<String>,
     /// Significant lines of the current or most recent run, beginning with its start line.
-    pub(super) telling: Vec<String>,
+    pub(super) significant_lines: Vec<String>,
     /// Whether the child's output exceeds the flood threshold.
-    pub(super) flood: bool,
+    pub(super) is_flooding: bool,
 }
 
 /// Callback that receives each forwarded line.
-pub(super) type Sink = Box<dyn FnMut(&str) + Send>;
+pub(super) type LineSink = Box<dyn FnMut(&str) + Send>;
 
 /// Returns a sink that writes lines to the agent's log.
-pub(super) fn to_tracing(child: &str) -> Sink {
+pub(super) fn tracing_sink(child: &str) -> LineSink {
     let child = child.to_owned();
     Box::new(move |line| tracing::info!(target: "engine", child, "{line}"))
 }
@@ -50,7 +50,7 @@ pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
 }
 
 /// Creates the log directory for its owner only, because a child's output may contain secrets.
-pub(super) fn make_dir(state_dir: &Path) -> io::Result<()> {
+pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
 
     let mut builder = std::fs::DirBuilder::new();
@@ -58,51 +58,51 @@ pub(super) fn make_dir(state_dir: &Path) -> io::Result<()> {
 }
 
 /// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.
-pub(super) struct Log {
+pub(super) struct LogHandle {
     id: u64,
     state: watch::Receiver<LogState>,
-    tasks: mpsc::Sender<Task>,
+    commands: mpsc::Sender<LogCommand>,
 }
 
-impl Log {
+impl LogHandle {
     /// Returns a receiver for the log's state, which changes as the child writes.
     pub(super) fn state(&self) -> watch::Receiver<LogState> {
         self.state.clone()
     }
 
     /// Waits until the file is being tailed or has failed to open. No output of a child started afterwards is missed.
-    pub(super) async fn followed(&self) {
-        self.ask(Question::Followed).await;
+    pub(super) async fn sync(&self) {
+        self.request(LogRequest::Sync).await;
     }
 
     /// Restores the normal poll interval, because a child is about to write.
-    pub(super) fn heed(&self) {
+    pub(super) fn expect_output(&self) {
         // The response is not needed.
-        let _ = self.tasks.send(Task::Ask(self.id, Question::Followed, oneshot::channel().0));
+        let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Sync, oneshot::channel().0));
     }
 
     /// Waits until all output of a child that has exited is in the state, including an unterminated last line.
-    pub(super) async fn child_ended(&self) {
-        self.ask(Question::ChildEnded).await;
+    pub(super) async fn drain_after_exit(&self) {
+        self.request(LogRequest::ChildExited).await;
     }
 
     /// Stops tailing and waits until the position is saved.
     pub(super) async fn close(self) {
-        self.ask(Question::Close).await;
+        self.request(LogRequest::Close).await;
     }
 
-    async fn ask(&self, question: Question) {
-        let (done, wait) = oneshot::channel();
-        if self.tasks.send(Task::Ask(self.id, question, done)).is_ok() {
+    async fn request(&self, request: LogRequest) {
+        let (done_tx, done_rx) = oneshot::channel();
+        if self.commands.send(LogCommand::Request(self.id, request, done_tx)).is_ok() {
             // There is no response if the log cannot be opened. That error has already been logged.
-            let _ = wait.await;
+            let _ = done_rx.await;
         }
     }
 }
 
-impl Drop for Log {
+impl Drop for LogHandle {
     fn drop(&mut self) {
         // This does nothing if the log is already closed.
-        let _ = self.tasks.send(Task::Ask(self.id, Question::Close, oneshot::channel().0));
+        let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Close, oneshot::channel().0));
     }
 }

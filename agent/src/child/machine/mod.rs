@@ -28,11 +28,11 @@ mod tests;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use super::limits::Limits;
+use super::limits::SupervisorLimits;
 
 /// Desired state of the child.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Goal {
+pub(super) enum DesiredChildState {
     Run,
     /// The child should not run, for this human-readable reason.
     Stop(String),
@@ -40,7 +40,7 @@ pub(super) enum Goal {
 
 /// Lifecycle phase of the child. Times are measured from the start of the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Phase {
+pub(super) enum SupervisorPhase {
     /// No desired state has been set, and no running child was found.
     Idle,
     Starting,
@@ -62,10 +62,10 @@ pub(super) enum Phase {
 
 /// Complete state of the state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct State {
+pub(super) struct SupervisorState {
     /// Desired state. It is `None` until one is set, and an adopted child is left alone until then.
-    pub(super) goal: Option<Goal>,
-    pub(super) phase: Phase,
+    pub(super) desired: Option<DesiredChildState>,
+    pub(super) phase: SupervisorPhase,
     /// Number of restarts.
     pub(super) restarts: u64,
     /// Number of consecutive failures, counting exits and failed spawns.
@@ -73,30 +73,30 @@ pub(super) struct State {
     /// Set by too many exits within the crash window. Cleared by a long healthy run.
     pub(super) crash_loop: bool,
     /// Set when the child does not exit in time on SIGTERM. Cleared at the next start.
-    pub(super) ignores_term: bool,
+    pub(super) ignores_sigterm: bool,
     /// Whether the process was stopped in order to be replaced. The normal backoff applies to its replacement.
     replaced: bool,
     /// Whether the coming exit is planned, even if another process causes it. The replacement starts immediately.
-    pub(super) excused: bool,
+    pub(super) exit_expected: bool,
     /// Whether the next start follows a planned change of command, and so does not count as a restart.
-    no_restart: bool,
+    is_command_change: bool,
     exits: VecDeque<Duration>,
     healthy_since: Option<Duration>,
     has_started: bool,
 }
 
-impl Default for State {
+impl Default for SupervisorState {
     fn default() -> Self {
         Self {
-            goal: None,
-            phase: Phase::Idle,
+            desired: None,
+            phase: SupervisorPhase::Idle,
             restarts: 0,
             attempt: 0,
             crash_loop: false,
-            ignores_term: false,
+            ignores_sigterm: false,
             replaced: false,
-            excused: false,
-            no_restart: false,
+            exit_expected: false,
+            is_command_change: false,
             exits: VecDeque::new(),
             healthy_since: None,
             has_started: false,
@@ -105,8 +105,8 @@ impl Default for State {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Event {
-    Want(Goal),
+pub(super) enum SupervisorEvent {
+    SetDesired(DesiredChildState),
     /// A running child of a previous agent was found. This can only be the first event.
     Adopted,
     Spawned,
@@ -115,9 +115,9 @@ pub(super) enum Event {
     Exited,
     /// The process has exited and a different command runs next. There is no backoff, because that command has not
     /// failed.
-    MadeWay {
+    ExitedForNewCommand {
         /// Whether the process was stopped for that command. If so, the start does not count as a restart.
-        on_purpose: bool,
+        planned: bool,
     },
     Healthy,
     Unhealthy,
@@ -126,13 +126,13 @@ pub(super) enum Event {
     /// The running process must be stopped and replaced.
     Replace,
     /// The running process is about to be stopped externally for a planned restart, which is not a failure.
-    Excused,
+    ExpectExit,
     Tick,
 }
 
 /// The time and randomness that accompany an event.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Now {
+pub(super) struct EventTime {
     /// Monotonic time since the start of the supervisor.
     pub(super) at: Duration,
     /// A random number from 0 to 1.
@@ -141,102 +141,102 @@ pub(super) struct Now {
 
 /// An action for the supervisor task to apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Action {
+pub(super) enum SupervisorAction {
     /// Start a process. The result is [`Event::Spawned`] or [`Event::SpawnFailed`].
     Spawn,
-    Term,
+    Terminate,
     /// Kill the process and its process group.
     Kill,
 }
 
 /// Applies `event` at `now`, and returns the new state and the actions to take. An event that does not apply to the
 /// current phase is ignored.
-pub(super) fn step(mut state: State, event: Event, now: Now, limits: &Limits) -> (State, Vec<Action>) {
-    state.forgive(now.at, limits);
+pub(super) fn step(mut state: SupervisorState, event: SupervisorEvent, now: EventTime, limits: &SupervisorLimits) -> (SupervisorState, Vec<SupervisorAction>) {
+    state.reset_failures_if_stable(now.at, limits);
     let mut actions = Vec::new();
     actions.extend(state.apply(event, now, limits));
-    actions.extend(state.due(now.at, limits));
+    actions.extend(state.handle_timers(now.at, limits));
     (state, actions)
 }
 
-impl State {
+impl SupervisorState {
     /// Returns the time of the next [`Event::Tick`], or `None` if no timer is pending.
-    pub(super) fn deadline(&self, limits: &Limits) -> Option<Duration> {
+    pub(super) fn deadline(&self, limits: &SupervisorLimits) -> Option<Duration> {
         match self.phase {
-            Phase::Backoff { until } => Some(until),
-            Phase::Stopping { killed: true, .. } => None,
-            Phase::Stopping { since, .. } if self.ignores_term => Some(since + limits.grace),
-            Phase::Stopping { since, .. } => Some(since + limits.grace.min(limits.term_patience)),
-            Phase::Running { .. } if self.attempt > 0 => {
-                self.healthy_since.map(|since| since + limits.healthy_reset)
+            SupervisorPhase::Backoff { until } => Some(until),
+            SupervisorPhase::Stopping { killed: true, .. } => None,
+            SupervisorPhase::Stopping { since, .. } if self.ignores_sigterm => Some(since + limits.stop_grace_period),
+            SupervisorPhase::Stopping { since, .. } => Some(since + limits.stop_grace_period.min(limits.sigterm_warn_after)),
+            SupervisorPhase::Running { .. } if self.attempt > 0 => {
+                self.healthy_since.map(|since| since + limits.stable_after)
             }
             _ => None,
         }
     }
 
-    fn apply(&mut self, event: Event, now: Now, limits: &Limits) -> Option<Action> {
+    fn apply(&mut self, event: SupervisorEvent, now: EventTime, limits: &SupervisorLimits) -> Option<SupervisorAction> {
         match (event, self.phase) {
-            (Event::Want(goal), _) => {
-                self.goal = Some(goal);
-                self.pursue(now.at)
+            (SupervisorEvent::SetDesired(desired), _) => {
+                self.desired = Some(desired);
+                self.move_towards_desired(now.at)
             }
-            (Event::Adopted, Phase::Idle) | (Event::Spawned, Phase::Starting) => {
-                self.started(now.at);
-                self.pursue(now.at)
+            (SupervisorEvent::Adopted, SupervisorPhase::Idle) | (SupervisorEvent::Spawned, SupervisorPhase::Starting) => {
+                self.mark_started(now.at);
+                self.move_towards_desired(now.at)
             }
-            (Event::SpawnFailed, Phase::Starting) => {
+            (SupervisorEvent::SpawnFailed, SupervisorPhase::Starting) => {
                 self.back_off(now, limits);
-                self.pursue(now.at)
+                self.move_towards_desired(now.at)
             }
-            (Event::Excused, Phase::Running { .. }) => {
-                self.excused = true;
+            (SupervisorEvent::ExpectExit, SupervisorPhase::Running { .. }) => {
+                self.exit_expected = true;
                 None
             }
-            (Event::Exited, Phase::Running { .. } | Phase::Stopping { .. })
-                if self.excused && self.goal == Some(Goal::Run) =>
+            (SupervisorEvent::Exited, SupervisorPhase::Running { .. } | SupervisorPhase::Stopping { .. })
+                if self.exit_expected && self.desired == Some(DesiredChildState::Run) =>
             {
                 self.healthy_since = None;
-                self.phase = Phase::Stopped;
-                self.pursue(now.at)
+                self.phase = SupervisorPhase::Stopped;
+                self.move_towards_desired(now.at)
             }
-            (Event::Exited, Phase::Running { .. }) => {
-                self.died(now, limits);
-                self.pursue(now.at)
+            (SupervisorEvent::Exited, SupervisorPhase::Running { .. }) => {
+                self.handle_unexpected_exit(now, limits);
+                self.move_towards_desired(now.at)
             }
-            (Event::MadeWay { .. }, Phase::Running { .. }) => {
-                self.note_exit(now.at, limits);
-                self.phase = Phase::Stopped;
-                self.pursue(now.at)
+            (SupervisorEvent::ExitedForNewCommand { .. }, SupervisorPhase::Running { .. }) => {
+                self.record_exit(now.at, limits);
+                self.phase = SupervisorPhase::Stopped;
+                self.move_towards_desired(now.at)
             }
-            (Event::MadeWay { on_purpose }, Phase::Stopping { .. }) => {
-                (self.no_restart, self.healthy_since) = (on_purpose, None);
-                self.phase = Phase::Stopped;
-                self.pursue(now.at)
+            (SupervisorEvent::ExitedForNewCommand { planned }, SupervisorPhase::Stopping { .. }) => {
+                (self.is_command_change, self.healthy_since) = (planned, None);
+                self.phase = SupervisorPhase::Stopped;
+                self.move_towards_desired(now.at)
             }
-            (Event::Replace, Phase::Running { .. }) => {
+            (SupervisorEvent::Replace, SupervisorPhase::Running { .. }) => {
                 self.replaced = true;
-                self.phase = Phase::Stopping { since: now.at, killed: false };
-                Some(Action::Term)
+                self.phase = SupervisorPhase::Stopping { since: now.at, killed: false };
+                Some(SupervisorAction::Terminate)
             }
-            (Event::Exited, Phase::Stopping { .. }) if self.replaced && self.goal == Some(Goal::Run) => {
-                self.note_exit(now.at, limits);
+            (SupervisorEvent::Exited, SupervisorPhase::Stopping { .. }) if self.replaced && self.desired == Some(DesiredChildState::Run) => {
+                self.record_exit(now.at, limits);
                 self.back_off(now, limits);
                 None
             }
-            (Event::Exited, Phase::Stopping { .. }) => {
+            (SupervisorEvent::Exited, SupervisorPhase::Stopping { .. }) => {
                 self.healthy_since = None;
-                self.phase = Phase::Stopped;
-                self.pursue(now.at)
+                self.phase = SupervisorPhase::Stopped;
+                self.move_towards_desired(now.at)
             }
-            (Event::Healthy, Phase::Running { .. }) => {
+            (SupervisorEvent::Healthy, SupervisorPhase::Running { .. }) => {
                 self.healthy_since.get_or_insert(now.at);
                 None
             }
-            (Event::Retry, Phase::Backoff { .. }) => {
-                self.phase = Phase::Starting;
-                Some(Action::Spawn)
+            (SupervisorEvent::Retry, SupervisorPhase::Backoff { .. }) => {
+                self.phase = SupervisorPhase::Starting;
+                Some(SupervisorAction::Spawn)
             }
-            (Event::Unhealthy, _) => {
+            (SupervisorEvent::Unhealthy, _) => {
                 self.healthy_since = None;
                 None
             }
@@ -245,18 +245,18 @@ impl State {
     }
 
     /// Moves the phase towards the desired state.
-    fn pursue(&mut self, at: Duration) -> Option<Action> {
-        match (&self.goal, self.phase) {
-            (Some(Goal::Run), Phase::Idle | Phase::Stopped) => {
-                self.phase = Phase::Starting;
-                Some(Action::Spawn)
+    fn move_towards_desired(&mut self, at: Duration) -> Option<SupervisorAction> {
+        match (&self.desired, self.phase) {
+            (Some(DesiredChildState::Run), SupervisorPhase::Idle | SupervisorPhase::Stopped) => {
+                self.phase = SupervisorPhase::Starting;
+                Some(SupervisorAction::Spawn)
             }
-            (Some(Goal::Stop(_)), Phase::Running { .. }) => {
-                self.phase = Phase::Stopping { since: at, killed: false };
-                Some(Action::Term)
+            (Some(DesiredChildState::Stop(_)), SupervisorPhase::Running { .. }) => {
+                self.phase = SupervisorPhase::Stopping { since: at, killed: false };
+                Some(SupervisorAction::Terminate)
             }
-            (Some(Goal::Stop(_)), Phase::Idle | Phase::Backoff { .. }) => {
-                self.phase = Phase::Stopped;
+            (Some(DesiredChildState::Stop(_)), SupervisorPhase::Idle | SupervisorPhase::Backoff { .. }) => {
+                self.phase = SupervisorPhase::Stopped;
                 None
             }
             _ => None,
@@ -264,64 +264,64 @@ impl State {
     }
 
     /// Handles expired timers.
-    fn due(&mut self, at: Duration, limits: &Limits) -> Option<Action> {
+    fn handle_timers(&mut self, at: Duration, limits: &SupervisorLimits) -> Option<SupervisorAction> {
         match self.phase {
-            Phase::Backoff { until } if at >= until => {
-                self.phase = Phase::Starting;
-                Some(Action::Spawn)
+            SupervisorPhase::Backoff { until } if at >= until => {
+                self.phase = SupervisorPhase::Starting;
+                Some(SupervisorAction::Spawn)
             }
-            Phase::Stopping { since, killed: false } => {
-                self.ignores_term |= at >= since + limits.term_patience.min(limits.grace);
-                if at < since + limits.grace {
+            SupervisorPhase::Stopping { since, killed: false } => {
+                self.ignores_sigterm |= at >= since + limits.sigterm_warn_after.min(limits.stop_grace_period);
+                if at < since + limits.stop_grace_period {
                     return None;
                 }
-                self.phase = Phase::Stopping { since, killed: true };
-                Some(Action::Kill)
+                self.phase = SupervisorPhase::Stopping { since, killed: true };
+                Some(SupervisorAction::Kill)
             }
             _ => None,
         }
     }
 
-    fn started(&mut self, at: Duration) {
-        self.restarts += u64::from(self.has_started && !self.no_restart);
+    fn mark_started(&mut self, at: Duration) {
+        self.restarts += u64::from(self.has_started && !self.is_command_change);
         self.has_started = true;
-        self.ignores_term = false;
-        (self.replaced, self.excused, self.no_restart) = (false, false, false);
+        self.ignores_sigterm = false;
+        (self.replaced, self.exit_expected, self.is_command_change) = (false, false, false);
         self.healthy_since = None;
-        self.phase = Phase::Running { since: at };
+        self.phase = SupervisorPhase::Running { since: at };
     }
 
     /// Handles an unexpected exit. A child that was healthy for a long time gets a minimal backoff, because the exit
     /// was probably a one-off and its streams are unavailable until it is back.
-    fn died(&mut self, now: Now, limits: &Limits) {
-        let was_proven = self.is_proven(now.at, limits);
-        self.note_exit(now.at, limits);
+    fn handle_unexpected_exit(&mut self, now: EventTime, limits: &SupervisorLimits) {
+        let was_stable = self.is_stable(now.at, limits);
+        self.record_exit(now.at, limits);
         self.back_off(now, limits);
-        if was_proven {
-            self.phase = Phase::Backoff { until: now.at + limits.backoff_proven() };
+        if was_stable {
+            self.phase = SupervisorPhase::Backoff { until: now.at + limits.backoff_after_stable_run() };
         }
     }
 
-    fn is_proven(&self, at: Duration, limits: &Limits) -> bool {
-        self.healthy_since.is_some_and(|since| at >= since + limits.healthy_reset)
+    fn is_stable(&self, at: Duration, limits: &SupervisorLimits) -> bool {
+        self.healthy_since.is_some_and(|since| at >= since + limits.stable_after)
     }
 
-    fn note_exit(&mut self, at: Duration, limits: &Limits) {
+    fn record_exit(&mut self, at: Duration, limits: &SupervisorLimits) {
         self.healthy_since = None;
         self.exits.push_back(at);
-        self.exits.retain(|exit| at - *exit <= limits.crash_window);
-        self.crash_loop |= self.exits.len() >= limits.crash_exits;
+        self.exits.retain(|exit| at - *exit <= limits.crash_loop_window);
+        self.crash_loop |= self.exits.len() >= limits.crash_loop_threshold;
     }
 
-    fn back_off(&mut self, now: Now, limits: &Limits) {
-        let wait = backoff(self.attempt, self.crash_loop, now.jitter, limits);
+    fn back_off(&mut self, now: EventTime, limits: &SupervisorLimits) {
+        let delay = backoff_delay(self.attempt, self.crash_loop, now.jitter, limits);
         self.attempt = self.attempt.saturating_add(1);
-        self.phase = Phase::Backoff { until: now.at + wait };
+        self.phase = SupervisorPhase::Backoff { until: now.at + delay };
     }
 
     /// Resets the failure history after a long healthy run.
-    fn forgive(&mut self, at: Duration, limits: &Limits) {
-        if self.is_proven(at, limits) {
+    fn reset_failures_if_stable(&mut self, at: Duration, limits: &SupervisorLimits) {
+        if self.is_stable(at, limits) {
             self.attempt = 0;
             self.exits.clear();
             self.crash_loop = false;
@@ -331,9 +331,9 @@ impl State {
 
 /// Returns the delay before the next start. It doubles with each failure and is jittered by a factor of 0.5 to 1.5, so
 /// that the nodes of a forest do not restart in lockstep. A crash loop goes straight to the maximum, with jitter.
-fn backoff(attempt: u32, crash_loop: bool, jitter: f64, limits: &Limits) -> Duration {
-    let doubled = 2u32.saturating_pow(attempt);
-    let base = limits.backoff_first.saturating_mul(doubled).min(limits.backoff_max);
+fn backoff_delay(attempt: u32, crash_loop: bool, jitter: f64, limits: &SupervisorLimits) -> Duration {
+    let factor = 2u32.saturating_pow(attempt);
+    let base = limits.backoff_initial.saturating_mul(factor).min(limits.backoff_max);
     let base = if crash_loop { limits.backoff_max } else { base };
-    base.mul_f64(0.5 + jitter.clamp(0.0, 1.0)).clamp(limits.backoff_first, limits.backoff_max)
+    base.mul_f64(0.5 + jitter.clamp(0.0, 1.0)).clamp(limits.backoff_initial, limits.backoff_max)
 }

@@ -6,185 +6,185 @@ use super::*;
 
 /// An input that the model applies next.
 #[derive(Debug, Clone, Copy)]
-enum Happening {
-    WantRun,
-    WantStop,
-    SpawnWorks,
+enum ModelInput {
+    RequestRun,
+    RequestStop,
+    SpawnSucceeds,
     SpawnFails,
-    Dies,
+    Exits,
     /// The process exits and a different command runs next.
-    MakesWay,
+    ExitsForNewCommand,
     Healthy,
     Unhealthy,
     Retry,
     Replace,
-    Excused,
-    Nothing,
+    ExpectExit,
+    Tick,
 }
 
 /// The state machine together with the model of its process.
-struct World {
-    limits: Limits,
-    state: State,
-    at: Duration,
-    asked: bool,
+struct SupervisorModel {
+    limits: SupervisorLimits,
+    state: SupervisorState,
+    now: Duration,
+    spawn_requested: bool,
     alive: bool,
-    termed: bool,
+    sigterm_sent: bool,
     killed: bool,
-    wanted: bool,
+    should_run: bool,
     replaced: bool,
-    excused: bool,
+    exit_expected: bool,
     /// Times of unplanned exits. This and the next two fields track crash loops independently of the state machine.
     exits: Vec<Duration>,
     healthy_since: Option<Duration>,
-    looped: bool,
+    crash_loop: bool,
 }
 
-impl World {
+impl SupervisorModel {
     fn new() -> Self {
         Self {
-            limits: Limits::default(),
-            state: State::default(),
-            at: Duration::ZERO,
-            asked: false,
+            limits: SupervisorLimits::default(),
+            state: SupervisorState::default(),
+            now: Duration::ZERO,
+            spawn_requested: false,
             alive: false,
-            termed: false,
+            sigterm_sent: false,
             killed: false,
-            wanted: false,
+            should_run: false,
             replaced: false,
-            excused: false,
+            exit_expected: false,
             exits: Vec::new(),
             healthy_since: None,
-            looped: false,
+            crash_loop: false,
         }
     }
 
-    fn feed(&mut self, event: Event, jitter: f64) {
-        let before = self.state.phase;
-        let was_proven = self.state.is_proven(self.at, &self.limits);
+    fn handle_event(&mut self, event: SupervisorEvent, jitter: f64) {
+        let previous_phase = self.state.phase;
+        let was_stable = self.state.is_stable(self.now, &self.limits);
         let state = std::mem::take(&mut self.state);
-        let now = Now { at: self.at, jitter };
+        let now = EventTime { at: self.now, jitter };
         let (state, actions) = step(state, event, now, &self.limits);
         self.state = state;
         for action in actions {
-            self.act(action);
+            self.apply_action(action);
         }
-        self.check_backoff(before, was_proven);
-        assert_eq!(self.asked, self.state.phase == Phase::Starting);
-        let lives = matches!(self.state.phase, Phase::Running { .. } | Phase::Stopping { .. });
-        assert_eq!(self.alive, lives);
-        assert_eq!(self.state.crash_loop, self.looped);
+        self.check_backoff(previous_phase, was_stable);
+        assert_eq!(self.spawn_requested, self.state.phase == SupervisorPhase::Starting);
+        let has_process = matches!(self.state.phase, SupervisorPhase::Running { .. } | SupervisorPhase::Stopping { .. });
+        assert_eq!(self.alive, has_process);
+        assert_eq!(self.state.crash_loop, self.crash_loop);
     }
 
-    fn act(&mut self, action: Action) {
+    fn apply_action(&mut self, action: SupervisorAction) {
         match action {
-            Action::Spawn => {
-                assert!(!self.alive && !self.asked, "a second process was spawned");
-                self.asked = true;
+            SupervisorAction::Spawn => {
+                assert!(!self.alive && !self.spawn_requested, "a second process was spawned");
+                self.spawn_requested = true;
             }
-            Action::Term => {
-                assert!(self.alive && !self.termed);
-                self.termed = true;
+            SupervisorAction::Terminate => {
+                assert!(self.alive && !self.sigterm_sent);
+                self.sigterm_sent = true;
             }
-            Action::Kill => {
-                assert!(self.alive && self.termed && !self.killed);
+            SupervisorAction::Kill => {
+                assert!(self.alive && self.sigterm_sent && !self.killed);
                 self.killed = true;
             }
         }
     }
 
-    fn check_backoff(&self, before: Phase, was_proven: bool) {
-        if let Phase::Backoff { until } = self.state.phase
-            && before != self.state.phase
+    fn check_backoff(&self, previous_phase: SupervisorPhase, was_stable: bool) {
+        if let SupervisorPhase::Backoff { until } = self.state.phase
+            && previous_phase != self.state.phase
         {
-            let wait = until - self.at;
-            let least = if was_proven { self.limits.backoff_proven() } else { self.limits.backoff_first };
-            assert!(wait >= least && wait <= self.limits.backoff_max);
-            let slow = wait >= self.limits.backoff_max / 2;
-            assert!(slow || !self.state.crash_loop, "backoff is too short for a crash loop");
+            let wait = until - self.now;
+            let min_wait = if was_stable { self.limits.backoff_after_stable_run() } else { self.limits.backoff_initial };
+            assert!(wait >= min_wait && wait <= self.limits.backoff_max);
+            let is_slow = wait >= self.limits.backoff_max / 2;
+            assert!(is_slow || !self.state.crash_loop, "backoff is too short for a crash loop");
         }
     }
 
-    fn account(&mut self, event: &Event) {
-        let running = matches!(self.state.phase, Phase::Running { .. }) || (self.replaced && self.wanted);
-        let reset = self.limits.healthy_reset;
-        if self.healthy_since.is_some_and(|since| self.at - since >= reset) {
+    fn track_crash_loop(&mut self, event: &SupervisorEvent) {
+        let running = matches!(self.state.phase, SupervisorPhase::Running { .. }) || (self.replaced && self.should_run);
+        let reset = self.limits.stable_after;
+        if self.healthy_since.is_some_and(|since| self.now - since >= reset) {
             self.exits.clear();
-            self.looped = false;
+            self.crash_loop = false;
         }
         match event {
-            Event::MadeWay { .. } if !matches!(self.state.phase, Phase::Running { .. }) => {
+            SupervisorEvent::ExitedForNewCommand { .. } if !matches!(self.state.phase, SupervisorPhase::Running { .. }) => {
                 self.healthy_since = None;
             }
-            Event::Exited if self.excused && self.wanted => self.healthy_since = None,
-            Event::Exited | Event::MadeWay { .. } if running => {
-                self.exits.push(self.at);
-                let recent = |exit: &&Duration| self.at - **exit <= self.limits.crash_window;
-                self.looped |= self.exits.iter().filter(recent).count() >= self.limits.crash_exits;
+            SupervisorEvent::Exited if self.exit_expected && self.should_run => self.healthy_since = None,
+            SupervisorEvent::Exited | SupervisorEvent::ExitedForNewCommand { .. } if running => {
+                self.exits.push(self.now);
+                let recent = |exit: &&Duration| self.now - **exit <= self.limits.crash_loop_window;
+                self.crash_loop |= self.exits.iter().filter(recent).count() >= self.limits.crash_loop_threshold;
                 self.healthy_since = None;
             }
-            Event::Healthy if running => drop(self.healthy_since.get_or_insert(self.at)),
-            Event::Exited | Event::MadeWay { .. } | Event::Unhealthy => self.healthy_since = None,
-            Event::Want(_) | Event::Spawned | Event::SpawnFailed | Event::Replace | Event::Excused => {}
-            Event::Adopted | Event::Healthy | Event::Retry | Event::Tick => {}
+            SupervisorEvent::Healthy if running => drop(self.healthy_since.get_or_insert(self.now)),
+            SupervisorEvent::Exited | SupervisorEvent::ExitedForNewCommand { .. } | SupervisorEvent::Unhealthy => self.healthy_since = None,
+            SupervisorEvent::SetDesired(_) | SupervisorEvent::Spawned | SupervisorEvent::SpawnFailed | SupervisorEvent::Replace | SupervisorEvent::ExpectExit => {}
+            SupervisorEvent::Adopted | SupervisorEvent::Healthy | SupervisorEvent::Retry | SupervisorEvent::Tick => {}
         }
     }
 
-    fn happen(&mut self, happening: Happening, jitter: f64) {
-        let event = match happening {
-            Happening::WantRun => {
-                self.wanted = true;
-                Event::Want(Goal::Run)
+    fn apply_input(&mut self, input: ModelInput, jitter: f64) {
+        let event = match input {
+            ModelInput::RequestRun => {
+                self.should_run = true;
+                SupervisorEvent::SetDesired(DesiredChildState::Run)
             }
-            Happening::WantStop => {
-                self.wanted = false;
-                Event::Want(Goal::Stop("test".to_owned()))
+            ModelInput::RequestStop => {
+                self.should_run = false;
+                SupervisorEvent::SetDesired(DesiredChildState::Stop("test".to_owned()))
             }
-            Happening::SpawnWorks if self.asked => {
-                (self.asked, self.alive) = (false, true);
-                (self.termed, self.killed) = (false, false);
-                (self.replaced, self.excused) = (false, false);
-                Event::Spawned
+            ModelInput::SpawnSucceeds if self.spawn_requested => {
+                (self.spawn_requested, self.alive) = (false, true);
+                (self.sigterm_sent, self.killed) = (false, false);
+                (self.replaced, self.exit_expected) = (false, false);
+                SupervisorEvent::Spawned
             }
-            Happening::SpawnFails if self.asked => {
-                self.asked = false;
-                Event::SpawnFailed
+            ModelInput::SpawnFails if self.spawn_requested => {
+                self.spawn_requested = false;
+                SupervisorEvent::SpawnFailed
             }
-            Happening::Dies if self.alive => {
+            ModelInput::Exits if self.alive => {
                 self.alive = false;
-                Event::Exited
+                SupervisorEvent::Exited
             }
-            Happening::MakesWay if self.alive => {
+            ModelInput::ExitsForNewCommand if self.alive => {
                 self.alive = false;
-                Event::MadeWay { on_purpose: self.replaced }
+                SupervisorEvent::ExitedForNewCommand { planned: self.replaced }
             }
-            Happening::Healthy => Event::Healthy,
-            Happening::Unhealthy => Event::Unhealthy,
-            Happening::Retry => Event::Retry,
-            Happening::Replace => {
-                self.replaced |= matches!(self.state.phase, Phase::Running { .. });
-                Event::Replace
+            ModelInput::Healthy => SupervisorEvent::Healthy,
+            ModelInput::Unhealthy => SupervisorEvent::Unhealthy,
+            ModelInput::Retry => SupervisorEvent::Retry,
+            ModelInput::Replace => {
+                self.replaced |= matches!(self.state.phase, SupervisorPhase::Running { .. });
+                SupervisorEvent::Replace
             }
-            Happening::Excused => {
-                self.excused |= matches!(self.state.phase, Phase::Running { .. });
-                Event::Excused
+            ModelInput::ExpectExit => {
+                self.exit_expected |= matches!(self.state.phase, SupervisorPhase::Running { .. });
+                SupervisorEvent::ExpectExit
             }
-            _ => Event::Tick,
+            _ => SupervisorEvent::Tick,
         };
-        self.account(&event);
-        self.feed(event, jitter);
+        self.track_crash_loop(&event);
+        self.handle_event(event, jitter);
     }
 
     /// Runs until no timer is pending, ticking at each deadline. The modelled process exits only on SIGKILL.
-    fn run_to_rest(&mut self) {
+    fn run_until_idle(&mut self) {
         for _ in 0..8 {
-            if self.asked {
-                self.happen(Happening::SpawnWorks, 0.5);
+            if self.spawn_requested {
+                self.apply_input(ModelInput::SpawnSucceeds, 0.5);
             } else if self.killed && self.alive {
-                self.happen(Happening::Dies, 0.5);
+                self.apply_input(ModelInput::Exits, 0.5);
             } else if let Some(deadline) = self.state.deadline(&self.limits) {
-                self.at = self.at.max(deadline);
-                self.happen(Happening::Nothing, 0.5);
+                self.now = self.now.max(deadline);
+                self.apply_input(ModelInput::Tick, 0.5);
             } else {
                 return;
             }
@@ -193,48 +193,48 @@ impl World {
     }
 }
 
-fn happening() -> impl Strategy<Value = Happening> {
+fn any_input() -> impl Strategy<Value = ModelInput> {
     prop_oneof![
-        2 => Just(Happening::WantRun),
-        1 => Just(Happening::WantStop),
-        5 => Just(Happening::SpawnWorks),
-        1 => Just(Happening::SpawnFails),
-        5 => Just(Happening::Dies),
-        2 => Just(Happening::MakesWay),
-        2 => Just(Happening::Healthy),
-        1 => Just(Happening::Unhealthy),
-        1 => Just(Happening::Retry),
-        1 => Just(Happening::Replace),
-        1 => Just(Happening::Excused),
-        4 => Just(Happening::Nothing),
+        2 => Just(ModelInput::RequestRun),
+        1 => Just(ModelInput::RequestStop),
+        5 => Just(ModelInput::SpawnSucceeds),
+        1 => Just(ModelInput::SpawnFails),
+        5 => Just(ModelInput::Exits),
+        2 => Just(ModelInput::ExitsForNewCommand),
+        2 => Just(ModelInput::Healthy),
+        1 => Just(ModelInput::Unhealthy),
+        1 => Just(ModelInput::Retry),
+        1 => Just(ModelInput::Replace),
+        1 => Just(ModelInput::ExpectExit),
+        4 => Just(ModelInput::Tick),
     ]
 }
 
-fn life() -> impl Strategy<Value = Vec<(Happening, u64, f64)>> {
-    let pause = prop_oneof![0u64..2_000, 0u64..70_000];
-    prop::collection::vec((happening(), pause, 0.0..=1.0), 1..120)
+fn input_sequence() -> impl Strategy<Value = Vec<(ModelInput, u64, f64)>> {
+    let delay_ms = prop_oneof![0u64..2_000, 0u64..70_000];
+    prop::collection::vec((any_input(), delay_ms, 0.0..=1.0), 1..120)
 }
 
 proptest! {
     #[test]
-    fn random_events_keep_one_process_bounded_backoff_and_exact_crash_loop_flag(life in life()) {
-        let mut world = World::new();
-        for (happening, pause, jitter) in life {
-            world.at += Duration::from_millis(pause);
-            world.happen(happening, jitter);
+    fn random_events_keep_one_process_bounded_backoff_and_exact_crash_loop_flag(inputs in input_sequence()) {
+        let mut model = SupervisorModel::new();
+        for (input, delay_ms, jitter) in inputs {
+            model.now += Duration::from_millis(delay_ms);
+            model.apply_input(input, jitter);
         }
     }
 
     #[test]
-    fn requested_stop_always_reaches_stopped(life in life()) {
-        let mut world = World::new();
-        for (happening, pause, jitter) in life {
-            world.at += Duration::from_millis(pause);
-            world.happen(happening, jitter);
+    fn requested_stop_always_reaches_stopped(inputs in input_sequence()) {
+        let mut model = SupervisorModel::new();
+        for (input, delay_ms, jitter) in inputs {
+            model.now += Duration::from_millis(delay_ms);
+            model.apply_input(input, jitter);
         }
-        world.happen(Happening::WantStop, 0.5);
-        world.run_to_rest();
-        prop_assert_eq!(world.state.phase, Phase::Stopped);
+        model.apply_input(ModelInput::RequestStop, 0.5);
+        model.run_until_idle();
+        prop_assert_eq!(model.state.phase, SupervisorPhase::Stopped);
     }
 }
 
@@ -244,127 +244,127 @@ fn secs(secs: u64) -> Duration {
 
 #[test]
 fn backoff_doubles_and_resets_after_a_long_healthy_run() {
-    let mut world = World::new();
-    world.happen(Happening::WantRun, 0.5);
+    let mut model = SupervisorModel::new();
+    model.apply_input(ModelInput::RequestRun, 0.5);
     let mut waits = Vec::new();
     for _ in 0..8 {
-        world.happen(Happening::SpawnFails, 0.5);
-        let Phase::Backoff { until } = world.state.phase else { panic!("{:?}", world.state) };
-        waits.push((until - world.at).as_secs());
-        world.at = until;
-        world.happen(Happening::Nothing, 0.5);
+        model.apply_input(ModelInput::SpawnFails, 0.5);
+        let SupervisorPhase::Backoff { until } = model.state.phase else { panic!("{:?}", model.state) };
+        waits.push((until - model.now).as_secs());
+        model.now = until;
+        model.apply_input(ModelInput::Tick, 0.5);
     }
     assert_eq!(waits, [1, 2, 4, 8, 16, 32, 60, 60]);
-    assert!(!world.state.crash_loop, "a failed spawn does not count as an exit");
+    assert!(!model.state.crash_loop, "a failed spawn does not count as an exit");
 
-    world.happen(Happening::SpawnWorks, 0.5);
-    world.happen(Happening::Healthy, 0.5);
-    assert_eq!(world.state.deadline(&world.limits), Some(world.at + secs(60)));
-    world.at += secs(60);
-    world.happen(Happening::Nothing, 0.5);
-    assert_eq!(world.state.attempt, 0);
+    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    model.apply_input(ModelInput::Healthy, 0.5);
+    assert_eq!(model.state.deadline(&model.limits), Some(model.now + secs(60)));
+    model.now += secs(60);
+    model.apply_input(ModelInput::Tick, 0.5);
+    assert_eq!(model.state.attempt, 0);
 
     // Only the first exit after a long healthy run gets the minimal backoff.
     for wait in [Duration::from_millis(50), secs(2)] {
-        world.happen(Happening::Dies, 0.5);
-        world.at += wait;
-        assert_eq!(world.state.phase, Phase::Backoff { until: world.at });
-        world.happen(Happening::Nothing, 0.5);
-        world.happen(Happening::SpawnWorks, 0.5);
-        world.happen(Happening::Healthy, 0.5);
+        model.apply_input(ModelInput::Exits, 0.5);
+        model.now += wait;
+        assert_eq!(model.state.phase, SupervisorPhase::Backoff { until: model.now });
+        model.apply_input(ModelInput::Tick, 0.5);
+        model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+        model.apply_input(ModelInput::Healthy, 0.5);
     }
 }
 
 #[test]
 fn ignored_sigterm_is_flagged_from_before_the_kill_until_the_next_start() {
-    let mut world = World::new();
-    world.happen(Happening::WantRun, 0.5);
-    world.happen(Happening::SpawnWorks, 0.5);
-    world.happen(Happening::WantStop, 0.5);
-    world.at += world.limits.term_patience;
-    world.happen(Happening::Nothing, 0.5);
-    assert!(world.state.ignores_term && !world.killed);
-    world.at += world.limits.grace;
-    world.happen(Happening::Nothing, 0.5);
-    assert!(world.killed);
-    world.happen(Happening::Dies, 0.5);
-    assert_eq!(world.state.phase, Phase::Stopped);
-    assert!(world.state.ignores_term);
-    world.happen(Happening::WantRun, 0.5);
-    world.happen(Happening::SpawnWorks, 0.5);
-    assert!(!world.state.ignores_term);
+    let mut model = SupervisorModel::new();
+    model.apply_input(ModelInput::RequestRun, 0.5);
+    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    model.apply_input(ModelInput::RequestStop, 0.5);
+    model.now += model.limits.sigterm_warn_after;
+    model.apply_input(ModelInput::Tick, 0.5);
+    assert!(model.state.ignores_sigterm && !model.killed);
+    model.now += model.limits.stop_grace_period;
+    model.apply_input(ModelInput::Tick, 0.5);
+    assert!(model.killed);
+    model.apply_input(ModelInput::Exits, 0.5);
+    assert_eq!(model.state.phase, SupervisorPhase::Stopped);
+    assert!(model.state.ignores_sigterm);
+    model.apply_input(ModelInput::RequestRun, 0.5);
+    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    assert!(!model.state.ignores_sigterm);
 }
 
 #[test]
 fn run_request_while_stopping_starts_the_child_after_it_exits() {
-    let mut world = World::new();
-    for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::WantStop] {
-        world.happen(happening, 0.5);
+    let mut model = SupervisorModel::new();
+    for input in [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::RequestStop] {
+        model.apply_input(input, 0.5);
     }
-    world.happen(Happening::WantRun, 0.5);
-    assert!(matches!(world.state.phase, Phase::Stopping { .. }));
-    world.happen(Happening::Dies, 0.5);
-    assert_eq!(world.state.phase, Phase::Starting);
+    model.apply_input(ModelInput::RequestRun, 0.5);
+    assert!(matches!(model.state.phase, SupervisorPhase::Stopping { .. }));
+    model.apply_input(ModelInput::Exits, 0.5);
+    assert_eq!(model.state.phase, SupervisorPhase::Starting);
 }
 
 #[test]
 fn replaced_child_is_killed_after_the_grace_period_and_restarted_with_backoff() {
-    let mut world = World::new();
-    for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::Replace] {
-        world.happen(happening, 0.5);
+    let mut model = SupervisorModel::new();
+    for input in [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::Replace] {
+        model.apply_input(input, 0.5);
     }
-    assert!(world.termed && !world.killed);
+    assert!(model.sigterm_sent && !model.killed);
     // A repeated request does not send a second SIGTERM.
-    world.happen(Happening::Replace, 0.5);
-    world.at += world.limits.grace;
-    world.happen(Happening::Nothing, 0.5);
-    assert!(world.killed);
-    world.happen(Happening::Dies, 0.5);
-    assert!(matches!(world.state.phase, Phase::Backoff { .. }), "{:?}", world.state);
-    world.run_to_rest();
-    assert!(matches!(world.state.phase, Phase::Running { .. }), "{:?}", world.state);
-    assert_eq!(world.state.restarts, 1);
+    model.apply_input(ModelInput::Replace, 0.5);
+    model.now += model.limits.stop_grace_period;
+    model.apply_input(ModelInput::Tick, 0.5);
+    assert!(model.killed);
+    model.apply_input(ModelInput::Exits, 0.5);
+    assert!(matches!(model.state.phase, SupervisorPhase::Backoff { .. }), "{:?}", model.state);
+    model.run_until_idle();
+    assert!(matches!(model.state.phase, SupervisorPhase::Running { .. }), "{:?}", model.state);
+    assert_eq!(model.state.restarts, 1);
 }
 
 #[test]
 fn planned_exit_restarts_immediately_and_unplanned_exit_backs_off() {
-    let mut world = World::new();
-    for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::Excused, Happening::Dies] {
-        world.happen(happening, 0.5);
+    let mut model = SupervisorModel::new();
+    for input in [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::ExpectExit, ModelInput::Exits] {
+        model.apply_input(input, 0.5);
     }
-    assert_eq!(world.state.phase, Phase::Starting);
-    world.happen(Happening::SpawnWorks, 0.5);
-    assert_eq!((world.state.restarts, world.state.attempt), (1, 0));
-    world.happen(Happening::Dies, 0.5);
-    assert!(matches!(world.state.phase, Phase::Backoff { .. }), "{:?}", world.state);
+    assert_eq!(model.state.phase, SupervisorPhase::Starting);
+    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    assert_eq!((model.state.restarts, model.state.attempt), (1, 0));
+    model.apply_input(ModelInput::Exits, 0.5);
+    assert!(matches!(model.state.phase, SupervisorPhase::Backoff { .. }), "{:?}", model.state);
 }
 
 #[test]
 fn new_command_starts_at_once_and_counts_as_restart_only_after_unplanned_exit() {
-    let mut world = World::new();
-    for happening in [Happening::WantRun, Happening::SpawnWorks, Happening::Replace, Happening::MakesWay] {
-        world.happen(happening, 0.5);
+    let mut model = SupervisorModel::new();
+    for input in [ModelInput::RequestRun, ModelInput::SpawnSucceeds, ModelInput::Replace, ModelInput::ExitsForNewCommand] {
+        model.apply_input(input, 0.5);
     }
-    assert_eq!(world.state.phase, Phase::Starting);
-    world.happen(Happening::SpawnWorks, 0.5);
-    assert_eq!(world.state.restarts, 0);
-    world.happen(Happening::MakesWay, 0.5);
-    assert_eq!(world.state.phase, Phase::Starting);
-    world.happen(Happening::SpawnWorks, 0.5);
-    assert_eq!(world.state.restarts, 1);
-    world.happen(Happening::WantStop, 0.5);
-    world.happen(Happening::MakesWay, 0.5);
-    assert_eq!(world.state.phase, Phase::Stopped);
+    assert_eq!(model.state.phase, SupervisorPhase::Starting);
+    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    assert_eq!(model.state.restarts, 0);
+    model.apply_input(ModelInput::ExitsForNewCommand, 0.5);
+    assert_eq!(model.state.phase, SupervisorPhase::Starting);
+    model.apply_input(ModelInput::SpawnSucceeds, 0.5);
+    assert_eq!(model.state.restarts, 1);
+    model.apply_input(ModelInput::RequestStop, 0.5);
+    model.apply_input(ModelInput::ExitsForNewCommand, 0.5);
+    assert_eq!(model.state.phase, SupervisorPhase::Stopped);
 }
 
 #[test]
 fn adopted_child_keeps_running_until_a_stop_is_requested() {
-    let mut world = World::new();
-    world.alive = true;
-    world.feed(Event::Adopted, 0.5);
-    assert!(matches!(world.state.phase, Phase::Running { .. }));
-    world.happen(Happening::WantRun, 0.5);
-    assert_eq!(world.state.restarts, 0);
-    world.happen(Happening::WantStop, 0.5);
-    assert!(world.termed);
+    let mut model = SupervisorModel::new();
+    model.alive = true;
+    model.handle_event(SupervisorEvent::Adopted, 0.5);
+    assert!(matches!(model.state.phase, SupervisorPhase::Running { .. }));
+    model.apply_input(ModelInput::RequestRun, 0.5);
+    assert_eq!(model.state.restarts, 0);
+    model.apply_input(ModelInput::RequestStop, 0.5);
+    assert!(model.sigterm_sent);
 }

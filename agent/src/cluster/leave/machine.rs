@@ -6,226 +6,226 @@
 
 use std::collections::BTreeSet;
 
-use forest_core::secrets::{Leaving, Record, Stage};
+use forest_core::secrets::{LeaveRecord, ClusterRecord, LeaveStage};
 
-use crate::cluster::machine::{ENOUGH, staying};
-use crate::jetstream::sys::Group;
+use crate::cluster::machine::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};
+use crate::jetstream::sys::MetaGroup;
 
 /// Inputs of the leave plan.
 #[derive(Debug, Clone, Copy)]
-pub struct Inputs<'a> {
+pub struct LeaveInputs<'a> {
     /// Id of this node.
-    pub me: &'a str,
+    pub local_node: &'a str,
     /// The nodes of the forest, including the leaving node.
     pub nodes: &'a BTreeSet<String>,
     /// The cluster record.
-    pub record: &'a Record,
+    pub record: &'a ClusterRecord,
     /// Whether `record` and `nodes` were read from the share recently.
-    pub fresh: bool,
+    pub is_fresh: bool,
     /// `Some(force)` if this node has a leave request. `Some(true)` accepts data loss.
-    pub wanted: Option<bool>,
+    pub requested_force: Option<bool>,
     /// The meta group, as reported by its leader.
-    pub group: Option<&'a Group>,
+    pub group: Option<&'a MetaGroup>,
     /// Whether the local engine is running.
-    pub engine_runs: bool,
+    pub engine_running: bool,
     /// Whether the leaving node still has a registry entry or has no tombstone yet.
-    pub listed: bool,
+    pub is_registered: bool,
     /// Whether this node can send system account requests, in a cluster where not every node can (NimsForest). Any node
     /// that can then performs the peer-remove. `None` in other clusters.
-    pub orders: Option<bool>,
+    pub has_system_access: Option<bool>,
 }
 
 /// The next action in the leave procedure.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum LeaveAction {
     /// Do nothing, because no node is leaving or another node must act.
     Nothing,
     /// Refuse the request, because leaving would lose data or the quorum.
-    Refuse(Refusal),
+    Refuse(LeaveRefusal),
     /// Record that this node is leaving.
     Begin,
     /// Wait for a precondition.
-    Wait(Wait),
+    Wait(LeaveWait),
     /// Evacuate the streams, step down if this node is the meta leader, and then record the `stopping` stage.
-    Move,
+    Evacuate,
     /// Record that the engine has stopped.
-    NoteStopped,
+    RecordStopped,
     /// Peer-remove the named server from the meta group.
-    RemovePeer(String),
+    PeerRemove(String),
     /// Write the named node's tombstone and delete its registry entry.
-    Bury(String),
+    WriteTombstone(String),
     /// Clear the leave from the cluster record, because the named node has left.
-    Clear(String),
+    ClearLeave(String),
 }
 
 /// The precondition that the leave procedure is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wait {
+pub enum LeaveWait {
     /// The registry and the cluster record must be read again.
-    Registry,
+    FreshRegistry,
     /// The named node must finish joining or leaving.
-    Turn(String),
+    OtherNode(String),
     /// The meta group must elect a leader.
-    Leader,
+    MetaLeader,
     /// More voters must be reachable.
-    Votes,
+    Quorum,
     /// A witness on one of the remaining nodes must join the meta group.
-    Witness,
+    ReplacementWitness,
     /// The named witness on this node must be removed.
-    OwnWitness(String),
+    LocalWitnessRemoval(String),
     /// The local engine must stop.
-    Engine,
+    EngineStop,
     /// A remaining node must peer-remove this node.
-    Removal,
+    PeerRemoval,
 }
 
 /// The reason that a node cannot leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum LeaveRefusal {
     /// It is the last node of the forest.
     LastNode,
     /// Too few reachable voters would remain for a quorum.
-    Quorum {
+    NoQuorum {
         /// Number of remaining voters that are reachable.
-        alive: usize,
+        reachable: usize,
         /// Total number of remaining voters.
-        of: usize,
+        total: usize,
         /// The remaining nodes that are unreachable or not current.
-        away: Vec<String>,
+        unreachable: Vec<String>,
     },
 }
 
 /// Returns the next action for this node.
 #[must_use]
-pub fn next(inputs: &Inputs<'_>) -> Next {
+pub fn next_leave_action(inputs: &LeaveInputs<'_>) -> LeaveAction {
     match &inputs.record.leaving {
-        None => begin(inputs),
-        Some(leaving) if leaving.node == inputs.me => leave(inputs, leaving),
-        Some(leaving) => match take_out(inputs, leaving) {
-            Next::Nothing if inputs.wanted.is_some() => Next::Wait(Wait::Turn(leaving.node.clone())),
-            next => next,
+        None => plan_begin(inputs),
+        Some(leaving) if leaving.node == inputs.local_node => plan_own_leave(inputs, leaving),
+        Some(leaving) => match plan_peer_removal(inputs, leaving) {
+            LeaveAction::Nothing if inputs.requested_force.is_some() => LeaveAction::Wait(LeaveWait::OtherNode(leaving.node.clone())),
+            action => action,
         },
     }
 }
 
-fn begin(inputs: &Inputs<'_>) -> Next {
-    let Some(force) = inputs.wanted else {
-        return Next::Nothing;
+fn plan_begin(inputs: &LeaveInputs<'_>) -> LeaveAction {
+    let Some(force) = inputs.requested_force else {
+        return LeaveAction::Nothing;
     };
-    if !inputs.fresh {
-        return Next::Wait(Wait::Registry);
+    if !inputs.is_fresh {
+        return LeaveAction::Wait(LeaveWait::FreshRegistry);
     }
-    if let Some(turn) = inputs.record.joining.first() {
-        return Next::Wait(Wait::Turn(turn.node.clone()));
+    if let Some(slot) = inputs.record.join_slots.first() {
+        return LeaveAction::Wait(LeaveWait::OtherNode(slot.node.clone()));
     }
-    match refusal(inputs, &others(inputs)) {
-        Some(refusal) if !force => Next::Refuse(refusal),
-        _ => Next::Begin,
+    match check_refusal(inputs, &other_nodes(inputs)) {
+        Some(refusal) if !force => LeaveAction::Refuse(refusal),
+        _ => LeaveAction::Begin,
     }
 }
 
-fn others(inputs: &Inputs<'_>) -> BTreeSet<String> {
-    inputs.nodes.iter().filter(|node| *node != inputs.me).cloned().collect()
+fn other_nodes(inputs: &LeaveInputs<'_>) -> BTreeSet<String> {
+    inputs.nodes.iter().filter(|node| *node != inputs.local_node).cloned().collect()
 }
 
 /// Returns the reason why the nodes in `remaining` could not continue alone, based on the meta group's state.
 #[must_use]
-pub fn refusal(inputs: &Inputs<'_>, stay: &BTreeSet<String>) -> Option<Refusal> {
-    if stay.is_empty() {
-        return Some(Refusal::LastNode);
+pub fn check_refusal(inputs: &LeaveInputs<'_>, remaining: &BTreeSet<String>) -> Option<LeaveRefusal> {
+    if remaining.is_empty() {
+        return Some(LeaveRefusal::LastNode);
     }
-    let (here, away): (Vec<&String>, Vec<&String>) =
-        stay.iter().partition(|node| inputs.group.is_some_and(|group| group.has_current(node)));
-    let witness = usize::from(stay.len() < ENOUGH);
-    let (alive, of) = (here.len() + if here.is_empty() { 0 } else { witness }, stay.len() + witness);
+    let (current_nodes, unreachable): (Vec<&String>, Vec<&String>) =
+        remaining.iter().partition(|node| inputs.group.is_some_and(|group| group.has_current_member(node)));
+    let witness = usize::from(remaining.len() < MIN_NODES_WITHOUT_WITNESS);
+    let (reachable, total) = (current_nodes.len() + if current_nodes.is_empty() { 0 } else { witness }, remaining.len() + witness);
     // The leaving node counts as a voter until it is peer-removed.
-    let too_few = alive * 2 <= of + 1;
-    too_few.then(|| Refusal::Quorum { alive, of, away: away.into_iter().cloned().collect() })
+    let too_few = reachable * 2 <= total + 1;
+    too_few.then(|| LeaveRefusal::NoQuorum { reachable, total, unreachable: unreachable.into_iter().cloned().collect() })
 }
 
-fn leave(inputs: &Inputs<'_>, leaving: &Leaving) -> Next {
-    let stay = staying(inputs.nodes, inputs.record);
+fn plan_own_leave(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAction {
+    let remaining = remaining_nodes(inputs.nodes, inputs.record);
     match leaving.stage {
-        Stage::Moving if inputs.fresh => moving(inputs, leaving, &stay),
-        Stage::Moving => Next::Wait(Wait::Registry),
-        Stage::Stopping if inputs.engine_runs => Next::Wait(Wait::Engine),
-        Stage::Stopping => Next::NoteStopped,
-        Stage::Stopped if inputs.engine_runs => Next::Wait(Wait::Engine),
+        LeaveStage::Moving if inputs.is_fresh => plan_moving_stage(inputs, leaving, &remaining),
+        LeaveStage::Moving => LeaveAction::Wait(LeaveWait::FreshRegistry),
+        LeaveStage::Stopping if inputs.engine_running => LeaveAction::Wait(LeaveWait::EngineStop),
+        LeaveStage::Stopping => LeaveAction::RecordStopped,
+        LeaveStage::Stopped if inputs.engine_running => LeaveAction::Wait(LeaveWait::EngineStop),
         // A forced leave may leave no node that is able to remove this one, so it writes its own tombstone.
-        Stage::Stopped if inputs.fresh && inputs.listed && alone(inputs, &stay) => {
-            Next::Bury(leaving.node.clone())
+        LeaveStage::Stopped if inputs.is_fresh && inputs.is_registered && must_write_own_tombstone(inputs, &remaining) => {
+            LeaveAction::WriteTombstone(leaving.node.clone())
         }
-        Stage::Stopped if inputs.fresh && stay.is_empty() => Next::Clear(leaving.node.clone()),
-        Stage::Stopped => Next::Wait(Wait::Removal),
+        LeaveStage::Stopped if inputs.is_fresh && remaining.is_empty() => LeaveAction::ClearLeave(leaving.node.clone()),
+        LeaveStage::Stopped => LeaveAction::Wait(LeaveWait::PeerRemoval),
     }
 }
 
-fn alone(inputs: &Inputs<'_>, stay: &BTreeSet<String>) -> bool {
-    stay.is_empty() || inputs.wanted == Some(true)
+fn must_write_own_tombstone(inputs: &LeaveInputs<'_>, remaining: &BTreeSet<String>) -> bool {
+    remaining.is_empty() || inputs.requested_force == Some(true)
 }
 
-fn moving(inputs: &Inputs<'_>, leaving: &Leaving, stay: &BTreeSet<String>) -> Next {
-    let force = inputs.wanted == Some(true);
+fn plan_moving_stage(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord, remaining: &BTreeSet<String>) -> LeaveAction {
+    let force = inputs.requested_force == Some(true);
     let Some(group) = inputs.group else {
-        return if force { Next::Move } else { Next::Wait(Wait::Leader) };
+        return if force { LeaveAction::Evacuate } else { LeaveAction::Wait(LeaveWait::MetaLeader) };
     };
-    if force && refusal(inputs, stay).is_some() {
-        return Next::Move;
+    if force && check_refusal(inputs, remaining).is_some() {
+        return LeaveAction::Evacuate;
     }
-    if !witnessed(inputs.record, group, stay) {
-        return Next::Wait(Wait::Witness);
+    if !has_enough_voters(inputs.record, group, remaining) {
+        return LeaveAction::Wait(LeaveWait::ReplacementWitness);
     }
-    if let Some(duty) = &leaving.witness {
-        return Next::Wait(Wait::OwnWitness(duty.name.clone()));
+    if let Some(assignment) = &leaving.witness {
+        return LeaveAction::Wait(LeaveWait::LocalWitnessRemoval(assignment.name.clone()));
     }
-    if let Some(duty) = inputs.record.witness.as_ref().filter(|duty| duty.node == leaving.node) {
-        return Next::Wait(Wait::OwnWitness(duty.name.clone()));
+    if let Some(assignment) = inputs.record.witness.as_ref().filter(|assignment| assignment.node == leaving.node) {
+        return LeaveAction::Wait(LeaveWait::LocalWitnessRemoval(assignment.name.clone()));
     }
-    Next::Move
+    LeaveAction::Evacuate
 }
 
 /// Returns whether the remaining nodes have enough voters. Fewer than three need a current witness on one of them.
-fn witnessed(record: &Record, group: &Group, stay: &BTreeSet<String>) -> bool {
-    let theirs = record.witness.as_ref().filter(|duty| stay.contains(&duty.node));
-    stay.len() >= ENOUGH || theirs.is_some_and(|duty| group.has_current(&duty.name))
+fn has_enough_voters(record: &ClusterRecord, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
+    let remaining_witness = record.witness.as_ref().filter(|assignment| remaining.contains(&assignment.node));
+    remaining.len() >= MIN_NODES_WITHOUT_WITNESS || remaining_witness.is_some_and(|assignment| group.has_current_member(&assignment.name))
 }
 
 /// Returns the next action for a remaining node once the leaving node's engine has stopped.
-fn take_out(inputs: &Inputs<'_>, leaving: &Leaving) -> Next {
-    let Inputs { me, record, .. } = inputs;
-    let stay = staying(inputs.nodes, record);
-    let Some(group) = inputs.group.filter(|_| inputs.fresh && leaving.stage == Stage::Stopped) else {
-        return Next::Nothing;
+fn plan_peer_removal(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAction {
+    let LeaveInputs { local_node, record, .. } = inputs;
+    let remaining = remaining_nodes(inputs.nodes, record);
+    let Some(group) = inputs.group.filter(|_| inputs.is_fresh && leaving.stage == LeaveStage::Stopped) else {
+        return LeaveAction::Nothing;
     };
-    if !inputs.orders.unwrap_or_else(|| acts(me, record, group, &stay)) {
-        return Next::Nothing;
+    if !inputs.has_system_access.unwrap_or_else(|| is_removal_coordinator(local_node, record, group, &remaining)) {
+        return LeaveAction::Nothing;
     }
-    if !witnessed(record, group, &stay) {
-        return Next::Wait(Wait::Witness);
+    if !has_enough_voters(record, group, &remaining) {
+        return LeaveAction::Wait(LeaveWait::ReplacementWitness);
     }
-    let own = record.witness.as_ref().filter(|duty| duty.node == leaving.node);
-    let names = [&leaving.node].into_iter().chain(leaving.witness.iter().chain(own).map(|duty| &duty.name));
+    let leaving_witness = record.witness.as_ref().filter(|assignment| assignment.node == leaving.node);
+    let names = [&leaving.node].into_iter().chain(leaving.witness.iter().chain(leaving_witness).map(|assignment| &assignment.name));
     // Do not remove a replacement server that another node runs under the same name.
-    let stands_in = |name: &str| {
-        record.witness.as_ref().is_some_and(|duty| duty.name == name && duty.node != leaving.node)
+    let is_replacement = |name: &str| {
+        record.witness.as_ref().is_some_and(|assignment| assignment.name == name && assignment.node != leaving.node)
     };
-    let mut counted = names.filter(|name| group.has(name) && !stands_in(name));
-    match counted.next() {
-        Some(name) => Next::RemovePeer(name.clone()),
-        None if inputs.listed => Next::Bury(leaving.node.clone()),
-        None => Next::Clear(leaving.node.clone()),
+    let mut voters = names.filter(|name| group.has_member(name) && !is_replacement(name));
+    match voters.next() {
+        Some(name) => LeaveAction::PeerRemove(name.clone()),
+        None if inputs.is_registered => LeaveAction::WriteTombstone(leaving.node.clone()),
+        None => LeaveAction::ClearLeave(leaving.node.clone()),
     }
 }
 
 /// Returns whether this node performs the removal. That is the meta leader's node, or the host of the witness if the
 /// witness leads, or otherwise the first remaining node that is current.
-fn acts(me: &str, record: &Record, group: &Group, stay: &BTreeSet<String>) -> bool {
-    if stay.contains(&group.leader) {
-        return group.leader == me;
+fn is_removal_coordinator(local_node: &str, record: &ClusterRecord, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
+    if remaining.contains(&group.leader) {
+        return group.leader == local_node;
     }
-    match record.witness.as_ref().filter(|duty| duty.name == group.leader && stay.contains(&duty.node)) {
-        Some(duty) => duty.node == me,
-        None => stay.iter().find(|node| group.has_current(node)).is_some_and(|first| first == me),
+    match record.witness.as_ref().filter(|assignment| assignment.name == group.leader && remaining.contains(&assignment.node)) {
+        Some(assignment) => assignment.node == local_node,
+        None => remaining.iter().find(|node| group.has_current_member(node)).is_some_and(|first| first == local_node),
     }
 }
 

@@ -6,76 +6,76 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::secrets::Credentials;
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 
-use crate::cluster::leave::intent::{Intent, IntentFile, Pin};
+use crate::cluster::leave::intent::{LeaveRequest, LeaveRequestFile, OriginalPlacement};
 use crate::fault::Fault;
-use crate::jetstream::api::Listed;
-use crate::jetstream::client::{Api, Link};
-use crate::jetstream::monitor::{Unanswered, all_have_caught_up};
-use crate::jetstream::streams::{Order, Stay, Stream, order};
-use crate::jetstream::sys::{self, Group};
+use crate::jetstream::api::StreamListing;
+use crate::jetstream::client::{NatsClient, CachedClient};
+use crate::jetstream::monitor::{RequestError, check_all_caught_up};
+use crate::jetstream::streams::{EvacuationStep, EvacuationContext, StreamStatus, next_evacuation_step};
+use crate::jetstream::sys::{self, MetaGroup};
 use crate::jetstream::untagged;
-use crate::node::{Seen, SysAt};
-use crate::settings::{EngineKind, Settings};
+use crate::node::{ObservedState, SystemEndpoint};
+use crate::settings::{EngineKind, AgentSettings};
 
-const CONNECT: Duration = Duration::from_secs(2);
-const ORDER: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum duration of one apply, after which the step is checked again.
-const ACT: Duration = Duration::from_secs(20);
-const PAUSE: Duration = Duration::from_millis(100);
+const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum time that a stream must be unchanged before the next request. A request that overtakes the previous one can
 /// leave the stream without a leader, or on the node that is leaving. A shorter wait has not been tested before 2.15.
-const REST: Duration = Duration::from_secs(3);
+const DEFAULT_SETTLE_DELAY: Duration = Duration::from_secs(3);
 /// The version from which a shorter settle time is used, if all servers run at least that version, and that time. With
 /// 2.15.1, one second was enough in every test of `make test-full FILTER=cluster::leave`.
-const SWIFT: (Version, Duration) = (Version::new(2, 15, 0), Duration::from_secs(1));
+const FAST_SETTLE_VERSION_AND_DELAY: (NatsVersion, Duration) = (NatsVersion::new(2, 15, 0), Duration::from_secs(1));
 /// Delay before the same request is repeated. Replicas cannot catch up if the leader steps down every few seconds.
-const AGAIN: Duration = Duration::from_secs(15);
+const REPEAT_REQUEST_DELAY: Duration = Duration::from_secs(15);
 /// Number of consecutive refusals after which a stream counts as unmovable.
-const TRIES: usize = 6;
+const REFUSAL_THRESHOLD: usize = 6;
 /// Time that a forced leave allows for streams that NimsForest's node moves itself. An unforced leave keeps waiting.
-const OTHERS: Duration = Duration::from_secs(90);
-const NOT_TAKEN: &str = "no remaining node runs NimsForest";
+const FORCED_NIMSFOREST_MOVE_TIMEOUT: Duration = Duration::from_secs(90);
+const NO_SUCCESSOR_MESSAGE: &str = "no remaining node runs NimsForest";
 /// Time after which streams without a leader count as unmovable.
-const LEADERLESS: Duration = Duration::from_secs(45);
+const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The progress of an evacuation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Moved {
+pub enum EvacuationProgress {
     /// No stream depends on this node any more.
-    All,
+    Complete,
     /// The evacuation is not finished, for the given reason.
-    Waits(String),
+    Pending(String),
     /// Streams that cannot be moved, as (stream, reason) pairs.
-    Lost(Vec<(String, String)>),
+    Unmovable(Vec<(String, String)>),
 }
 
 /// A stream's leader, its other replicas, and whether its replica set is changing. The `current` flags are left out
 /// because they change with every message.
-type Look = (Option<String>, BTreeSet<String>, bool);
+type StreamTopology = (Option<String>, BTreeSet<String>, bool);
 
 /// Evacuation state that is kept between applies.
 #[derive(Debug, Default)]
-pub struct Mover {
+pub struct Evacuator {
     refusals: BTreeMap<String, (usize, String)>,
-    asked: BTreeMap<String, (Instant, Order)>,
-    looks: BTreeMap<String, (Instant, Look)>,
+    last_requests: BTreeMap<String, (Instant, EvacuationStep)>,
+    topologies: BTreeMap<String, (Instant, StreamTopology)>,
     leaderless_since: Option<Instant>,
     /// Time for which a stream must be unchanged before the next request, or `None` if it is not determined yet.
-    rest: Option<Duration>,
-    link: Link,
+    settle_delay: Option<Duration>,
+    cached_client: CachedClient,
     /// Names of NimsForest's streams, which are moved by the node that runs NimsForest.
-    others: &'static [&'static str],
-    begun: Option<Instant>,
+    nimsforest_streams: &'static [&'static str],
+    started_at: Option<Instant>,
 }
 
-impl Mover {
+impl Evacuator {
     /// Creates an evacuator that waits for the streams in `nimsforest_streams` to be moved instead of moving them
     /// itself.
     #[must_use]
-    pub fn beside(others: &'static [&'static str]) -> Self {
-        Self { others, ..Self::default() }
+    pub fn with_nimsforest_streams(nimsforest_streams: &'static [&'static str]) -> Self {
+        Self { nimsforest_streams, ..Self::default() }
     }
 
     /// Continues the evacuation for about 20 seconds at most and returns its progress. `remaining` holds the remaining
@@ -85,196 +85,196 @@ impl Mover {
     /// Fails if the servers cannot be queried or `state_dir` cannot be written.
     pub async fn run(
         &mut self,
-        settings: &Settings,
-        seen: &Seen,
-        file: &IntentFile,
-        intent: &mut Intent,
-        stay: &BTreeSet<String>,
-    ) -> Result<Moved, Fault> {
-        if seen.engine.pid.is_none() {
-            return Ok(if intent.force {
-                Moved::All
+        settings: &AgentSettings,
+        observed: &ObservedState,
+        file: &LeaveRequestFile,
+        request: &mut LeaveRequest,
+        remaining: &BTreeSet<String>,
+    ) -> Result<EvacuationProgress, Fault> {
+        if observed.engine.pid.is_none() {
+            return Ok(if request.force {
+                EvacuationProgress::Complete
             } else {
-                Moved::Waits("waiting for the engine to start".to_owned())
+                EvacuationProgress::Pending("waiting for the engine to start".to_owned())
             });
         }
-        let begun = *self.begun.get_or_insert_with(Instant::now);
-        let late = intent.force && begun.elapsed() >= OTHERS;
+        let started_at = *self.started_at.get_or_insert_with(Instant::now);
+        let timed_out = request.force && started_at.elapsed() >= FORCED_NIMSFOREST_MOVE_TIMEOUT;
         if settings.engine.kind == EngineKind::Nimsforest
-            && !stay.is_empty()
-            && (seen.is_active(settings) || !seen.runs_server(settings))
+            && !remaining.is_empty()
+            && (observed.is_active_node(settings) || !observed.runs_nats_server(settings))
         {
-            let lost = self.others.iter().map(|name| ((*name).to_owned(), NOT_TAKEN.to_owned()));
-            return Ok(match late {
-                true => Moved::Lost(lost.collect()),
-                false => Moved::Waits("waiting for NimsForest to move to another node".to_owned()),
+            let unmovable = self.nimsforest_streams.iter().map(|name| ((*name).to_owned(), NO_SUCCESSOR_MESSAGE.to_owned()));
+            return Ok(match timed_out {
+                true => EvacuationProgress::Unmovable(unmovable.collect()),
+                false => EvacuationProgress::Pending("waiting for NimsForest to move to another node".to_owned()),
             });
         }
-        if settings.engine.kind == EngineKind::NatsServer && self.has_tags(settings, seen).await? {
-            return Ok(Moved::Waits("waiting for the engine to drop its placement tag".to_owned()));
+        if settings.engine.kind == EngineKind::NatsServer && self.has_placement_tags(settings, observed).await? {
+            return Ok(EvacuationProgress::Pending("waiting for the engine to drop its placement tag".to_owned()));
         }
         // The server versions may have changed since the last apply.
-        self.rest = None;
-        let api = Api::connect(settings.listen.client, CONNECT).await.map_err(|err| fault(&err))?;
-        let until = Instant::now() + ACT;
+        self.settle_delay = None;
+        let nats = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await.map_err(|err| leave_fault(&err))?;
+        let deadline = Instant::now() + APPLY_TIMEOUT;
         let mut settled_since = None;
         loop {
-            let listed = api.list().await.map_err(|err| fault(&err))?;
-            if stay.is_empty() {
-                return Ok(lost_with_the_last(listed));
+            let listing = nats.list_streams().await.map_err(|err| leave_fault(&err))?;
+            if remaining.is_empty() {
+                return Ok(progress_for_last_node(listing));
             }
-            let group = self.group(settings, seen).await?;
-            if self.rest.is_none() {
-                self.rest = Some(self.rest_among(&group, settings, seen).await?);
+            let group = self.meta_group(settings, observed).await?;
+            if self.settle_delay.is_none() {
+                self.settle_delay = Some(self.settle_delay_for(&group, settings, observed).await?);
             }
-            let open = self.round(&api, settings, seen, file, intent, stay, &group, listed.streams).await?;
-            self.leaderless_since = match (&listed.missing[..], self.leaderless_since) {
+            let pending = self.advance_streams(&nats, settings, observed, file, request, remaining, &group, listing.streams).await?;
+            self.leaderless_since = match (&listing.leaderless[..], self.leaderless_since) {
                 ([], _) => None,
                 (_, since) => since.or(Some(Instant::now())),
             };
-            let mut lost = self.lost(&listed.missing);
-            let not_taken = open.iter().filter(|name| late && self.others.contains(&name.as_str()));
-            lost.extend(not_taken.map(|name| (name.clone(), NOT_TAKEN.to_owned())));
-            if !lost.is_empty() && (!intent.force || lost.len() >= open.len() + listed.missing.len()) {
-                return Ok(Moved::Lost(lost));
+            let mut unmovable = self.unmovable_streams(&listing.leaderless);
+            let without_successor = pending.iter().filter(|name| timed_out && self.nimsforest_streams.contains(&name.as_str()));
+            unmovable.extend(without_successor.map(|name| (name.clone(), NO_SUCCESSOR_MESSAGE.to_owned())));
+            if !unmovable.is_empty() && (!request.force || unmovable.len() >= pending.len() + listing.leaderless.len()) {
+                return Ok(EvacuationProgress::Unmovable(unmovable));
             }
             // Wait before reporting success. A stream created just before the tag was removed may not be listed yet,
             // and a moved stream may come back.
-            let is_settled = open.is_empty() && listed.missing.is_empty();
+            let is_settled = pending.is_empty() && listing.leaderless.is_empty();
             settled_since = is_settled.then(|| settled_since.unwrap_or_else(Instant::now));
-            if settled_since.is_some_and(|since| since.elapsed() >= self.rest.unwrap_or(REST) / 2) {
-                return Ok(Moved::All);
+            if settled_since.is_some_and(|since| since.elapsed() >= self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY) / 2) {
+                return Ok(EvacuationProgress::Complete);
             }
-            if Instant::now() >= until {
-                let names: Vec<_> = open.into_iter().chain(listed.missing).collect();
-                return Ok(Moved::Waits(format!("streams still to be moved: {}", names.join(", "))));
+            if Instant::now() >= deadline {
+                let names: Vec<_> = pending.into_iter().chain(listing.leaderless).collect();
+                return Ok(EvacuationProgress::Pending(format!("streams still to be moved: {}", names.join(", "))));
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Requests the next step for each stream that is ready for one. Returns the streams that are not fully evacuated.
     #[expect(clippy::too_many_arguments, reason = "passes the state of one apply from its only caller")]
-    async fn round(
+    async fn advance_streams(
         &mut self,
-        api: &Api,
-        settings: &Settings,
-        seen: &Seen,
-        file: &IntentFile,
-        intent: &mut Intent,
-        stay: &BTreeSet<String>,
-        group: &Group,
-        streams: Vec<Stream>,
+        nats: &NatsClient,
+        settings: &AgentSettings,
+        observed: &ObservedState,
+        file: &LeaveRequestFile,
+        request: &mut LeaveRequest,
+        remaining: &BTreeSet<String>,
+        group: &MetaGroup,
+        streams: Vec<StreamStatus>,
     ) -> Result<Vec<String>, Fault> {
-        let goes = settings.node.as_str();
-        let current: Vec<String> = stay.iter().filter(|node| group.has_current(node)).cloned().collect();
-        let mut open = Vec::new();
+        let leaving_node = settings.node.as_str();
+        let current: Vec<String> = remaining.iter().filter(|node| group.has_current_member(node)).cloned().collect();
+        let mut pending = Vec::new();
         for (index, stream) in streams.into_iter().enumerate() {
-            let tries = self.refusals.get(&stream.name).map_or(0, |(tries, _)| *tries);
-            let pinned = intent.pinned.contains_key(&stream.name);
-            let turn = index + tries;
-            let refused = tries > 0;
-            let asked = Stay { goes, count: stay.len(), current: &current, pinned, refused, turn };
-            let due = match &stream {
-                stream if self.others.contains(&stream.name.as_str()) => match stream.is_on(goes) {
-                    true => Order::Wait,
-                    false => Order::Settled,
+            let refusal_count = self.refusals.get(&stream.name).map_or(0, |(refusal_count, _)| *refusal_count);
+            let pinned = request.pinned.contains_key(&stream.name);
+            let spread_index = index + refusal_count;
+            let last_refused = refusal_count > 0;
+            let context = EvacuationContext { leaving_node, remaining_count: remaining.len(), current_nodes: &current, pinned, last_refused, spread_index };
+            let step = match &stream {
+                stream if self.nimsforest_streams.contains(&stream.name.as_str()) => match stream.has_replica_on(leaving_node) {
+                    true => EvacuationStep::Wait,
+                    false => EvacuationStep::Done,
                 },
                 stream
-                    if settings.engine.kind == EngineKind::Nimsforest && untagged::is_due(stream, asked) =>
+                    if settings.engine.kind == EngineKind::Nimsforest && untagged::needs_untagged_plan(stream, context) =>
                 {
-                    untagged::order(stream, asked)
+                    untagged::next_untagged_step(stream, context)
                 }
-                stream => order(stream, asked),
+                stream => next_evacuation_step(stream, context),
             };
-            if due == Order::Settled {
+            if step == EvacuationStep::Done {
                 self.refusals.remove(&stream.name);
                 continue;
             }
-            open.push(stream.name.clone());
-            let stands = self.stands(&stream);
-            let rest = self.rest.unwrap_or(REST);
-            let rests = self
-                .asked
+            pending.push(stream.name.clone());
+            let is_stable = self.is_stable(&stream);
+            let settle_delay = self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY);
+            let too_soon = self
+                .last_requests
                 .get(&stream.name)
-                .is_some_and(|(sent_at, last)| sent_at.elapsed() < if *last == due { AGAIN } else { rest });
-            if due == Order::Wait || rests || !stands {
+                .is_some_and(|(sent_at, last_step)| sent_at.elapsed() < if *last_step == step { REPEAT_REQUEST_DELAY } else { settle_delay });
+            if step == EvacuationStep::Wait || too_soon || !is_stable {
                 continue;
             }
-            if matches!(due, Order::Join(_))
-                && let Err(err) = all_have_caught_up(seen.monitors(settings)).await
+            if matches!(step, EvacuationStep::ScaleUp(_))
+                && let Err(err) = check_all_caught_up(observed.monitor_addresses(settings)).await
             {
                 tracing::info!(stream = stream.name, %err, "postponing scale-up until all servers have caught up");
                 continue;
             }
-            let done = self.ask(api, goes, file, intent, &stream, &due).await?;
+            let result = self.request_step(nats, leaving_node, file, request, &stream, &step).await?;
             // A refused request may be retried sooner.
-            let last = if done.is_ok() { due.clone() } else { Order::Wait };
-            self.asked.insert(stream.name.clone(), (Instant::now(), last));
-            match done {
+            let last_step = if result.is_ok() { step.clone() } else { EvacuationStep::Wait };
+            self.last_requests.insert(stream.name.clone(), (Instant::now(), last_step));
+            match result {
                 Ok(()) => self.refusals.remove(&stream.name),
-                Err(why) => {
-                    tracing::info!(stream = stream.name, ?due, why, "evacuation step rejected");
-                    self.refusals.insert(stream.name, (tries + 1, why))
+                Err(cause) => {
+                    tracing::info!(stream = stream.name, ?step, cause, "evacuation step rejected");
+                    self.refusals.insert(stream.name, (refusal_count + 1, cause))
                 }
             };
         }
-        Ok(open)
+        Ok(pending)
     }
 
     /// Returns whether the stream's leader and replica set have been unchanged for the settle time.
-    fn stands(&mut self, stream: &Stream) -> bool {
-        let look = (
+    fn is_stable(&mut self, stream: &StreamStatus) -> bool {
+        let topology = (
             stream.leader.clone(),
-            stream.others.iter().map(|(name, _)| name.clone()).collect(),
-            stream.settling,
+            stream.followers.iter().map(|(name, _)| name.clone()).collect(),
+            stream.is_reconfiguring,
         );
-        let (since, before) = self.looks.entry(stream.name.clone()).or_insert((Instant::now(), look.clone()));
-        if *before != look {
-            (*since, *before) = (Instant::now(), look);
+        let (since, previous) = self.topologies.entry(stream.name.clone()).or_insert((Instant::now(), topology.clone()));
+        if *previous != topology {
+            (*since, *previous) = (Instant::now(), topology);
         }
-        since.elapsed() >= self.rest.unwrap_or(REST)
+        since.elapsed() >= self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY)
     }
 
     /// Returns the settle time between two requests, which depends on the oldest server version in the meta group.
-    async fn rest_among(
+    async fn settle_delay_for(
         &mut self,
-        group: &Group,
-        settings: &Settings,
-        seen: &Seen,
+        group: &MetaGroup,
+        settings: &AgentSettings,
+        observed: &ObservedState,
     ) -> Result<Duration, Fault> {
-        let api = self.sys(settings, seen).await?;
+        let nats = self.system_client(settings, observed).await?;
         for member in &group.members {
-            let told = sys::told(&api, &member.name, ORDER).await;
-            let is_swift =
-                told.is_ok_and(|told| told.ver.parse().is_ok_and(|version: Version| version >= SWIFT.0));
-            if !is_swift {
-                return Ok(REST);
+            let info = sys::fetch_server_info(&nats, &member.name, REQUEST_TIMEOUT).await;
+            let is_fast_version =
+                info.is_ok_and(|info| info.ver.parse().is_ok_and(|version: NatsVersion| version >= FAST_SETTLE_VERSION_AND_DELAY.0));
+            if !is_fast_version {
+                return Ok(DEFAULT_SETTLE_DELAY);
             }
         }
-        Ok(SWIFT.1)
+        Ok(FAST_SETTLE_VERSION_AND_DELAY.1)
     }
 
     /// Requests one step and persists its effect. The inner error is the reason why the step was refused.
-    async fn ask(
+    async fn request_step(
         &mut self,
-        api: &Api,
-        goes: &str,
-        file: &IntentFile,
-        intent: &mut Intent,
-        stream: &Stream,
-        due: &Order,
+        nats: &NatsClient,
+        leaving_node: &str,
+        file: &LeaveRequestFile,
+        request: &mut LeaveRequest,
+        stream: &StreamStatus,
+        step: &EvacuationStep,
     ) -> Result<Result<(), String>, Fault> {
-        if matches!(due, Order::Pin(_) | Order::Join(_)) {
+        if matches!(step, EvacuationStep::PinToNode(_) | EvacuationStep::ScaleUp(_)) {
             // A retry with another target node keeps the original placement that was recorded first.
-            let replicas = matches!(due, Order::Join(_)).then_some(stream.replicas);
-            let pin = Pin { placement: stream.placement(), last_seq: stream.last_seq, replicas };
-            intent.pinned.entry(stream.name.clone()).or_insert(pin);
-            file.write(intent)?;
+            let replicas = matches!(step, EvacuationStep::ScaleUp(_)).then_some(stream.replicas);
+            let pin = OriginalPlacement { placement: stream.placement(), last_seq: stream.last_seq, replicas };
+            request.pinned.entry(stream.name.clone()).or_insert(pin);
+            file.write(request)?;
         }
-        let pin = intent.pinned.get(&stream.name);
-        let before = pin.map_or_else(|| stream.config.clone(), |pin| pin.undo(stream));
-        if let (Order::Unpin, Some(pin)) = (due, pin)
+        let pin = request.pinned.get(&stream.name);
+        let original_config = pin.map_or_else(|| stream.config.clone(), |pin| pin.restored_config(stream));
+        if let (EvacuationStep::RestoreConfig, Some(pin)) = (step, pin)
             && stream.last_seq < pin.last_seq
         {
             return Ok(Err(format!(
@@ -282,55 +282,55 @@ impl Mover {
                 stream.last_seq, pin.last_seq
             )));
         }
-        tracing::info!(stream = stream.name, ?due, "requesting evacuation step");
-        if let Err(err) = api.order(stream, due, goes, &before).await {
-            return Ok(Err(err.why));
+        tracing::info!(stream = stream.name, ?step, "requesting evacuation step");
+        if let Err(err) = nats.apply_evacuation_step(stream, step, leaving_node, &original_config).await {
+            return Ok(Err(err.cause));
         }
-        match due {
-            Order::Unpin => {
-                intent.pinned.remove(&stream.name);
-                note(&mut intent.moved, &stream.name);
-                file.write(intent)?;
+        match step {
+            EvacuationStep::RestoreConfig => {
+                request.pinned.remove(&stream.name);
+                push_unique(&mut request.moved, &stream.name);
+                file.write(request)?;
             }
-            Order::Lower(_) => {
-                note(&mut intent.lowered, &stream.name);
-                file.write(intent)?;
+            EvacuationStep::ScaleDown(_) => {
+                push_unique(&mut request.scaled_down, &stream.name);
+                file.write(request)?;
             }
             _ => {}
         }
         Ok(Ok(()))
     }
 
-    fn lost(&self, missing: &[String]) -> Vec<(String, String)> {
-        let refused = self.refusals.iter().filter(|(_, (tries, _))| *tries >= TRIES);
-        let refused = refused.map(|(stream, (_, why))| (stream.clone(), why.clone()));
-        let late = self.leaderless_since.is_some_and(|since| since.elapsed() >= LEADERLESS);
+    fn unmovable_streams(&self, leaderless_names: &[String]) -> Vec<(String, String)> {
+        let refused = self.refusals.iter().filter(|(_, (refusal_count, _))| *refusal_count >= REFUSAL_THRESHOLD);
+        let refused = refused.map(|(stream, (_, cause))| (stream.clone(), cause.clone()));
+        let timed_out = self.leaderless_since.is_some_and(|since| since.elapsed() >= LEADERLESS_TIMEOUT);
         let leaderless =
-            missing.iter().filter(|_| late).map(|stream| (stream.clone(), "the stream has no leader".to_owned()));
+            leaderless_names.iter().filter(|_| timed_out).map(|stream| (stream.clone(), "the stream has no leader".to_owned()));
         refused.chain(leaderless).collect()
     }
 
-    /// Drops a connection that uses other credentials. See [`Link::forget_others`].
-    pub fn forget_others(&mut self, sys: &Credentials) {
-        self.link.forget_others(sys);
+    /// Drops a connection that uses other credentials. See [`Link::drop_if_credentials_differ`].
+    pub fn drop_if_credentials_differ(&mut self, sys: &Credentials) {
+        self.cached_client.drop_if_credentials_differ(sys);
     }
 
-    async fn group(&mut self, settings: &Settings, seen: &Seen) -> Result<Group, Fault> {
-        let api = self.sys(settings, seen).await?;
-        let group = sys::group(&api, ORDER).await.map_err(|err| fault(&err))?;
+    async fn meta_group(&mut self, settings: &AgentSettings, observed: &ObservedState) -> Result<MetaGroup, Fault> {
+        let nats = self.system_client(settings, observed).await?;
+        let group = sys::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| leave_fault(&err))?;
         group.ok_or_else(|| Fault::new(Reason::Leaving, "the meta group currently has no leader"))
     }
 
-    async fn sys(&mut self, settings: &Settings, seen: &Seen) -> Result<Api, Fault> {
-        let SysAt { at, sys, .. } = SysAt::of(settings, seen)
+    async fn system_client(&mut self, settings: &AgentSettings, observed: &ObservedState) -> Result<NatsClient, Fault> {
+        let SystemEndpoint { address: addr, credentials, .. } = SystemEndpoint::select(settings, observed)
             .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system requests"))?;
-        self.link.to(at, Some(&sys), ORDER).await.map_err(|err| fault(&err))
+        self.cached_client.get_or_connect(addr, Some(&credentials), REQUEST_TIMEOUT).await.map_err(|err| leave_fault(&err))
     }
 
-    async fn has_tags(&mut self, settings: &Settings, seen: &Seen) -> Result<bool, Fault> {
-        let api = self.sys(settings, seen).await?;
-        let told = sys::told(&api, settings.node.as_str(), ORDER).await.map_err(|err| fault(&err))?;
-        Ok(!told.tags.is_empty())
+    async fn has_placement_tags(&mut self, settings: &AgentSettings, observed: &ObservedState) -> Result<bool, Fault> {
+        let nats = self.system_client(settings, observed).await?;
+        let info = sys::fetch_server_info(&nats, settings.node.as_str(), REQUEST_TIMEOUT).await.map_err(|err| leave_fault(&err))?;
+        Ok(!info.tags.is_empty())
     }
 
     /// Makes this node's server step down if it is still the meta leader. The leader is queried again first, because
@@ -338,34 +338,34 @@ impl Mover {
     ///
     /// # Errors
     /// Fails if a request times out or is refused.
-    pub async fn step_down(&mut self, settings: &Settings, seen: &Seen) -> Result<(), Fault> {
-        let group = self.group(settings, seen).await?;
+    pub async fn step_down_if_meta_leader(&mut self, settings: &AgentSettings, observed: &ObservedState) -> Result<(), Fault> {
+        let group = self.meta_group(settings, observed).await?;
         if group.leader != settings.node.as_str() {
             return Ok(());
         }
-        let api = self.sys(settings, seen).await?;
-        sys::step_down(&api, ORDER).await.map_err(|err| fault(&err))
+        let nats = self.system_client(settings, observed).await?;
+        sys::step_down_meta_leader(&nats, REQUEST_TIMEOUT).await.map_err(|err| leave_fault(&err))
     }
 
     /// Returns the names of all streams, or an empty list if the server cannot be queried.
-    pub async fn names(settings: &Settings) -> Vec<String> {
-        let Ok(api) = Api::connect(settings.listen.client, CONNECT).await else { return Vec::new() };
-        api.names().await.unwrap_or_default()
+    pub async fn stream_names(settings: &AgentSettings) -> Vec<String> {
+        let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else { return Vec::new() };
+        nats.stream_names().await.unwrap_or_default()
     }
 }
 
-fn lost_with_the_last(listed: Listed) -> Moved {
-    let names = listed.streams.into_iter().map(|stream| stream.name).chain(listed.missing);
-    let lost: Vec<_> = names.map(|name| (name, "this is the last node".to_owned())).collect();
-    if lost.is_empty() { Moved::All } else { Moved::Lost(lost) }
+fn progress_for_last_node(listing: StreamListing) -> EvacuationProgress {
+    let names = listing.streams.into_iter().map(|stream| stream.name).chain(listing.leaderless);
+    let unmovable: Vec<_> = names.map(|name| (name, "this is the last node".to_owned())).collect();
+    if unmovable.is_empty() { EvacuationProgress::Complete } else { EvacuationProgress::Unmovable(unmovable) }
 }
 
-fn note(list: &mut Vec<String>, name: &str) {
-    if !list.iter().any(|known| known == name) {
+fn push_unique(list: &mut Vec<String>, name: &str) {
+    if !list.iter().any(|existing| existing == name) {
         list.push(name.to_owned());
     }
 }
 
-fn fault(err: &Unanswered) -> Fault {
+fn leave_fault(err: &RequestError) -> Fault {
     Fault::new(Reason::Leaving, err.to_string())
 }

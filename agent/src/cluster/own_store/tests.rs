@@ -2,55 +2,55 @@ use proptest::prelude::*;
 
 use super::*;
 
-const ME: (&str, &str) = ("grove", "n1");
+const LOCAL_IDS: (&str, &str) = ("grove", "n1");
 
-fn mark(id: &str, node: &str, starts: u64) -> Mark {
-    Mark { id: id.to_owned(), forest_id: "grove".to_owned(), node_id: node.to_owned(), starts }
+fn store_marker(id: &str, node: &str, starts: u64) -> StoreMarker {
+    StoreMarker { id: id.to_owned(), forest_id: "grove".to_owned(), node_id: node.to_owned(), starts }
 }
 
-fn twin(id: &str, starts: u64, apart: bool) -> Twin {
-    let volume = apart.then(|| Volume { mountpoint: "/data".into(), source: "/dev/sdb".to_owned() });
-    Twin { id: id.to_owned(), starts, data_dir: "/data/js".into(), volume, accepted: None }
+fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> StoreRecord {
+    let volume = on_separate_volume.then(|| StoreVolume { mountpoint: "/data".into(), source: "/dev/sdb".to_owned() });
+    StoreRecord { id: id.to_owned(), starts, data_dir: "/data/js".into(), volume, loss_accepted_at: None }
 }
 
 /// Returns the inputs for a meta group member whose store is on a separate volume.
-fn found<'a>(twin: Option<&'a Twin>, mark: Option<&'a Mark>, store: Store) -> Found<'a> {
-    Found { twin, mark, store, me: ME, was_member: true, counted: true, apart: true }
+fn member_evidence<'a>(record: Option<&'a StoreRecord>, marker: Option<&'a StoreMarker>, store: StoreKind) -> StoreEvidence<'a> {
+    StoreEvidence { record, marker, store, local_ids: LOCAL_IDS, was_member: true, listed_in_meta_group: true, on_separate_volume: true }
 }
 
 #[test]
 fn store_identity_is_classified_for_each_volume_scenario() {
-    let (mine, of_n2) = (mark("a", "n1", 7), mark("b", "n2", 7));
-    let (old, before) = (mark("a", "n1", 3), mark("z", "n1", 9));
-    let (known, accepted) = (twin("a", 7, true), twin("c", 0, false));
-    let is = |found: Found<'_>, due: Result<bool, Wrong>| assert_eq!(judge(&found), due, "{found:?}");
-    let full = Store::Clustered;
-    is(found(Some(&known), Some(&mine), full), Ok(true));
+    let (own_marker, n2_marker) = (store_marker("a", "n1", 7), store_marker("b", "n2", 7));
+    let (old, previous_marker) = (store_marker("a", "n1", 3), store_marker("z", "n1", 9));
+    let (known, accepted) = (store_record("a", 7, true), store_record("c", 0, false));
+    let assert_result = |evidence: StoreEvidence<'_>, expected: Result<bool, StoreMismatch>| assert_eq!(verify_store(&evidence), expected, "{evidence:?}");
+    let clustered = StoreKind::Clustered;
+    assert_result(member_evidence(Some(&known), Some(&own_marker), clustered), Ok(true));
     // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
-    let below = |found: Found<'static>| Found { apart: false, ..found };
-    let leak = |twin: &Twin| -> &'static Twin { Box::leak(Box::new(twin.clone())) };
-    let kept = leak(&known);
-    is(below(found(Some(kept), None, Store::Empty)), Err(Wrong::Gone));
-    is(below(found(Some(kept), None, full)), Err(Wrong::Stranger));
-    is(Found { apart: false, ..found(Some(&known), Some(&old), full) }, Err(Wrong::Older));
+    let unmounted = |evidence: StoreEvidence<'static>| StoreEvidence { on_separate_volume: false, ..evidence };
+    let leak = |record: &StoreRecord| -> &'static StoreRecord { Box::leak(Box::new(record.clone())) };
+    let static_record = leak(&known);
+    assert_result(unmounted(member_evidence(Some(static_record), None, StoreKind::Empty)), Err(StoreMismatch::Missing));
+    assert_result(unmounted(member_evidence(Some(static_record), None, clustered)), Err(StoreMismatch::Unrecognized));
+    assert_result(StoreEvidence { on_separate_volume: false, ..member_evidence(Some(&known), Some(&old), clustered) }, Err(StoreMismatch::OutdatedCopy));
     // A restored snapshot of the volume, and a restored snapshot of the machine without its volume.
-    is(found(Some(&known), Some(&old), full), Ok(true));
-    is(found(Some(&twin("a", 2, true)), Some(&mine), full), Ok(true));
+    assert_result(member_evidence(Some(&known), Some(&old), clustered), Ok(true));
+    assert_result(member_evidence(Some(&store_record("a", 2, true)), Some(&own_marker), clustered), Ok(true));
     // The whole store was deliberately moved to another file system.
-    is(Found { apart: false, ..found(Some(&known), Some(&mine), full) }, Ok(true));
-    is(found(Some(&known), Some(&of_n2), full), Err(Wrong::Of { node: "n2".into(), forest: "grove".into() }));
-    is(found(Some(&known), Some(&before), full), Err(Wrong::Stranger));
-    is(found(Some(&known), Some(&mine), Store::Empty), Err(Wrong::Emptied));
+    assert_result(StoreEvidence { on_separate_volume: false, ..member_evidence(Some(&known), Some(&own_marker), clustered) }, Ok(true));
+    assert_result(member_evidence(Some(&known), Some(&n2_marker), clustered), Err(StoreMismatch::OtherNode { node: "n2".into(), forest: "grove".into() }));
+    assert_result(member_evidence(Some(&known), Some(&previous_marker), clustered), Err(StoreMismatch::Unrecognized));
+    assert_result(member_evidence(Some(&known), Some(&own_marker), StoreKind::Empty), Err(StoreMismatch::Emptied));
     // The machine was rebuilt and kept its volume.
-    is(Found { was_member: false, ..found(None, Some(&mine), full) }, Ok(false));
+    assert_result(StoreEvidence { was_member: false, ..member_evidence(None, Some(&own_marker), clustered) }, Ok(false));
     // Both identity files are lost: the store is accepted only if its meta group lists this node.
-    is(found(None, None, full), Ok(false));
-    is(Found { counted: false, ..found(None, None, full) }, Err(Wrong::Stranger));
-    is(found(None, None, Store::Empty), Err(Wrong::Gone));
+    assert_result(member_evidence(None, None, clustered), Ok(false));
+    assert_result(StoreEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) }, Err(StoreMismatch::Unrecognized));
+    assert_result(member_evidence(None, None, StoreKind::Empty), Err(StoreMismatch::Missing));
     // A new node, or one whose store loss was accepted.
-    for twin in [None, Some(&accepted)] {
-        is(Found { was_member: false, ..found(twin, None, Store::Empty) }, Ok(false));
-        is(Found { was_member: false, ..found(twin, Some(&of_n2), Store::Empty) }, Ok(false));
+    for record in [None, Some(&accepted)] {
+        assert_result(StoreEvidence { was_member: false, ..member_evidence(record, None, StoreKind::Empty) }, Ok(false));
+        assert_result(StoreEvidence { was_member: false, ..member_evidence(record, Some(&n2_marker), StoreKind::Empty) }, Ok(false));
     }
 }
 
@@ -58,76 +58,76 @@ proptest! {
     /// No server is started on another node's store, or on an empty directory where a store used to be.
     #[test]
     fn foreign_or_missing_store_is_always_rejected(
-        id in "[ab]", node in "n[12]", starts in 0..4_u64, had in 1..4_u64, marked: bool, empty: bool,
-        was_member: bool, counted: bool, apart: bool, lay_apart: bool,
+        id in "[ab]", node in "n[12]", starts in 0..4_u64, recorded_starts in 1..4_u64, has_marker: bool, empty: bool,
+        was_member: bool, listed_in_meta_group: bool, on_separate_volume: bool, was_on_separate_volume: bool,
     ) {
-        let (mark, twin) = (mark(&id, &node, starts), twin("a", had, lay_apart));
-        let store = if empty { Store::Empty } else { Store::Clustered };
-        let mark = marked.then_some(&mark);
-        let found = Found { twin: Some(&twin), mark, store, me: ME, was_member, counted, apart };
-        let own = mark.is_some_and(|mark| mark.id == "a" && mark.node_id == "n1");
-        if judge(&found).is_ok() {
-            prop_assert!(own || (mark.is_none() && !empty && apart == lay_apart && counted));
+        let (marker, record) = (store_marker(&id, &node, starts), store_record("a", recorded_starts, was_on_separate_volume));
+        let store = if empty { StoreKind::Empty } else { StoreKind::Clustered };
+        let marker = has_marker.then_some(&marker);
+        let evidence = StoreEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
+        let identity = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");
+        if verify_store(&evidence).is_ok() {
+            prop_assert!(identity || (marker.is_none() && !empty && on_separate_volume == was_on_separate_volume && listed_in_meta_group));
         }
     }
 }
 
-fn settings(dir: &Path, node: &str) -> Settings {
-    let at = |name: &str| dir.join(name).display().to_string();
+fn settings(dir: &Path, node: &str) -> AgentSettings {
+    let path_of = |name: &str| dir.join(name).display().to_string();
     let text = format!(
         "{{forest_id: grove, node_id: {node}, engine: {{data_dir: {}}}, state_dir: {}}}",
-        at("data"),
-        at("state")
+        path_of("data"),
+        path_of("state")
     );
-    Settings::parse(&text, Path::new("agent.yaml")).unwrap()
+    AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap()
 }
 
 #[test]
 fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() {
     let dir = tempfile::tempdir().unwrap();
-    let own = OwnStore::new(&settings(dir.path(), "n1"));
-    let (data, away) = (dir.path().join("data"), dir.path().join("away"));
-    for made in ["data", "state"] {
-        fs::create_dir(dir.path().join(made)).unwrap();
+    let identity = StoreIdentity::new(&settings(dir.path(), "n1"));
+    let (data, moved_dir) = (dir.path().join("data"), dir.path().join("away"));
+    for name in ["data", "state"] {
+        fs::create_dir(dir.path().join(name)).unwrap();
     }
-    assert_eq!(own.check(), Ok(false));
-    own.begins().unwrap();
-    assert_eq!(own.check(), Ok(true));
+    assert_eq!(identity.check(), Ok(false));
+    identity.record_start().unwrap();
+    assert_eq!(identity.check(), Ok(true));
     fs::create_dir_all(data.join("jetstream/$G/streams/ORDERS")).unwrap();
-    assert_eq!(own.check(), Ok(true));
-    let other = OwnStore::new(&settings(dir.path(), "n2")).check().unwrap_err();
-    assert!(other.reason == Reason::StoreOther && other.message.contains("n1 of forest grove"), "{other}");
+    assert_eq!(identity.check(), Ok(true));
+    let other = StoreIdentity::new(&settings(dir.path(), "n2")).check().unwrap_err();
+    assert!(other.reason == Reason::StoreMismatch && other.message.contains("n1 of forest grove"), "{other}");
 
-    fs::rename(&data, &away).unwrap();
+    fs::rename(&data, &moved_dir).unwrap();
     for _ in 0..2 {
-        assert_eq!(own.check().unwrap_err().reason, Reason::StoreMissing);
+        assert_eq!(identity.check().unwrap_err().reason, Reason::StoreMissing);
         fs::create_dir_all(&data).unwrap();
     }
-    own.accept_loss().unwrap();
-    assert_eq!(own.check(), Ok(false));
-    own.begins().unwrap();
-    assert!(own.accepted().is_some());
-    own.settle().unwrap();
-    assert_eq!((own.accepted(), own.check()), (None, Ok(true)));
+    identity.accept_loss().unwrap();
+    assert_eq!(identity.check(), Ok(false));
+    identity.record_start().unwrap();
+    assert!(identity.loss_accepted_at().is_some());
+    identity.mark_loss_reported().unwrap();
+    assert_eq!((identity.loss_accepted_at(), identity.check()), (None, Ok(true)));
     // The old store now counts as foreign until the operator deletes `store.json`.
     fs::remove_dir_all(&data).unwrap();
-    fs::rename(&away, &data).unwrap();
-    let fault = own.check().unwrap_err();
-    assert_eq!(fault.reason, Reason::StoreOther);
+    fs::rename(&moved_dir, &data).unwrap();
+    let fault = identity.check().unwrap_err();
+    assert_eq!(fault.reason, Reason::StoreMismatch);
     assert!(fault.remedy().contains(&dir.path().join("state/store.json").display().to_string()));
-    own.forget().unwrap();
-    assert_eq!(own.check(), Ok(false));
+    identity.delete_record().unwrap();
+    assert_eq!(identity.check(), Ok(false));
 }
 
 #[test]
 fn meta_group_membership_is_read_from_the_peers_file() {
     let dir = tempfile::tempdir().unwrap();
-    let peers = dir.path().join("data").join(PEERS);
+    let peers = dir.path().join("data").join(META_PEERS_PATH);
     fs::create_dir_all(peers.parent().unwrap()).unwrap();
     // The format of 2.15: two counts, the peer ids of n3, n2 and n1, and two more bytes.
     let text = [&[3, 0, 0, 0, 3, 0, 0, 0][..], b"BXScrY9i44jzkV9DfjFyEjc1", &[0, 0]].concat();
     fs::write(peers, text).unwrap();
-    for (node, counted) in [("n1", true), ("n3", true), ("n4", false)] {
-        assert_eq!(OwnStore::new(&settings(dir.path(), node)).is_counted(), counted, "{node}");
+    for (node, listed_in_meta_group) in [("n1", true), ("n3", true), ("n4", false)] {
+        assert_eq!(StoreIdentity::new(&settings(dir.path(), node)).is_listed_in_meta_group(), listed_in_meta_group, "{node}");
     }
 }

@@ -9,114 +9,114 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::cluster::take_over::journal::{Carried, Extent, Journal, Progress, Stage};
-use crate::engine::store::Store;
+use crate::cluster::take_over::journal::{ImportedStream, MessageRange, ImportJournal, RestoreProgress, ImportStage};
+use crate::engine::store::StoreKind;
 
 /// The observed state of a stream in the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Found {
+pub enum ObservedStream {
     /// The name exists but no server has the stream, because a restore is in progress or was interrupted.
-    Half,
-    There {
-        extent: Extent,
+    NameOnly,
+    Present {
+        range: MessageRange,
         /// Names of the stream's durable consumers.
         consumers: BTreeSet<String>,
     },
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct World<'a> {
+pub struct ImportInputs<'a> {
     /// The import journal, if there is one.
-    pub journal: Option<&'a Journal>,
+    pub journal: Option<&'a ImportJournal>,
     /// The kind of store in the engine's data directory.
-    pub store: Store,
+    pub store: StoreKind,
     /// Whether the path that the store is moved to exists.
-    pub aside_stands: bool,
+    pub old_store_path_exists: bool,
     /// The forest's streams, or `None` if they have not been queried yet.
-    pub streams: Option<&'a BTreeMap<String, Found>>,
+    pub streams: Option<&'a BTreeMap<String, ObservedStream>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Next {
+pub enum ImportAction {
     /// There is no standalone store and no import has been started.
     Nothing,
     /// The import has already finished.
-    Already,
+    AlreadyDone,
     /// Take all snapshots, then move the store aside.
-    Read,
+    TakeSnapshots,
     /// Record that the store has been moved.
-    Moved,
-    Ask,
+    RecordMoved,
+    QueryStreams,
     Restore(String),
     /// Delete this partially restored stream and restore it again, unless its restore completes by itself.
     Replace(String),
     /// Record that this stream has been restored.
-    Accept(String),
+    RecordRestored(String),
     /// Delete this stream because its consumer positions are wrong, unless it has been written to.
-    Undo(String),
+    RollBack(String),
     /// All streams are restored except these, whose names are taken by other streams. Each comes with that stream's
     /// last sequence number.
     Conflict(Vec<(String, u64)>),
     /// Finish the import, because all streams are restored.
     Finish,
     /// The store is neither in its original place nor at its new path.
-    Gone,
+    StoreMissing,
     /// A new standalone store has been created during the import.
-    Another,
+    UnexpectedStore,
 }
 
-pub fn next(world: &World<'_>) -> Next {
-    let standalone = world.store == Store::Standalone;
-    let Some(journal) = world.journal else {
-        return if standalone { Next::Read } else { Next::Nothing };
+pub fn next_import_action(inputs: &ImportInputs<'_>) -> ImportAction {
+    let standalone = inputs.store == StoreKind::Standalone;
+    let Some(journal) = inputs.journal else {
+        return if standalone { ImportAction::TakeSnapshots } else { ImportAction::Nothing };
     };
     match journal.stage {
-        Stage::Done if standalone => Next::Read,
-        Stage::Done => Next::Already,
-        Stage::Moving if world.aside_stands => Next::Moved,
-        Stage::Reading | Stage::Moving if standalone => Next::Read,
-        Stage::Reading | Stage::Moving => Next::Gone,
-        Stage::Restoring if standalone => Next::Another,
-        Stage::Restoring => restoring(journal, world.streams),
+        ImportStage::Done if standalone => ImportAction::TakeSnapshots,
+        ImportStage::Done => ImportAction::AlreadyDone,
+        ImportStage::Moving if inputs.old_store_path_exists => ImportAction::RecordMoved,
+        ImportStage::Reading | ImportStage::Moving if standalone => ImportAction::TakeSnapshots,
+        ImportStage::Reading | ImportStage::Moving => ImportAction::StoreMissing,
+        ImportStage::Restoring if standalone => ImportAction::UnexpectedStore,
+        ImportStage::Restoring => plan_restore(journal, inputs.streams),
     }
 }
 
-fn restoring(journal: &Journal, streams: Option<&BTreeMap<String, Found>>) -> Next {
-    let mut open = journal.streams.iter().filter(|stream| stream.progress != Progress::Restored).peekable();
-    if open.peek().is_none() {
-        return Next::Finish;
+fn plan_restore(journal: &ImportJournal, streams: Option<&BTreeMap<String, ObservedStream>>) -> ImportAction {
+    let mut pending = journal.streams.iter().filter(|stream| stream.progress != RestoreProgress::Restored).peekable();
+    if pending.peek().is_none() {
+        return ImportAction::Finish;
     }
-    let Some(streams) = streams else { return Next::Ask };
+    let Some(streams) = streams else { return ImportAction::QueryStreams };
     let mut conflicts = Vec::new();
-    for stream in open {
+    for stream in pending {
         let name = stream.name.clone();
         match (stream.progress, streams.get(&name)) {
-            (_, None) => return Next::Restore(name),
-            (Progress::Begun, Some(found)) if is_whole(stream, found) => return Next::Accept(name),
-            (Progress::Begun | Progress::Undoing, Some(found)) if last_seq(found) == 0 => {
-                return Next::Replace(name);
+            (_, None) => return ImportAction::Restore(name),
+            (RestoreProgress::Started, Some(observed)) if is_fully_restored(stream, observed) => return ImportAction::RecordRestored(name),
+            (RestoreProgress::Started | RestoreProgress::RollingBack, Some(observed)) if last_seq(observed) == 0 => {
+                return ImportAction::Replace(name);
             }
-            (Progress::Begun, Some(Found::There { extent, .. })) if extent.begins(&stream.extent) => {
-                return Next::Replace(name);
+            (RestoreProgress::Started, Some(ObservedStream::Present { range, .. })) if range.is_prefix_of(&stream.range) => {
+                return ImportAction::Replace(name);
             }
-            (Progress::Undoing, Some(_)) => return Next::Undo(name),
-            (_, Some(found)) => conflicts.push((name, last_seq(found))),
+            (RestoreProgress::RollingBack, Some(_)) => return ImportAction::RollBack(name),
+            (_, Some(observed)) => conflicts.push((name, last_seq(observed))),
         }
     }
-    Next::Conflict(conflicts)
+    ImportAction::Conflict(conflicts)
 }
 
-fn is_whole(stream: &Carried, found: &Found) -> bool {
-    let Found::There { extent, consumers } = found else { return false };
+fn is_fully_restored(stream: &ImportedStream, observed: &ObservedStream) -> bool {
+    let ObservedStream::Present { range, consumers } = observed else { return false };
     // A stream that had no messages can be identified only by its consumers.
-    let has_all = || stream.consumers.iter().all(|position| consumers.contains(&position.name));
-    extent.continues(&stream.extent) && (stream.extent.messages > 0 || has_all())
+    let has_all_consumers = || stream.consumers.iter().all(|position| consumers.contains(&position.name));
+    range.is_continuation_of(&stream.range) && (stream.range.messages > 0 || has_all_consumers())
 }
 
-fn last_seq(found: &Found) -> u64 {
-    match found {
-        Found::Half => 0,
-        Found::There { extent, .. } => extent.last_seq,
+fn last_seq(observed: &ObservedStream) -> u64 {
+    match observed {
+        ObservedStream::NameOnly => 0,
+        ObservedStream::Present { range, .. } => range.last_seq,
     }
 }
 

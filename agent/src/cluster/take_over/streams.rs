@@ -11,66 +11,66 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::timeout;
 
-use crate::cluster::take_over::journal::{Carried, Extent, Position, Progress};
-use crate::cluster::take_over::machine::Found;
-use crate::cluster::take_over::obstacles::Told;
+use crate::cluster::take_over::journal::{ImportedStream, MessageRange, ConsumerPosition, RestoreProgress};
+use crate::cluster::take_over::machine::ObservedStream;
+use crate::cluster::take_over::obstacles::ReportedStream;
 use crate::fault::Fault;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
 
 /// Chunk size in bytes. It fits the smallest common `max_payload`.
-const CHUNK: usize = 128 << 10;
-const ASK: Duration = Duration::from_secs(8);
+const CHUNK_BYTES: usize = 128 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Error code for a stream name that the meta group knows but no server has.
-const NOT_FOUND: u64 = 404;
+const STREAM_NOT_FOUND_CODE: u64 = 404;
 /// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
-const NEXT: Duration = Duration::from_secs(60);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout after the last restore chunk, while the server unpacks and loads the stream and, in a cluster, elects its
 /// leader.
-const UNPACKED: Duration = Duration::from_secs(600);
+const RESTORE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Returns all streams as reported by `STREAM.LIST`.
-pub async fn list(api: &Api) -> Result<Vec<Value>, Unanswered> {
-    api.all("STREAM.LIST", "streams").await
+pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, RequestError> {
+    nats.fetch_all_pages("STREAM.LIST", "streams").await
 }
 
 /// Extracts the facts that the preflight checks need from a `STREAM.LIST` item.
-pub fn told(stream: &Value) -> Told {
-    Told {
-        name: name(stream),
+pub fn reported_stream(stream: &Value) -> ReportedStream {
+    ReportedStream {
+        name: stream_name(stream),
         in_memory: stream.pointer("/config/storage").and_then(Value::as_str) == Some("memory"),
-        bytes: number(stream, "/state/bytes"),
+        bytes: u64_at(stream, "/state/bytes"),
         // The server reports -1 if nothing is reserved, which becomes 0 here.
-        max_bytes: number(stream, "/config/max_bytes"),
+        max_bytes: u64_at(stream, "/config/max_bytes"),
     }
 }
 
-fn name(stream: &Value) -> String {
+fn stream_name(stream: &Value) -> String {
     stream.pointer("/config/name").and_then(Value::as_str).unwrap_or_default().to_owned()
 }
 
-fn number(value: &Value, pointer: &str) -> u64 {
+fn u64_at(value: &Value, pointer: &str) -> u64 {
     value.pointer(pointer).and_then(Value::as_u64).unwrap_or_default()
 }
 
-fn extent(state: Option<&Value>) -> Extent {
+fn message_range(state: Option<&Value>) -> MessageRange {
     state.and_then(|state| serde_json::from_value(state.clone()).ok()).unwrap_or_default()
 }
 
 /// Returns the positions of a stream's durable consumers, sorted by name.
-pub async fn positions(api: &Api, stream: &str) -> Result<Vec<Position>, Unanswered> {
-    let consumers = api.all(&format!("CONSUMER.LIST.{stream}"), "consumers").await?;
-    let mut positions: Vec<_> = consumers.iter().filter_map(position).collect();
+pub async fn consumer_positions(nats: &NatsClient, stream: &str) -> Result<Vec<ConsumerPosition>, RequestError> {
+    let consumers = nats.fetch_all_pages(&format!("CONSUMER.LIST.{stream}"), "consumers").await?;
+    let mut positions: Vec<_> = consumers.iter().filter_map(parse_position).collect();
     positions.sort_by(|one, other| one.name.cmp(&other.name));
     Ok(positions)
 }
 
-fn position(consumer: &Value) -> Option<Position> {
+fn parse_position(consumer: &Value) -> Option<ConsumerPosition> {
     let durable = consumer.pointer("/config/durable_name").and_then(Value::as_str)?;
-    Some(Position {
+    Some(ConsumerPosition {
         name: durable.to_owned(),
-        ack_floor: number(consumer, "/ack_floor/stream_seq"),
-        delivered: number(consumer, "/delivered/stream_seq"),
+        ack_floor: u64_at(consumer, "/ack_floor/stream_seq"),
+        delivered: u64_at(consumer, "/delivered/stream_seq"),
     })
 }
 
@@ -78,103 +78,103 @@ fn position(consumer: &Value) -> Option<Position> {
 ///
 /// # Errors
 /// Fails with `engine_store` if the server refuses or times out, and with `data_dir` if the file cannot be written.
-pub async fn snapshot(api: &Api, stream: &Value, dir: &Path, file: &str) -> Result<Carried, Fault> {
-    let name = name(stream);
-    let silent =
-        |why: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {why}"));
-    let consumers = positions(api, &name).await.map_err(|err| silent(err.to_string()))?;
-    let client = api.client();
+pub async fn snapshot_stream(nats: &NatsClient, stream: &Value, dir: &Path, file: &str) -> Result<ImportedStream, Fault> {
+    let name = stream_name(stream);
+    let snapshot_fault =
+        |cause: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {cause}"));
+    let consumers = consumer_positions(nats, &name).await.map_err(|err| snapshot_fault(err.to_string()))?;
+    let client = nats.client();
     let inbox = client.new_inbox();
-    let mut chunks = client.subscribe(inbox.clone()).await.map_err(|err| silent(err.to_string()))?;
-    let order = json!({"deliver_subject": inbox, "no_consumers": false, "chunk_size": CHUNK, "jsck": true});
+    let mut chunks = client.subscribe(inbox.clone()).await.map_err(|err| snapshot_fault(err.to_string()))?;
+    let request = json!({"deliver_subject": inbox, "no_consumers": false, "chunk_size": CHUNK_BYTES, "jsck": true});
     let reply =
-        api.ask(&format!("STREAM.SNAPSHOT.{name}"), &order).await.map_err(|err| silent(err.to_string()))?;
+        nats.jetstream_request(&format!("STREAM.SNAPSHOT.{name}"), &request).await.map_err(|err| snapshot_fault(err.to_string()))?;
     let path = dir.join(file);
-    let unwritten =
+    let write_fault =
         |err: std::io::Error| Fault::new(Reason::DataDir, format!("failed to write {}: {err}", path.display()));
-    let mut out = tokio::fs::File::create(&path).await.map_err(unwritten)?;
+    let mut out = tokio::fs::File::create(&path).await.map_err(write_fault)?;
     loop {
-        let chunk = timeout(NEXT, chunks.next()).await;
-        let chunk = chunk.map_err(|_| silent(format!("no data received for {} s", NEXT.as_secs())))?;
-        let chunk = chunk.ok_or_else(|| silent("the connection closed".to_owned()))?;
+        let chunk = timeout(CHUNK_TIMEOUT, chunks.next()).await;
+        let chunk = chunk.map_err(|_| snapshot_fault(format!("no data received for {} s", CHUNK_TIMEOUT.as_secs())))?;
+        let chunk = chunk.ok_or_else(|| snapshot_fault("the connection closed".to_owned()))?;
         if chunk.payload.is_empty() {
             // Newer servers report the result in the status of the final message.
             match (chunk.status.map(|status| status.as_u16()), chunk.description) {
                 (None | Some(204), _) => break,
-                (Some(code), why) => return Err(silent(format!("{code} {}", why.unwrap_or_default()))),
+                (Some(code), cause) => return Err(snapshot_fault(format!("{code} {}", cause.unwrap_or_default()))),
             }
         }
-        out.write_all(&chunk.payload).await.map_err(unwritten)?;
+        out.write_all(&chunk.payload).await.map_err(write_fault)?;
         if let Some(reply) = chunk.reply {
-            client.publish(reply, Bytes::new()).await.map_err(|err| silent(err.to_string()))?;
+            client.publish(reply, Bytes::new()).await.map_err(|err| snapshot_fault(err.to_string()))?;
         }
     }
-    out.sync_all().await.map_err(unwritten)?;
-    let of = |key: &str| reply.get(key).or_else(|| stream.get(key)).cloned().unwrap_or_default();
-    let (config, state) = (of("config"), of("state"));
-    let extent = extent(Some(&state));
-    let progress = Progress::Waiting;
-    Ok(Carried { name, snapshot: file.to_owned(), config, state, extent, consumers, progress })
+    out.sync_all().await.map_err(write_fault)?;
+    let field = |key: &str| reply.get(key).or_else(|| stream.get(key)).cloned().unwrap_or_default();
+    let (config, state) = (field("config"), field("state"));
+    let range = message_range(Some(&state));
+    let progress = RestoreProgress::Pending;
+    Ok(ImportedStream { name, snapshot: file.to_owned(), config, state, range, consumers, progress })
 }
 
 /// Restores a stream from its snapshot in `dir` and returns the message range that the server reports.
 ///
 /// # Errors
 /// Fails with `store_import_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
-pub async fn restore(api: &Api, stream: &Carried, dir: &Path) -> Result<Extent, Fault> {
-    let failed = |err: Unanswered| {
+pub async fn restore_stream(nats: &NatsClient, stream: &ImportedStream, dir: &Path) -> Result<MessageRange, Fault> {
+    let restore_fault = |err: RequestError| {
         let fault =
-            Fault::new(Reason::TakeOverFailed, format!("failed to restore stream {}: {err}", stream.name));
+            Fault::new(Reason::StoreImportFailed, format!("failed to restore stream {}: {err}", stream.name));
         // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
         match fault.message.contains("invalid tar header") {
-            true => fault.advise(
+            true => fault.with_remedy(
                 "run morpheus upgrade, because another server in the forest is older than this node's; then \
                  run forest-agent import-store again (the old store is kept)",
             ),
             false => fault,
         }
     };
-    let order = json!({"config": stream.config, "state": stream.state});
-    let reply = api.ask(&format!("STREAM.RESTORE.{}", stream.name), &order).await.map_err(failed)?;
+    let request = json!({"config": stream.config, "state": stream.state});
+    let reply = nats.jetstream_request(&format!("STREAM.RESTORE.{}", stream.name), &request).await.map_err(restore_fault)?;
     let subject = reply.get("deliver_subject").and_then(Value::as_str).unwrap_or_default().to_owned();
     let path = dir.join(&stream.snapshot);
-    let unread =
+    let read_fault =
         |err: std::io::Error| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display()));
-    let mut file = tokio::fs::File::open(&path).await.map_err(unread)?;
+    let mut file = tokio::fs::File::open(&path).await.map_err(read_fault)?;
     loop {
-        let mut chunk = Vec::with_capacity(CHUNK);
-        (&mut file).take(CHUNK as u64).read_to_end(&mut chunk).await.map_err(unread)?;
-        let last = chunk.is_empty();
-        let deadline = if last { UNPACKED } else { NEXT };
-        let reply = api.request_announced(&subject, chunk.into(), deadline).await.map_err(failed)?;
-        if last {
-            return Ok(extent(reply.get("state")));
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk).await.map_err(read_fault)?;
+        let is_last = chunk.is_empty();
+        let request_timeout = if is_last { RESTORE_COMPLETION_TIMEOUT } else { CHUNK_TIMEOUT };
+        let reply = nats.request_retrying_no_responders(&subject, chunk.into(), request_timeout).await.map_err(restore_fault)?;
+        if is_last {
+            return Ok(message_range(reply.get("state")));
         }
     }
 }
 
 /// Returns the state of each stream in `names` that exists in the forest.
-pub async fn found(api: &Api, names: &BTreeSet<String>) -> Result<BTreeMap<String, Found>, Unanswered> {
-    let mut found = BTreeMap::new();
-    for name in api.names().await?.into_iter().filter(|name| names.contains(name)) {
+pub async fn observe_streams(nats: &NatsClient, names: &BTreeSet<String>) -> Result<BTreeMap<String, ObservedStream>, RequestError> {
+    let mut observed = BTreeMap::new();
+    for name in nats.stream_names().await?.into_iter().filter(|name| names.contains(name)) {
         let subject = format!("$JS.API.STREAM.INFO.{name}");
-        let info = api.answer(&subject, Bytes::new(), ASK).await?;
-        let stream = if number(&info, "/error/code") == NOT_FOUND {
-            Found::Half
+        let info = nats.request_allowing_api_error(&subject, Bytes::new(), REQUEST_TIMEOUT).await?;
+        let stream = if u64_at(&info, "/error/code") == STREAM_NOT_FOUND_CODE {
+            ObservedStream::NameOnly
         } else if info.get("error").is_some_and(|error| !error.is_null()) {
-            let why = info.pointer("/error/description").and_then(Value::as_str).unwrap_or("request rejected");
-            return Err(Unanswered { what: subject, why: why.to_owned() });
+            let cause = info.pointer("/error/description").and_then(Value::as_str).unwrap_or("request rejected");
+            return Err(RequestError { request: subject, cause: cause.to_owned() });
         } else {
-            let consumers = positions(api, &name).await?;
+            let consumers = consumer_positions(nats, &name).await?;
             let consumers = consumers.into_iter().map(|position| position.name).collect();
-            Found::There { extent: extent(info.get("state")), consumers }
+            ObservedStream::Present { range: message_range(info.get("state")), consumers }
         };
-        found.insert(name, stream);
+        observed.insert(name, stream);
     }
-    Ok(found)
+    Ok(observed)
 }
 
 /// Deletes a stream.
-pub async fn delete(api: &Api, name: &str) -> Result<(), Unanswered> {
-    api.ask(&format!("STREAM.DELETE.{name}"), &Value::Null).await.map(drop)
+pub async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), RequestError> {
+    nats.jetstream_request(&format!("STREAM.DELETE.{name}"), &Value::Null).await.map(drop)
 }

@@ -9,97 +9,97 @@ use forest_core::program::Sha256;
 use serde::{Deserialize, Serialize};
 
 use crate::fault::Fault;
-use crate::state::{File, Kept, StateFile};
+use crate::state::{StateFileKind, Persisted, StateFile};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Note {
+pub struct LoadedWitnessConfig {
     /// Digest of the credentials and certificate in the configuration.
     pub digest: String,
     /// Pid of the process that was running when the digest changed, and therefore has the previous credentials.
-    pub stale: Option<u32>,
+    pub stale_pid: Option<u32>,
     /// Whether more than the certificate changed. If a server reloads a new password, it drops the routes that use the
     /// old one and logs each of them with that password.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub is_other_password: bool,
+    pub password_changed: bool,
     /// SHA-256 of the configuration that the witness was started with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub config: Option<String>,
+    pub config_sha256: Option<String>,
 }
 
-impl Kept for Note {
-    const FILE: File = File::WitnessCredentials;
+impl Persisted for LoadedWitnessConfig {
+    const KIND: StateFileKind = StateFileKind::WitnessCredentials;
 }
 
 /// Length of the digest prefix that covers only the credentials. The rest covers the certificate.
-const OF_CREDENTIALS: usize = 32;
+const CREDENTIALS_DIGEST_LEN: usize = 32;
 
 /// The state file that records what the witness has loaded.
-pub type NoteFile = StateFile<Note>;
+pub type LoadedWitnessConfigFile = StateFile<LoadedWitnessConfig>;
 
-impl NoteFile {
+impl LoadedWitnessConfigFile {
     /// Returns whether a different digest is recorded. Without a record, the running witness is assumed to be up to
     /// date, because a record is written before any rotation.
-    pub fn is_of_others(&self, digest: &str) -> bool {
-        self.read().is_some_and(|note| note.digest != digest)
+    pub fn has_different_digest(&self, digest: &str) -> bool {
+        self.read().is_some_and(|loaded| loaded.digest != digest)
     }
 
     /// Returns whether this digest is recorded. A lost record is recreated while nothing changes, so that the next
     /// change is detected.
-    pub fn is_of(&self, digest: &str) -> bool {
-        self.read().is_some_and(|note| note.digest == digest)
+    pub fn has_digest(&self, digest: &str) -> bool {
+        self.read().is_some_and(|loaded| loaded.digest == digest)
     }
 
     /// Returns the pid of the process that needs only a reload, because nothing but the certificate changed.
-    pub fn reads_anew(&self) -> Option<u32> {
-        self.read().filter(|note| !note.is_other_password)?.stale
+    pub fn pid_needing_reload(&self) -> Option<u32> {
+        self.read().filter(|loaded| !loaded.password_changed)?.stale_pid
     }
 
     /// Returns the pid of the process that loaded credentials other than the recorded ones.
-    pub fn stale(&self) -> Option<u32> {
-        self.read()?.stale
+    pub fn stale_pid(&self) -> Option<u32> {
+        self.read()?.stale_pid
     }
 
     /// Returns whether the process `pid` has loaded the configuration in `file`, so that a restart would change
     /// nothing. Returns `false` if nothing is recorded.
     pub fn is_current(&self, pid: u32, file: &Path) -> bool {
-        let note = self.read().filter(|note| note.stale != Some(pid));
-        note.and_then(|note| note.config).is_some_and(|config| Some(config) == sha256_of(file))
+        let loaded = self.read().filter(|loaded| loaded.stale_pid != Some(pid));
+        loaded.and_then(|loaded| loaded.config_sha256).is_some_and(|config| Some(config) == sha256_of(file))
     }
 
     /// Records the SHA-256 of the configuration for the next start. If the witness is running (`is_running`), this only
     /// fills in a missing value.
-    pub fn starts_by(&self, config: Option<String>, runs: bool) -> Result<(), Fault> {
-        let Some(note) = self.read().filter(|note| note.config.is_none() || !runs) else { return Ok(()) };
-        if note.config == config { Ok(()) } else { self.write(&Note { config, ..note }) }
+    pub fn record_start_config(&self, config_sha256: Option<String>, is_running: bool) -> Result<(), Fault> {
+        let Some(loaded) = self.read().filter(|loaded| loaded.config_sha256.is_none() || !is_running) else { return Ok(()) };
+        if loaded.config_sha256 == config_sha256 { Ok(()) } else { self.write(&LoadedWitnessConfig { config_sha256, ..loaded }) }
     }
 
     /// Records that the running witness has reloaded `file`.
-    pub fn has_read(&self, file: &Path) -> Result<(), Fault> {
-        let Some(note) = self.read() else { return Ok(()) };
-        self.write(&Note { stale: None, is_other_password: false, config: sha256_of(file), ..note })
+    pub fn record_reload(&self, file: &Path) -> Result<(), Fault> {
+        let Some(loaded) = self.read() else { return Ok(()) };
+        self.write(&LoadedWitnessConfig { stale_pid: None, password_changed: false, config_sha256: sha256_of(file), ..loaded })
     }
 
     /// Records a new credentials digest and marks the process `running_pid` as outdated. Does nothing if the digest is
     /// unchanged.
-    pub fn note(&self, digest: &str, running: Option<u32>) -> Result<(), Fault> {
-        let before = self.read();
-        if before.as_ref().is_some_and(|note| note.digest == digest) {
+    pub fn record_digest(&self, digest: &str, running_pid: Option<u32>) -> Result<(), Fault> {
+        let previous = self.read();
+        if previous.as_ref().is_some_and(|loaded| loaded.digest == digest) {
             return Ok(());
         }
-        let config = before.as_ref().and_then(|note| note.config.clone());
-        let credentials = |digest: &str| digest.chars().take(OF_CREDENTIALS).collect::<String>();
-        let is_other_password = before.as_ref().is_some_and(|note| {
-            credentials(&note.digest) != credentials(digest)
-                || note.is_other_password && note.stale == running
+        let config_sha256 = previous.as_ref().and_then(|loaded| loaded.config_sha256.clone());
+        let credentials = |digest: &str| digest.chars().take(CREDENTIALS_DIGEST_LEN).collect::<String>();
+        let password_changed = previous.as_ref().is_some_and(|loaded| {
+            credentials(&loaded.digest) != credentials(digest)
+                || loaded.password_changed && loaded.stale_pid == running_pid
         });
-        let stale = before.and(running);
-        self.write(&Note { digest: digest.to_owned(), stale, is_other_password, config })
+        let stale_pid = previous.and(running_pid);
+        self.write(&LoadedWitnessConfig { digest: digest.to_owned(), stale_pid, password_changed, config_sha256 })
     }
 }
 
 /// Returns the SHA-256 of a file's contents, or `None` if it cannot be read.
 pub fn sha256_of(file: &Path) -> Option<String> {
-    std::fs::read(file).ok().map(|text| Sha256::of(text).to_string())
+    std::fs::read(file).ok().map(|text| Sha256::digest(text).to_string())
 }
 
 #[cfg(test)]
@@ -110,51 +110,51 @@ mod tests {
     #[test]
     fn a_process_is_current_until_its_configuration_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (note, file) = (NoteFile::new(&settings(dir.path())), dir.path().join("witness.conf"));
+        let (loaded, file) = (LoadedWitnessConfigFile::new(&settings(dir.path())), dir.path().join("witness.conf"));
         std::fs::write(&file, "one").unwrap();
-        assert!(!note.is_current(7, &file), "no configuration is recorded yet");
-        note.note("a", None).unwrap();
-        note.starts_by(sha256_of(&file), false).unwrap();
-        assert!(note.is_current(7, &file));
+        assert!(!loaded.is_current(7, &file), "no configuration is recorded yet");
+        loaded.record_digest("a", None).unwrap();
+        loaded.record_start_config(sha256_of(&file), false).unwrap();
+        assert!(loaded.is_current(7, &file));
         std::fs::write(&file, "two").unwrap();
-        note.starts_by(sha256_of(&file), true).unwrap();
-        assert!(!note.is_current(7, &file), "the process loaded the first configuration");
-        note.starts_by(sha256_of(&file), false).unwrap();
-        assert!(note.is_current(8, &file));
-        note.note("b", Some(8)).unwrap();
-        assert!(!note.is_current(8, &file) && note.is_current(9, &file));
+        loaded.record_start_config(sha256_of(&file), true).unwrap();
+        assert!(!loaded.is_current(7, &file), "the process loaded the first configuration");
+        loaded.record_start_config(sha256_of(&file), false).unwrap();
+        assert!(loaded.is_current(8, &file));
+        loaded.record_digest("b", Some(8)).unwrap();
+        assert!(!loaded.is_current(8, &file) && loaded.is_current(9, &file));
         std::fs::write(&file, "three").unwrap();
-        note.has_read(&file).unwrap();
-        assert!(note.is_current(8, &file));
+        loaded.record_reload(&file).unwrap();
+        assert!(loaded.is_current(8, &file));
     }
 
     #[test]
     fn certificate_change_allows_a_reload_but_password_change_does_not() {
         let dir = tempfile::tempdir().unwrap();
-        let file = NoteFile::new(&settings(dir.path()));
-        let digest = |password: &str, certificate: &str| password.repeat(OF_CREDENTIALS) + certificate;
-        file.note(&digest("a", "1"), Some(7)).unwrap();
-        file.note(&digest("a", "2"), Some(7)).unwrap();
-        assert_eq!(file.reads_anew(), Some(7));
-        file.note(&digest("b", "2"), Some(7)).unwrap();
-        file.note(&digest("b", "3"), Some(7)).unwrap();
-        assert_eq!((file.stale(), file.reads_anew()), (Some(7), None), "the old password is still loaded");
-        file.note(&digest("b", "4"), Some(8)).unwrap();
-        assert_eq!(file.reads_anew(), Some(8));
+        let file = LoadedWitnessConfigFile::new(&settings(dir.path()));
+        let digest = |password: &str, certificate: &str| password.repeat(CREDENTIALS_DIGEST_LEN) + certificate;
+        file.record_digest(&digest("a", "1"), Some(7)).unwrap();
+        file.record_digest(&digest("a", "2"), Some(7)).unwrap();
+        assert_eq!(file.pid_needing_reload(), Some(7));
+        file.record_digest(&digest("b", "2"), Some(7)).unwrap();
+        file.record_digest(&digest("b", "3"), Some(7)).unwrap();
+        assert_eq!((file.stale_pid(), file.pid_needing_reload()), (Some(7), None), "the old password is still loaded");
+        file.record_digest(&digest("b", "4"), Some(8)).unwrap();
+        assert_eq!(file.pid_needing_reload(), Some(8));
     }
 
     #[test]
     fn only_the_process_running_during_a_credential_change_is_stale() {
         let dir = tempfile::tempdir().unwrap();
-        let file = NoteFile::new(&settings(dir.path()));
-        assert!(!file.is_of_others("a"));
-        file.note("a", Some(7)).unwrap();
-        assert_eq!(file.stale(), None, "the process started with these credentials");
-        assert!(file.is_of_others("b"));
-        file.note("b", Some(7)).unwrap();
-        file.note("b", Some(8)).unwrap();
-        assert_eq!(file.stale(), Some(7), "pid 8 started after the change");
-        file.note("c", None).unwrap();
-        assert_eq!(file.stale(), None);
+        let file = LoadedWitnessConfigFile::new(&settings(dir.path()));
+        assert!(!file.has_different_digest("a"));
+        file.record_digest("a", Some(7)).unwrap();
+        assert_eq!(file.stale_pid(), None, "the process started with these credentials");
+        assert!(file.has_different_digest("b"));
+        file.record_digest("b", Some(7)).unwrap();
+        file.record_digest("b", Some(8)).unwrap();
+        assert_eq!(file.stale_pid(), Some(7), "pid 8 started after the change");
+        file.record_digest("c", None).unwrap();
+        assert_eq!(file.stale_pid(), None);
     }
 }

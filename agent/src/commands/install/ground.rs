@@ -5,63 +5,63 @@ use std::path::{Path, PathBuf};
 
 use anyhow::bail;
 
-use super::ask;
-use crate::account::{Account, SERVERS};
+use super::run_tool;
+use crate::account::{ServiceUser, SERVICE_USER_NAME};
 use crate::files;
-use crate::settings::Settings;
+use crate::settings::AgentSettings;
 
 /// Definition of the service user for `systemd-sysusers`.
-const USER: &str = include_str!("../../../../systemd/nimsforest.conf");
-pub(in super::super) const USER_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
-pub(in super::super) const HOMES: &str = "/var/lib/nimsforest";
+const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf");
+pub(in super::super) const SYSUSERS_CONFIG_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
+pub(in super::super) const HOME_PARENT_DIR: &str = "/var/lib/nimsforest";
 
 /// Creates the user and the directories. Existing ones are kept, but their permissions may be adjusted.
-pub(super) fn prepare(settings: &Settings) -> anyhow::Result<()> {
-    let name = settings.engine.user.as_deref().unwrap_or(SERVERS);
-    if name == SERVERS {
-        files::parent_dir(Path::new(USER_PATH))?;
-        files::put(Path::new(USER_PATH), USER.as_bytes(), 0o644)?;
-        ask("systemd-sysusers", &[USER_PATH])?;
+pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
+    let name = settings.engine.user.as_deref().unwrap_or(SERVICE_USER_NAME);
+    if name == SERVICE_USER_NAME {
+        files::create_parent_dirs(Path::new(SYSUSERS_CONFIG_PATH))?;
+        files::write_atomic(Path::new(SYSUSERS_CONFIG_PATH), SYSUSERS_CONFIG.as_bytes(), 0o644)?;
+        run_tool("systemd-sysusers", &[SYSUSERS_CONFIG_PATH])?;
     }
     let engine = &settings.engine;
-    files::parent_dir(&engine.binary)?;
-    files::parent_dir(&settings.node_info)?;
-    files::parent_dir(&engine.data_dir)?;
-    for dir in written(settings) {
-        files::private_dir(&dir)?;
+    files::create_parent_dirs(&engine.binary)?;
+    files::create_parent_dirs(&settings.node_info)?;
+    files::create_parent_dirs(&engine.data_dir)?;
+    for dir in writable_dirs(settings) {
+        files::create_private_dir(&dir)?;
     }
-    let Some(account) = Account::of(Some(name))? else { return Ok(()) };
+    let Some(account) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
     let server = engine.server.as_ref().map(|server| &server.path);
-    let ways = [Some(&engine.binary), settings.witness.binary.as_ref(), server, Some(&engine.data_dir)];
-    for dir in ways.into_iter().flatten().flat_map(|path| account.closed(path)) {
-        if super::unit::is_private(&dir) {
+    let required_paths = [Some(&engine.binary), settings.witness.binary.as_ref(), server, Some(&engine.data_dir)];
+    for dir in required_paths.into_iter().flatten().flat_map(|path| account.inaccessible_ancestors(path)) {
+        if super::unit::is_hidden_by_protect_home(&dir) {
             let dir = dir.display();
             bail!(
                 "the engine's user {name} cannot access {dir}; move the paths configured in agent.yaml out \
                  of that directory, or set `engine.user: root`"
             );
         }
-        files::open_passage(&dir)?;
+        files::allow_traversal(&dir)?;
     }
-    if account.home.starts_with(HOMES) {
-        files::parent_dir(&account.home)?;
-        files::private_dir(&account.home)?;
-        account.give(&account.home)?;
+    if account.home.starts_with(HOME_PARENT_DIR) {
+        files::create_parent_dirs(&account.home)?;
+        files::create_private_dir(&account.home)?;
+        account.chown_store(&account.home)?;
     }
     Ok(())
 }
 
 /// Returns the directories that the agent writes to.
-pub(super) fn written(settings: &Settings) -> Vec<PathBuf> {
-    let above = |path: &Path| path.parent().unwrap_or(Path::new("/")).to_owned();
+pub(super) fn writable_dirs(settings: &AgentSettings) -> Vec<PathBuf> {
+    let parent_of = |path: &Path| path.parent().unwrap_or(Path::new("/")).to_owned();
     let registry = match &settings.share {
         // Use the parent, never the mountpoint itself. The unit file explains why.
-        Some(share) => above(&share.mountpoint),
-        None => above(&settings.registry),
+        Some(share) => parent_of(&share.mountpoint),
+        None => parent_of(&settings.registry),
     };
     let server = settings.engine.server.as_ref().map(|server| &server.path);
-    let programs = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
-    let programs = programs.into_iter().flatten().map(|program| above(program));
-    let own = [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir].map(Clone::clone);
-    own.into_iter().chain([above(&settings.node_info), registry]).chain(programs).collect()
+    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
+    let binaries = binaries.into_iter().flatten().map(|binary| parent_of(binary));
+    let agent_dirs = [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir].map(Clone::clone);
+    agent_dirs.into_iter().chain([parent_of(&settings.node_info), registry]).chain(binaries).collect()
 }

@@ -4,96 +4,96 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use super::ground::written;
-use crate::settings::Settings;
+use super::ground::writable_dirs;
+use crate::settings::AgentSettings;
 
 /// The unit files from the repository.
-const AGENT: &str = include_str!("../../../../systemd/forest-agent.service");
-const SHARE: &str = include_str!("../../../../systemd/forest-share.service");
-const SOCKET: &str = include_str!("../../../../systemd/forest-share.socket");
+const AGENT_UNIT: &str = include_str!("../../../../systemd/forest-agent.service");
+const MOUNT_HELPER_UNIT: &str = include_str!("../../../../systemd/forest-share.service");
+const MOUNT_SOCKET_UNIT: &str = include_str!("../../../../systemd/forest-share.socket");
 /// Default paths in the embedded units. They are replaced if this machine's paths differ.
-const EXECUTABLE: &str = "/usr/local/bin/forest-agent";
+const DEFAULT_EXECUTABLE: &str = "/usr/local/bin/forest-agent";
 const DEFAULT_CONFIG: &str = "/etc/morpheus/agent.yaml";
 /// Start of the line that lists the writable paths.
-const WRITABLE: &str = "\nReadWritePaths=";
+const READ_WRITE_PATHS_PREFIX: &str = "\nReadWritePaths=";
 /// The line that lists the file systems to mount before the agent starts.
-const MOUNTS: &str = "RequiresMountsFor=/var/lib/nimsforest/jetstream /var/lib/forest-agent";
+const REQUIRES_MOUNTS_LINE: &str = "RequiresMountsFor=/var/lib/nimsforest/jetstream /var/lib/forest-agent";
 
 /// Names of the units, with the agent's unit last.
-pub(in super::super) const NAMES: [&str; 3] =
+pub(in super::super) const UNIT_NAMES: [&str; 3] =
     ["forest-share.socket", "forest-share.service", "forest-agent.service"];
 
 /// Returns the name and contents of each unit.
-pub(super) fn all(
-    settings: &Settings,
+pub(super) fn render_all(
+    settings: &AgentSettings,
     executable: &Path,
     config: &Path,
 ) -> anyhow::Result<[(&'static str, String); 3]> {
-    let agent = mounted(&command(AGENT, "run", executable, config)?, settings);
-    let agent = sandbox(agent, settings, &[executable, config])?;
-    let [socket, share, unit] = NAMES;
-    let mount = command(SHARE, "mount", executable, config)?;
-    Ok([(socket, SOCKET.to_owned()), (share, mount), (unit, agent)])
+    let agent = set_required_mounts(&set_exec_start(AGENT_UNIT, "run", executable, config)?, settings);
+    let agent = relax_sandbox(agent, settings, &[executable, config])?;
+    let [socket, share, unit] = UNIT_NAMES;
+    let mount = set_exec_start(MOUNT_HELPER_UNIT, "mount", executable, config)?;
+    Ok([(socket, MOUNT_SOCKET_UNIT.to_owned()), (share, mount), (unit, agent)])
 }
 
 /// Substitutes the executable and the configuration path into the unit's command line.
-fn command(unit: &str, verb: &str, executable: &Path, config: &Path) -> anyhow::Result<String> {
-    let executable = plain(executable)?;
-    let config = plain(config)?;
-    let mut command = format!("{executable} {verb}");
+fn set_exec_start(unit: &str, subcommand: &str, executable: &Path, config: &Path) -> anyhow::Result<String> {
+    let executable = require_unquoted_path(executable)?;
+    let config = require_unquoted_path(config)?;
+    let mut command = format!("{executable} {subcommand}");
     if config != DEFAULT_CONFIG {
         command.push_str(&format!(" --config {config}"));
     }
-    Ok(unit.replace(&format!("{EXECUTABLE} {verb}"), &command))
+    Ok(unit.replace(&format!("{DEFAULT_EXECUTABLE} {subcommand}"), &command))
 }
 
 /// Makes the unit wait for the file systems of the store and the state directory. A path with special characters is
 /// omitted, and is left to the agent's own check that its store exists.
-fn mounted(unit: &str, settings: &Settings) -> String {
+fn set_required_mounts(unit: &str, settings: &AgentSettings) -> String {
     let stores = [&settings.engine.data_dir, &settings.state_dir];
-    let stores: Vec<_> = stores.into_iter().filter_map(|path| plain(path).ok()).collect();
-    unit.replace(MOUNTS, &format!("RequiresMountsFor={}", stores.join(" ")))
+    let stores: Vec<_> = stores.into_iter().filter_map(|path| require_unquoted_path(path).ok()).collect();
+    unit.replace(REQUIRES_MOUNTS_LINE, &format!("RequiresMountsFor={}", stores.join(" ")))
 }
 
 /// Relaxes the unit's sandbox as far as the paths in `settings` and `readable_paths` require.
-fn sandbox(mut unit: String, settings: &Settings, read: &[&Path]) -> anyhow::Result<String> {
-    let written = written(settings);
-    let begin = unit.find(WRITABLE).context("the embedded unit has no ReadWritePaths line")? + WRITABLE.len();
-    let end = begin + unit[begin..].find('\n').context("the embedded unit's ReadWritePaths line has no newline")?;
-    let mut list = unit[begin..end].to_owned();
-    for path in &written {
-        let known = list.split(' ').any(|known| path.starts_with(known.trim_start_matches('-')));
-        if !known && path != Path::new("/") {
-            list.push_str(&format!(" {}", listed(path)?));
+fn relax_sandbox(mut unit: String, settings: &AgentSettings, readable_paths: &[&Path]) -> anyhow::Result<String> {
+    let writable = writable_dirs(settings);
+    let start = unit.find(READ_WRITE_PATHS_PREFIX).context("the embedded unit has no ReadWritePaths line")? + READ_WRITE_PATHS_PREFIX.len();
+    let end = start + unit[start..].find('\n').context("the embedded unit's ReadWritePaths line has no newline")?;
+    let mut list = unit[start..end].to_owned();
+    for path in &writable {
+        let listed = list.split(' ').any(|listed| path.starts_with(listed.trim_start_matches('-')));
+        if !listed && path != Path::new("/") {
+            list.push_str(&format!(" {}", format_optional_path(path)?));
         }
     }
-    unit.replace_range(begin..end, &list);
+    unit.replace_range(start..end, &list);
     let binary = settings.engine.binary.as_path();
-    let all: Vec<_> = written.iter().map(AsRef::as_ref).chain(read.iter().copied()).chain([binary]).collect();
-    let opened = [
+    let all_paths: Vec<_> = writable.iter().map(AsRef::as_ref).chain(readable_paths.iter().copied()).chain([binary]).collect();
+    let relaxations = [
         // Needed for a share that is mounted directly under `/`.
-        (written.iter().any(|path| path == Path::new("/")), "ProtectSystem=strict", "ProtectSystem=full"),
-        (all.iter().any(|path| is_private(path)), "ProtectHome=yes", "ProtectHome=no"),
+        (writable.iter().any(|path| path == Path::new("/")), "ProtectSystem=strict", "ProtectSystem=full"),
+        (all_paths.iter().any(|path| is_hidden_by_protect_home(path)), "ProtectHome=yes", "ProtectHome=no"),
         (
-            all.iter().any(|path| path.starts_with("/tmp") || path.starts_with("/var/tmp")),
+            all_paths.iter().any(|path| path.starts_with("/tmp") || path.starts_with("/var/tmp")),
             "PrivateTmp=yes",
             "PrivateTmp=no",
         ),
     ];
-    for (_, closed, open) in opened.into_iter().filter(|(needed, ..)| *needed) {
-        unit = unit.replace(closed, open);
+    for (_, strict, relaxed) in relaxations.into_iter().filter(|(needed, ..)| *needed) {
+        unit = unit.replace(strict, relaxed);
     }
     Ok(unit)
 }
 
 /// Returns whether `ProtectHome` hides `path`.
-pub(super) fn is_private(path: &Path) -> bool {
+pub(super) fn is_hidden_by_protect_home(path: &Path) -> bool {
     ["/home", "/root", "/run/user"].iter().any(|top| path.starts_with(top))
 }
 
 /// Formats `path` as an optional (`-` prefixed) item of a path list, quoted if necessary.
-fn listed(path: &Path) -> anyhow::Result<String> {
-    if let Ok(text) = plain(path) {
+fn format_optional_path(path: &Path) -> anyhow::Result<String> {
+    if let Ok(text) = require_unquoted_path(path) {
         return Ok(format!("-{text}"));
     }
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
@@ -107,10 +107,10 @@ fn listed(path: &Path) -> anyhow::Result<String> {
 
 /// Returns `path` if a unit file accepts it without quoting. Other paths are rejected, because systemd's quoting rules
 /// are easy to get wrong.
-fn plain(path: &Path) -> anyhow::Result<&str> {
+fn require_unquoted_path(path: &Path) -> anyhow::Result<&str> {
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
-    if !text.chars().all(plain) {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
+    if !text.chars().all(is_allowed) {
         bail!("{text} contains characters that are not allowed in a systemd unit; use a path without \
              special characters");
     }
@@ -121,46 +121,46 @@ fn plain(path: &Path) -> anyhow::Result<&str> {
 mod tests {
     use super::*;
 
-    fn units(more: &str, executable: &str, config: &str) -> [String; 3] {
-        let text = format!("forest_id: grove\nnode_id: grove-node-1\n{more}");
-        let settings = Settings::parse(&text, Path::new("agent.yaml")).unwrap();
-        all(&settings, Path::new(executable), Path::new(config)).unwrap().map(|(_, text)| text)
+    fn render_units(extra_yaml: &str, executable: &str, config: &str) -> [String; 3] {
+        let text = format!("forest_id: grove\nnode_id: grove-node-1\n{extra_yaml}");
+        let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
+        render_all(&settings, Path::new(executable), Path::new(config)).unwrap().map(|(_, text)| text)
     }
 
-    fn agent(more: &str) -> String {
-        let [.., agent] = units(more, EXECUTABLE, DEFAULT_CONFIG);
+    fn render_agent_unit(extra_yaml: &str) -> String {
+        let [.., agent] = render_units(extra_yaml, DEFAULT_EXECUTABLE, DEFAULT_CONFIG);
         agent
     }
 
     #[test]
     fn units_use_the_given_executable_and_config() {
-        assert_eq!(units("", EXECUTABLE, DEFAULT_CONFIG), [SOCKET, SHARE, AGENT]);
-        let [_, share, agent] = units("", "/opt/fa/forest-agent", "/srv/a.yaml");
+        assert_eq!(render_units("", DEFAULT_EXECUTABLE, DEFAULT_CONFIG), [MOUNT_SOCKET_UNIT, MOUNT_HELPER_UNIT, AGENT_UNIT]);
+        let [_, share, agent] = render_units("", "/opt/fa/forest-agent", "/srv/a.yaml");
         assert!(agent.contains("\nExecStart=/opt/fa/forest-agent run --config /srv/a.yaml\n"), "{agent}");
         assert!(share.contains("\nExecStart=/opt/fa/forest-agent mount --config /srv/a.yaml\n"), "{share}");
     }
 
     #[test]
     fn executable_path_with_special_characters_is_rejected() {
-        let settings = Settings::parse("forest_id: f\nnode_id: n\n", Path::new("agent.yaml")).unwrap();
-        let err = all(&settings, Path::new("/opt/my agent"), Path::new(DEFAULT_CONFIG)).unwrap_err();
+        let settings = AgentSettings::parse("forest_id: f\nnode_id: n\n", Path::new("agent.yaml")).unwrap();
+        let err = render_all(&settings, Path::new("/opt/my agent"), Path::new(DEFAULT_CONFIG)).unwrap_err();
         assert!(err.to_string().contains("/opt/my agent"));
     }
 
     #[test]
     fn sandbox_allows_configured_paths_but_never_lists_the_mountpoint() {
         let share = |mountpoint: &str| {
-            agent(&format!("share: {{ source: //h/s, username: u, mountpoint: {mountpoint} }}\n"))
+            render_agent_unit(&format!("share: {{ source: //h/s, username: u, mountpoint: {mountpoint} }}\n"))
         };
-        assert_eq!(share("/mnt/forest"), AGENT);
+        assert_eq!(share("/mnt/forest"), AGENT_UNIT);
         assert!(share("/srv/grove/share").contains(" -/run -/srv/grove\n"));
         assert!(share("/forest").contains("\nProtectSystem=full\n"));
-        let moved = agent("engine: { data_dir: \"/srv/my 100% \\\"data\\\"\" }\n");
+        let moved = render_agent_unit("engine: { data_dir: \"/srv/my 100% \\\"data\\\"\" }\n");
         assert!(moved.contains(r#" "-/srv/my 100%% \"data\"""#), "{moved}");
         assert!(moved.contains("\nRequiresMountsFor=/var/lib/forest-agent\n"), "{moved}");
-        let volume = agent("engine: { data_dir: /mnt/data/nats }\n");
+        let volume = render_agent_unit("engine: { data_dir: /mnt/data/nats }\n");
         assert!(volume.contains("\nRequiresMountsFor=/mnt/data/nats /var/lib/forest-agent\n"), "{volume}");
-        assert!(agent("state_dir: /home/me/state\n").contains("\nProtectHome=no\n"));
-        assert!(agent("registry: /var/tmp/r/registry.json\n").contains("\nPrivateTmp=no\n"));
+        assert!(render_agent_unit("state_dir: /home/me/state\n").contains("\nProtectHome=no\n"));
+        assert!(render_agent_unit("registry: /var/tmp/r/registry.json\n").contains("\nPrivateTmp=no\n"));
     }
 }

@@ -6,72 +6,72 @@ use forest_core::reason::Reason;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{PAUSE, SETTLES, TakeOver, unanswered};
-use crate::cluster::take_over::journal::{Carried, Journal, Position, Progress};
-use crate::cluster::take_over::machine::Found;
+use super::{POLL_INTERVAL, RESTORE_SETTLE_TIMEOUT, ImportCommand, request_error};
+use crate::cluster::take_over::journal::{ImportedStream, ImportJournal, ConsumerPosition, RestoreProgress};
+use crate::cluster::take_over::machine::ObservedStream;
 use crate::cluster::take_over::streams;
-use crate::commands::Failure;
-use crate::commands::output::explain;
+use crate::commands::CommandError;
+use crate::commands::output::print_diagnostic;
 use crate::fault::Fault;
-use crate::jetstream::client::Api;
+use crate::jetstream::client::NatsClient;
 
 /// Maximum number of repeated restores, across all streams.
-const TRIES: u32 = 5;
+const MAX_RESTORE_RETRIES: u32 = 5;
 
-impl TakeOver<'_> {
+impl ImportCommand<'_> {
     /// Marks a stream as restored if its consumers are at their recorded positions. Otherwise marks it to be deleted
     /// and restored again.
-    pub(super) async fn verify(&self, api: &Api, journal: &mut Journal, name: &str) -> Result<(), Failure> {
+    pub(super) async fn verify_consumers(&self, nats: &NatsClient, journal: &mut ImportJournal, name: &str) -> Result<(), CommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
-        let behind = behind(api, stream).await;
-        if behind.is_empty() {
-            return self.progress(journal, name, Progress::Restored);
+        let reset_consumers = find_reset_consumers(nats, stream).await;
+        if reset_consumers.is_empty() {
+            return self.record_progress(journal, name, RestoreProgress::Restored);
         }
-        let behind = behind.join(", ");
-        if self.undone.get() >= TRIES {
+        let reset_consumers = reset_consumers.join(", ");
+        if self.retry_count.get() >= MAX_RESTORE_RETRIES {
             let message = format!(
-                "stream {name} was restored, but these consumers lost their positions: {behind}"
+                "stream {name} was restored, but these consumers lost their positions: {reset_consumers}"
             );
-            return Err(Fault::new(Reason::TakeOverFailed, message).into());
+            return Err(Fault::new(Reason::StoreImportFailed, message).into());
         }
-        explain(&format!("consumers of stream {name} lost their positions ({behind}); restoring it again"));
-        self.undone.set(self.undone.get() + 1);
-        self.progress(journal, name, Progress::Undoing)
+        print_diagnostic(&format!("consumers of stream {name} lost their positions ({reset_consumers}); restoring it again"));
+        self.retry_count.set(self.retry_count.get() + 1);
+        self.record_progress(journal, name, RestoreProgress::RollingBack)
     }
 
     /// Deletes a restored stream if it holds exactly the messages of its snapshot. Its subjects are replaced first to
     /// block writes, because a message acknowledged in the meantime would be lost. A stream that has been written to is
     /// kept.
-    pub(super) async fn undo(&self, api: &Api, journal: &mut Journal, name: &str) -> Result<(), Failure> {
+    pub(super) async fn undo_restore(&self, nats: &NatsClient, journal: &mut ImportJournal, name: &str) -> Result<(), CommandError> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(()) };
-        let hears = stream.config.get("subjects").and_then(serde_json::Value::as_array);
+        let has_subjects = stream.config.get("subjects").and_then(serde_json::Value::as_array);
         // A mirror, or a stream with only sources, fetches its messages again and needs no write block.
-        let hears = hears.is_some_and(|subjects| !subjects.is_empty());
-        let update = format!("STREAM.UPDATE.{name}");
-        if hears {
-            let mut deaf = stream.config.clone();
-            deaf["subjects"] = json!([format!("store-import.{name}")]);
-            api.ask(&update, &deaf).await.map_err(|err| unanswered(&err))?;
+        let has_subjects = has_subjects.is_some_and(|subjects| !subjects.is_empty());
+        let update_subject = format!("STREAM.UPDATE.{name}");
+        if has_subjects {
+            let mut write_blocked_config = stream.config.clone();
+            write_blocked_config["subjects"] = json!([format!("store-import.{name}")]);
+            nats.jetstream_request(&update_subject, &write_blocked_config).await.map_err(|err| request_error(&err))?;
         }
-        let found = streams::found(api, &BTreeSet::from([name.to_owned()])).await;
-        let found = found.map_err(|err| unanswered(&err))?;
-        if !is_as_noted(stream, &found) {
-            explain(&format!("stream {name} received new messages after the restore; keeping it"));
-            if hears {
-                api.ask(&update, &stream.config).await.map_err(|err| unanswered(&err))?;
+        let observed = streams::observe_streams(nats, &BTreeSet::from([name.to_owned()])).await;
+        let observed = observed.map_err(|err| request_error(&err))?;
+        if !matches_snapshot(stream, &observed) {
+            print_diagnostic(&format!("stream {name} received new messages after the restore; keeping it"));
+            if has_subjects {
+                nats.jetstream_request(&update_subject, &stream.config).await.map_err(|err| request_error(&err))?;
             }
-            return self.progress(journal, name, Progress::Begun);
+            return self.record_progress(journal, name, RestoreProgress::Started);
         }
-        streams::delete(api, name).await.map_err(|err| unanswered(&err))
+        streams::delete_stream(nats, name).await.map_err(|err| request_error(&err))
     }
 }
 
-fn is_as_noted(stream: &Carried, found: &BTreeMap<String, Found>) -> bool {
-    let noted = &stream.extent;
-    match found.get(&stream.name) {
-        Some(Found::There { extent, .. }) => {
-            (extent.messages, extent.last_seq, &extent.last_ts)
-                == (noted.messages, noted.last_seq, &noted.last_ts)
+fn matches_snapshot(stream: &ImportedStream, observed: &BTreeMap<String, ObservedStream>) -> bool {
+    let recorded = &stream.range;
+    match observed.get(&stream.name) {
+        Some(ObservedStream::Present { range, .. }) => {
+            (range.messages, range.last_seq, &range.last_ts)
+                == (recorded.messages, recorded.last_seq, &recorded.last_ts)
         }
         _ => false,
     }
@@ -79,23 +79,23 @@ fn is_as_noted(stream: &Carried, found: &BTreeMap<String, Found>) -> bool {
 
 /// Returns the consumers that have not reached their recorded positions by the timeout. Consumers appear shortly after
 /// their stream.
-async fn behind(api: &Api, stream: &Carried) -> Vec<String> {
-    let until = Instant::now() + SETTLES;
+async fn find_reset_consumers(nats: &NatsClient, stream: &ImportedStream) -> Vec<String> {
+    let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
     loop {
-        let found = streams::positions(api, &stream.name).await;
-        let missing: Vec<String> = match &found {
-            Ok(found) => {
-                let stands = |noted: &&Position| {
-                    found.iter().any(|now| now.name == noted.name && now.ack_floor >= noted.ack_floor)
+        let observed = streams::consumer_positions(nats, &stream.name).await;
+        let missing: Vec<String> = match &observed {
+            Ok(observed) => {
+                let has_position = |recorded: &&ConsumerPosition| {
+                    observed.iter().any(|current| current.name == recorded.name && current.ack_floor >= recorded.ack_floor)
                 };
-                let missing = stream.consumers.iter().filter(|noted| !stands(noted));
-                missing.map(|noted| noted.name.clone()).collect()
+                let missing = stream.consumers.iter().filter(|recorded| !has_position(recorded));
+                missing.map(|recorded| recorded.name.clone()).collect()
             }
             Err(_) => vec!["possibly all, because listing the consumers failed".to_owned()],
         };
-        if missing.is_empty() || Instant::now() >= until {
+        if missing.is_empty() || Instant::now() >= deadline {
             return missing;
         }
-        sleep(PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

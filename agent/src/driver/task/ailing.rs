@@ -6,98 +6,98 @@ use std::time::Instant;
 use forest_core::reason::Reason;
 use tokio::task::spawn_blocking;
 
-use super::{Done, Driver};
-use crate::driver::complaint::store_line;
-use crate::driver::diagnosis::{is_used_up, room};
-use crate::driver::vigil::Room;
+use super::{JobResult, Reconciler};
+use crate::driver::complaint::store_write_error_line;
+use crate::driver::diagnosis::{has_no_free_blocks, disk_space};
+use crate::driver::vigil::DiskSpace;
 use crate::fault::Fault;
-use crate::node::Observation;
+use crate::node::ProbeResult;
 use crate::settings::EngineKind;
-use crate::state::requests;
+use crate::state::request_file_identities;
 
-impl Driver {
+impl Reconciler {
     /// Starts a background check of the free disk space and the request files. Only one runs at a time, because a disk
     /// may hang. Returns `false` if the previous one is still running.
-    pub(super) fn look_at_disks(&mut self) -> bool {
-        if std::mem::replace(&mut self.disks_are_seen, true) {
+    pub(super) fn start_disk_check(&mut self) -> bool {
+        if std::mem::replace(&mut self.disk_check_running, true) {
             return false;
         }
-        let (settings, known) = (Arc::clone(&self.settings), self.asked);
-        let seen = spawn_blocking(move || {
+        let (settings, previous) = (Arc::clone(&self.settings), self.request_files);
+        let disk_check = spawn_blocking(move || {
             let (store, state) = (&settings.engine.data_dir, &settings.state_dir);
-            let mute = is_used_up(store) && is_used_up(state);
-            Done::DisksSeen { engine: room(store), witness: room(state), mute, asked: requests(&settings) }
+            let log_and_store_full = has_no_free_blocks(store) && has_no_free_blocks(state);
+            JobResult::DisksChecked { engine: disk_space(store), witness: disk_space(state), log_and_store_full, request_files: request_file_identities(&settings) }
         });
-        let nothing =
-            Done::DisksSeen { engine: Room::Enough, witness: Room::Enough, mute: false, asked: known };
-        self.jobs.push(Box::pin(async move { seen.await.unwrap_or(nothing) }));
+        let fallback =
+            JobResult::DisksChecked { engine: DiskSpace::Sufficient, witness: DiskSpace::Sufficient, log_and_store_full: false, request_files: previous };
+        self.jobs.push(Box::pin(async move { disk_check.await.unwrap_or(fallback) }));
         true
     }
 
     /// Handles the result of a disk check. If the store and the log are both on a full disk, failed
     /// writes are not logged.
-    pub(super) fn disks_seen(&mut self, engine: Room, witness: Room, mute: bool) {
-        self.disks_are_seen = false;
+    pub(super) fn handle_disk_check(&mut self, engine: DiskSpace, witness: DiskSpace, log_and_store_full: bool) {
+        self.disk_check_running = false;
         let now = Instant::now();
-        self.engine_is_mute = mute;
-        if mute {
-            self.engine_vigil.fails_unheard(now);
+        self.log_and_store_full = log_and_store_full;
+        if log_and_store_full {
+            self.engine_watchdog.record_unlogged_write_error(now);
         }
-        self.complaints.store_is_full(engine == Room::Full);
-        self.engine_vigil.room(engine, now);
-        self.witness_vigil.room(witness, now);
-        self.judge();
+        self.log_errors.set_store_full(engine == DiskSpace::Full);
+        self.engine_watchdog.record_disk_space(engine, now);
+        self.witness_watchdog.record_disk_space(witness, now);
+        self.evaluate_watchdogs();
     }
 
     /// Passes the current pids and log tails of the engine and the witness to their watchdogs.
-    pub(super) fn heed_children(&mut self) {
+    pub(super) fn update_watchdog_processes(&mut self) {
         let (engine, witness) = (self.engine.borrow().clone(), self.witness.borrow().clone());
         let (kind, now) = (self.running_kind(), Instant::now());
-        self.complaints.heed(kind, &engine.log_tail, now);
-        self.engine_vigil.of(engine.pid(), engine.adopted);
-        self.engine_vigil.read(store_line(kind, &engine.log_tail), now);
-        self.witness_vigil.of(witness.pid(), witness.adopted);
-        self.witness_vigil.read(store_line(EngineKind::NatsServer, &witness.log_tail), now);
-        self.judge();
+        self.log_errors.update(kind, &engine.log_tail, now);
+        self.engine_watchdog.set_process(engine.pid(), engine.adopted);
+        self.engine_watchdog.record_write_error(store_write_error_line(kind, &engine.log_tail), now);
+        self.witness_watchdog.set_process(witness.pid(), witness.adopted);
+        self.witness_watchdog.record_write_error(store_write_error_line(EngineKind::NatsServer, &witness.log_tail), now);
+        self.evaluate_watchdogs();
     }
 
-    pub(super) fn heed_signs(&mut self, observation: &Observation) {
-        if let Some((pid, engine)) = observation.pid.zip(observation.engine.as_ref()) {
-            self.engine_vigil.look(pid, engine.signs(), observation.at);
-            self.engine_vigil.hears(pid, !observation.is_deaf(), observation.at);
+    pub(super) fn update_watchdog_probes(&mut self, probe: &ProbeResult) {
+        if let Some((pid, engine)) = probe.pid.zip(probe.engine.as_ref()) {
+            self.engine_watchdog.record_probe(pid, engine.liveness(), probe.finished_at);
+            self.engine_watchdog.record_api_reachable(pid, !probe.is_api_unreachable(), probe.finished_at);
         }
-        if let Some((pid, signs)) = observation.witness {
-            self.witness_vigil.look(pid, signs, observation.at);
+        if let Some((pid, liveness)) = probe.witness {
+            self.witness_watchdog.record_probe(pid, liveness, probe.finished_at);
         }
-        self.judge();
+        self.evaluate_watchdogs();
     }
 
     /// Evaluates the watchdogs and starts a pass immediately if their result has changed.
-    fn judge(&mut self) {
+    fn evaluate_watchdogs(&mut self) {
         let now = Instant::now();
-        let found = (self.engine_vigil.ailment(now), self.witness_vigil.ailment(now));
-        let known = (self.seen.ailing, self.seen.witness_ailing);
-        if found == known {
+        let hangs = (self.engine_watchdog.detect_hang(now), self.witness_watchdog.detect_hang(now));
+        let previous = (self.observed.engine_hang, self.observed.witness_hang);
+        if hangs == previous {
             return;
         }
         // Only the witness is logged here, because a health check reports a hung engine.
-        if let Some(ailing) = found.1 {
-            let fault = ailing.fault(self.settings.hung_after);
-            tracing::warn!(reason = fault.reason.code(), pid = ailing.pid, "witness needs a restart: {fault}");
+        if let Some(hang) = hangs.1 {
+            let fault = hang.fault(self.settings.hung_after);
+            tracing::warn!(reason = fault.reason.code(), pid = hang.pid, "witness needs a restart: {fault}");
         }
-        (self.seen.ailing, self.seen.witness_ailing) = found;
-        self.pass_at_once();
+        (self.observed.engine_hang, self.observed.witness_hang) = hangs;
+        self.reconcile_now();
     }
 
     /// Returns the running engine's current error. It also reports a full disk that may have kept the engine from
     /// logging.
-    pub(super) fn complaint(&self) -> Option<Fault> {
-        let said = self.complaints.fault(Instant::now()).cloned();
-        said.or_else(|| {
+    pub(super) fn engine_log_error(&self) -> Option<Fault> {
+        let logged = self.log_errors.fault(Instant::now()).cloned();
+        logged.or_else(|| {
             let message =
                 "the disk is full, so JetStream cannot write to its store; it recovers once space is freed";
-            let stuck = self.engine_is_mute || self.engine_vigil.is_stuck_on_full_disk();
-            stuck.then(|| Fault::new(Reason::EngineStore, message).open())
+            let is_stuck = self.log_and_store_full || self.engine_watchdog.is_stuck_on_full_disk();
+            is_stuck.then(|| Fault::new(Reason::EngineStore, message).mark_public())
         })
     }
 }

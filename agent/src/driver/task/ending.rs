@@ -2,89 +2,89 @@
 
 use std::time::Instant;
 
-use super::{BEAT, Done, Driver, Ending, Supervisors};
-use crate::driver::findings::Sources;
-use crate::driver::publish::STOPPING;
-use crate::node::NO_RELOAD;
-use crate::signals::Request;
+use super::{HEARTBEAT_INTERVAL, JobResult, Reconciler, ShutdownMode, ChildSupervisors};
+use crate::driver::findings::HealthCheckInputs;
+use crate::driver::publish::STOPPING_STEP;
+use crate::node::RELOAD_REFUSED_PREFIX;
+use crate::signals::SignalRequest;
 
-impl Driver {
+impl Reconciler {
     /// Starts the reload check in the background, because the new binary may be slow and a stop request takes priority.
     pub(super) fn check_reload(&mut self) {
-        let check = (self.reload_allowed)();
-        self.jobs.push(Box::pin(async move { Done::ReloadChecked(check.await) }));
+        let check = (self.reload_check)();
+        self.jobs.push(Box::pin(async move { JobResult::ReloadChecked(check.await) }));
     }
 
-    pub(super) fn reload_checked(&mut self, allowed: Result<(), String>) -> Option<Ending> {
-        while let Ok(request) = self.requests.try_recv() {
-            if request == Request::Stop {
-                return Some(Ending::Stop);
+    pub(super) fn handle_reload_check(&mut self, allowed: Result<(), String>) -> Option<ShutdownMode> {
+        while let Ok(request) = self.signal_requests.try_recv() {
+            if request == SignalRequest::Stop {
+                return Some(ShutdownMode::Stop);
             }
         }
         match allowed {
-            Ok(()) => Some(Ending::Reload),
-            Err(why) => {
-                let refusal = format!("{NO_RELOAD}: {why}; the current agent keeps running");
+            Ok(()) => Some(ShutdownMode::Reload),
+            Err(cause) => {
+                let message = format!("{RELOAD_REFUSED_PREFIX}: {cause}; the current agent keeps running");
                 // Record an event, because `systemctl reload` has already returned success.
-                self.publisher.event("reload", &refusal);
-                tracing::error!("{refusal}");
+                self.publisher.record_event("reload", &message);
+                tracing::error!("{message}");
                 None
             }
         }
     }
 
     /// Stops the child processes or detaches from them, and keeps publishing their state until that is done.
-    pub(super) async fn end(mut self, ending: Ending) -> Ending {
-        let (step, message) = match ending {
-            Ending::Stop => {
-                self.systemd.stopping();
-                (STOPPING, "stopping the agent and its child processes")
+    pub(super) async fn shut_down(mut self, mode: ShutdownMode) -> ShutdownMode {
+        let (step, message) = match mode {
+            ShutdownMode::Stop => {
+                self.systemd.notify_stopping();
+                (STOPPING_STEP, "stopping the agent and its child processes")
             }
-            Ending::Reload => {
-                self.systemd.reloading();
+            ShutdownMode::Reload => {
+                self.systemd.notify_reloading();
                 ("reload", "reloading the agent; child processes keep running")
             }
         };
-        self.publisher.event(step, message);
-        let done = end_children(ending, self.children);
-        tokio::pin!(done);
-        let mut beats = tokio::time::interval(BEAT);
+        self.publisher.record_event(step, message);
+        let children_done = stop_or_detach_children(mode, self.children);
+        tokio::pin!(children_done);
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
             let (engine, witness) = (self.engine.borrow_and_update().clone(), self.witness.borrow().clone());
-            let sources = Sources {
+            let inputs = HealthCheckInputs {
                 settings: &self.settings,
                 machine: &self.machine,
-                seen: &self.seen,
+                observed: &self.observed,
                 engine: &engine,
                 witness: &witness,
                 diagnosis: None,
-                complaint: None,
-                observation: self.observation.as_ref(),
+                log_error: None,
+                probe: self.last_probe.as_ref(),
                 now: Instant::now(),
             };
-            self.publisher.publish(&sources, (ending == Ending::Stop).then_some(STOPPING));
+            self.publisher.publish(&inputs, (mode == ShutdownMode::Stop).then_some(STOPPING_STEP));
             tokio::select! {
-                () = &mut done => return ending,
-                _ = beats.tick() => self.systemd.alive(),
+                () = &mut children_done => return mode,
+                _ = heartbeat.tick() => self.systemd.ping_watchdog(),
                 Ok(()) = self.engine.changed() => {}
             }
         }
     }
 }
 
-async fn end_children(ending: Ending, children: Supervisors) {
-    let Supervisors { engine, witness, companion, front } = children;
-    match ending {
-        Ending::Reload => {
-            tokio::join!(engine.detach(), witness.detach(), companion.detach(), front.detach());
+async fn stop_or_detach_children(mode: ShutdownMode, children: ChildSupervisors) {
+    let ChildSupervisors { engine, witness, admin_server, ingress } = children;
+    match mode {
+        ShutdownMode::Reload => {
+            tokio::join!(engine.detach(), witness.detach(), admin_server.detach(), ingress.detach());
         }
-        Ending::Stop => {
-            let (engine, witness, companion, front) =
-                tokio::join!(engine.shutdown(), witness.shutdown(), companion.shutdown(), front.shutdown());
-            for (name, ended) in
-                [("engine", engine), ("witness", witness), ("admin server", companion), ("ingress server", front)]
+        ShutdownMode::Stop => {
+            let (engine, witness, admin_server, ingress) =
+                tokio::join!(engine.shutdown(), witness.shutdown(), admin_server.shutdown(), ingress.shutdown());
+            for (name, result) in
+                [("engine", engine), ("witness", witness), ("admin server", admin_server), ("ingress server", ingress)]
             {
-                match ended {
+                match result {
                     Ok(()) => tracing::info!("{name} stopped"),
                     Err(fault) => tracing::error!(reason = fault.reason.code(), "failed to stop the {name}: {fault}"),
                 }

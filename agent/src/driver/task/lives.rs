@@ -2,73 +2,73 @@
 
 use std::time::Instant;
 
-use super::Driver;
+use super::Reconciler;
 use crate::child::{ChildPhase, ChildStatus};
-use crate::engine::diagnose::{Evidence, diagnose};
+use crate::engine::diagnose::{ExitEvidence, diagnose};
 use crate::engine::plain;
 use crate::fault::Fault;
-use crate::node::{Observation, Said};
+use crate::node::{ProbeResult, NimsforestStartup};
 use crate::settings::EngineKind;
 
-impl Driver {
+impl Reconciler {
     /// Returns the kind of the running engine, or of the last one that ran.
     pub(super) fn running_kind(&self) -> EngineKind {
-        self.seen.runs.map_or(self.settings.engine.kind, |(_, kind)| kind)
+        self.observed.running_engine.map_or(self.settings.engine.kind, |(_, kind)| kind)
     }
 
     /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
-    pub(super) fn of_unknown_kind(&self) -> Option<u32> {
-        self.seen.engine.pid.filter(|pid| self.seen.runs.is_none_or(|(known, _)| known != *pid))
+    pub(super) fn unidentified_engine_pid(&self) -> Option<u32> {
+        self.observed.engine.pid.filter(|pid| self.observed.running_engine.is_none_or(|(known_pid, _)| known_pid != *pid))
     }
 
-    pub(super) fn follow_lives(&mut self, status: &ChildStatus) {
+    pub(super) fn track_nimsforest_runs(&mut self, status: &ChildStatus) {
         let (pid, now) = (status.pid(), Instant::now());
-        if let Some(pid) = self.of_unknown_kind() {
-            self.seen.runs = plain::kind_of(&self.settings, pid).map(|kind| (pid, kind));
+        if let Some(pid) = self.unidentified_engine_pid() {
+            self.observed.running_engine = plain::process_kind(&self.settings, pid).map(|kind| (pid, kind));
         }
         if self.settings.engine.kind == EngineKind::NatsServer {
             return;
         }
-        let own = pid.filter(|pid| self.seen.runs == Some((*pid, EngineKind::Nimsforest)));
-        if let Some(gone) = status.ended_once.filter(|gone| !self.seen.lives.knows(*gone)) {
+        let nimsforest_pid = pid.filter(|pid| self.observed.running_engine == Some((*pid, EngineKind::Nimsforest)));
+        if let Some(exited_pid) = status.last_one_off_pid.filter(|exited_pid| !self.observed.nimsforest_runs.has_pid(*exited_pid)) {
             // A process that exits immediately can start and exit between two status updates.
-            self.seen.lives.lives(gone, Said::default(), now);
+            self.observed.nimsforest_runs.record_running(exited_pid, NimsforestStartup::default(), now);
         }
-        let before = self.seen.lives.clone();
-        let stops = matches!(status.phase, ChildPhase::Stopping { .. });
-        if before.pid().is_some() && before.pid() != own && !stops {
-            self.seen.lives.ended(status.last_exit.as_ref(), last_end(status), now);
+        let previous = self.observed.nimsforest_runs.clone();
+        let is_stopping = matches!(status.phase, ChildPhase::Stopping { .. });
+        if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
+            self.observed.nimsforest_runs.record_exit(status.last_exit.as_ref(), diagnose_last_exit(status), now);
         }
-        if let Some(pid) = own {
-            self.seen.lives.lives(pid, Said::of(&status.telling, status.adopted), now);
+        if let Some(pid) = nimsforest_pid {
+            self.observed.nimsforest_runs.record_running(pid, NimsforestStartup::from_log(&status.significant_lines, status.adopted), now);
         }
-        if self.seen.lives != before {
+        if self.observed.nimsforest_runs != previous {
             // The prober takes the process to probe from the observed state.
-            self.targets.send_replace(self.seen.clone());
+            self.observed_tx.send_replace(self.observed.clone());
         }
     }
 
     /// Records the result of the NimsForest API probe. Returns whether the engine is healthy and, on the active node,
     /// NimsForest works too.
-    pub(super) fn heed_application(&mut self, observation: &Observation) -> bool {
+    pub(super) fn record_nimsforest_health(&mut self, probe: &ProbeResult) -> bool {
         let now = Instant::now();
-        if let Some((pid, answer)) = observation.pid.zip(observation.application.clone()) {
-            self.seen.lives.heard(pid, answer, now);
+        if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
+            self.observed.nimsforest_runs.record_health(pid, result, now);
         }
-        let lives = &self.seen.lives;
-        let works =
-            !self.seen.is_active(&self.settings) || (lives.pid().is_some() && lives.lacks(now).is_none());
-        observation.engine_is_well() && works
+        let runs = &self.observed.nimsforest_runs;
+        let is_nimsforest_ok =
+            !self.observed.is_active_node(&self.settings) || (runs.pid().is_some() && runs.not_ready_fault(now).is_none());
+        probe.is_engine_healthy() && is_nimsforest_ok
     }
 }
 
 /// Diagnoses NimsForest's last exit from its exit status and final log lines.
-fn last_end(status: &ChildStatus) -> Fault {
-    diagnose(&Evidence {
+fn diagnose_last_exit(status: &ChildStatus) -> Fault {
+    diagnose(&ExitEvidence {
         kind: EngineKind::Nimsforest,
         exit: status.last_exit.as_ref(),
-        tail: &status.last_words,
-        spawn: None,
-        holder: None,
+        log_tail: &status.exit_log_tail,
+        spawn_failure: None,
+        port_owner: None,
     })
 }

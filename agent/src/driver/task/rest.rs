@@ -5,97 +5,97 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 
-use super::{Done, Driver};
-use crate::driver::diagnosis::port_is_free;
-use crate::driver::machine::{Event, Standing};
-use crate::node::Fact;
-use crate::state::Requests;
-use crate::steps::{Look, Looked, StepName};
+use super::{JobResult, Reconciler};
+use crate::driver::diagnosis::is_port_free;
+use crate::driver::machine::{ReconcileEvent, StepState};
+use crate::node::StateUpdate;
+use crate::state::RequestFileIdentities;
+use crate::steps::{StepCheck, CheckOutcome, StepName};
 
 /// Maximum time between reads of the share, even if no change is detected.
-const REREAD: Duration = Duration::from_secs(60);
+const SHARE_REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
-impl Driver {
+impl Reconciler {
     /// Starts a full pass immediately and ends the idle period.
-    pub(super) fn pass_at_once(&mut self) {
-        self.calm.ends(Instant::now());
-        self.tell_rest(false);
-        self.spares_share = false;
-        self.feed(Event::PassDue);
+    pub(super) fn reconcile_now(&mut self) {
+        self.idle_tracker.record_activity(Instant::now());
+        self.publish_idle(false);
+        self.skip_share_read = false;
+        self.handle_event(ReconcileEvent::PassRequested);
     }
 
     /// Handles a `poll_interval` tick. Returns whether a pass was due.
-    pub(super) fn pass_by_the_clock(&mut self) -> bool {
+    pub(super) fn handle_poll_tick(&mut self) -> bool {
         let now = Instant::now();
-        if self.machine.current().is_some() || self.seen.engine.pid.is_none() {
-            self.calm.ends(now);
+        if self.machine.first_out_of_sync().is_some() || self.observed.engine.pid.is_none() {
+            self.idle_tracker.record_activity(now);
         }
-        self.tell_rest(self.calm.is_settled(now));
-        let is_due = self.calm.is_due(self.settings.poll_interval, now);
-        if is_due {
-            self.spares_share = self.may_spare_share(now);
-            if !self.spares_share {
-                self.share_read = now;
+        self.publish_idle(self.idle_tracker.is_idle(now));
+        let should_poll = self.idle_tracker.try_start_poll(self.settings.poll_interval, now);
+        if should_poll {
+            self.skip_share_read = self.can_skip_share(now);
+            if !self.skip_share_read {
+                self.last_share_read = now;
             }
-            self.look_at_taken_port();
-            self.feed(Event::PassDue);
+            self.recheck_port_in_use();
+            self.handle_event(ReconcileEvent::PassRequested);
         }
-        is_due
+        should_poll
     }
 
     /// Returns whether this pass may skip reading the share. Every read is a network request, made by every node for as
     /// long as it runs. Skipping is safe while the registry watcher works, because it detects changes and an
     /// unresponsive share.
-    fn may_spare_share(&self, now: Instant) -> bool {
-        let is_calm = self.seen.at_rest && self.seen.corrupt_copies.is_empty();
+    fn can_skip_share(&self, now: Instant) -> bool {
+        let is_idle = self.observed.is_idle && self.observed.quarantined_files.is_empty();
         self.settings.share.is_some()
-            && is_calm
-            && now < self.share_read + REREAD
-            && self.changes.are_heard(now)
+            && is_idle
+            && now < self.last_share_read + SHARE_REREAD_INTERVAL
+            && self.registry_changes.is_watcher_healthy(now)
     }
 
     /// Returns the cached check result of a step that reads the share, if this pass skips the share.
-    pub(super) fn unchanged(&self, name: StepName) -> Option<Looked> {
-        let record = self.machine.record(name).filter(|_| self.spares_share)?;
-        let Standing::Stands(detail) = &record.standing else { return None };
-        let facts = match name {
+    pub(super) fn cached_check(&self, name: StepName) -> Option<CheckOutcome> {
+        let record = self.machine.record(name).filter(|_| self.skip_share_read)?;
+        let StepState::InSync(detail) = &record.state else { return None };
+        let updates = match name {
             StepName::Share => Vec::new(),
             StepName::Secrets => {
-                let mut read = self.seen.secrets.clone()?;
-                Arc::make_mut(&mut read).at = Some(Instant::now());
-                vec![Fact::Secrets(read)]
+                let mut snapshot = self.observed.secrets.clone()?;
+                Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
+                vec![StateUpdate::Secrets(snapshot)]
             }
             StepName::Registry => {
-                let mut read = self.seen.registry.clone()?;
-                Arc::make_mut(&mut read).at = Some(Instant::now());
-                vec![Fact::Registry(read)]
+                let mut snapshot = self.observed.registry.clone()?;
+                Arc::make_mut(&mut snapshot).read_at = Some(Instant::now());
+                vec![StateUpdate::Registry(snapshot)]
             }
             _ => return None,
         };
-        Some(Looked::with(Ok(Look::Stands(detail.clone())), facts))
+        Some(CheckOutcome::new(Ok(StepCheck::InSync(detail.clone())), updates))
     }
 
     /// Publishes the idle state, so that the prober slows down too.
-    fn tell_rest(&mut self, at_rest: bool) {
-        if std::mem::replace(&mut self.seen.at_rest, at_rest) != at_rest {
-            self.targets.send_replace(self.seen.clone());
+    fn publish_idle(&mut self, is_idle: bool) {
+        if std::mem::replace(&mut self.observed.is_idle, is_idle) != is_idle {
+            self.observed_tx.send_replace(self.observed.clone());
         }
     }
 
     /// Starts a pass immediately if a request file has changed, or the store directory has disappeared or been
     /// replaced.
-    pub(super) fn heed_requests(&mut self, asked: Requests) {
-        if std::mem::replace(&mut self.asked, asked) != asked {
-            self.pass_at_once();
+    pub(super) fn handle_request_files(&mut self, identities: RequestFileIdentities) {
+        if std::mem::replace(&mut self.request_files, identities) != identities {
+            self.reconcile_now();
         }
     }
 
-    fn look_at_taken_port(&mut self) {
+    fn recheck_port_in_use(&mut self) {
         if self.diagnosis.as_ref().is_none_or(|fault| fault.reason != Reason::EnginePortTaken) {
             return;
         }
         let tail = self.engine.borrow().log_tail.clone();
-        let seen = tokio::task::spawn_blocking(move || port_is_free(&tail));
-        self.jobs.push(Box::pin(async move { Done::PortSeen { free: seen.await.unwrap_or_default() } }));
+        let port_check = tokio::task::spawn_blocking(move || is_port_free(&tail));
+        self.jobs.push(Box::pin(async move { JobResult::PortChecked { free: port_check.await.unwrap_or_default() } }));
     }
 }

@@ -10,18 +10,18 @@ use std::net::IpAddr;
 use forest_core::health::LastExit;
 use forest_core::reason::Reason;
 
-use crate::engine::ports::Holder;
+use crate::engine::ports::PortOwner;
 use crate::fault::Fault;
 use crate::settings::EngineKind;
 
-pub use notice::{hear, notice};
+pub use notice::{classify_line, find_nimsforest_warning};
 
 /// Maximum length of a quoted log line, in characters.
-const QUOTE: usize = 300;
+const MAX_QUOTE_CHARS: usize = 300;
 
 /// Why a child could not be started at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SpawnKind {
+pub enum SpawnFailureKind {
     Missing,
     /// The binary cannot be executed.
     NotExecutable,
@@ -30,142 +30,142 @@ pub enum SpawnKind {
 }
 
 #[derive(Debug, Clone, Copy)]
-pub struct Evidence<'a> {
+pub struct ExitEvidence<'a> {
     pub kind: EngineKind,
     /// Exit status, or `None` if the process has not exited.
     pub exit: Option<&'a LastExit>,
     /// Last lines of the log, oldest first.
-    pub tail: &'a [String],
+    pub log_tail: &'a [String],
     /// Cause of a failed spawn, with the supervisor's message.
-    pub spawn: Option<(SpawnKind, &'a str)>,
-    /// Owner of the port returned by [`taken_port`], if it was looked up.
-    pub holder: Option<&'a Holder>,
+    pub spawn_failure: Option<(SpawnFailureKind, &'a str)>,
+    /// Owner of the port returned by [`find_address_in_use`], if it was looked up.
+    pub port_owner: Option<&'a PortOwner>,
 }
 
 /// Returns the fault that explains `evidence`.
-pub fn diagnose(evidence: &Evidence<'_>) -> Fault {
-    if let Some((kind, sentence)) = evidence.spawn {
+pub fn diagnose(evidence: &ExitEvidence<'_>) -> Fault {
+    if let Some((kind, message)) = evidence.spawn_failure {
         let reason = match kind {
-            SpawnKind::Missing => Reason::EngineMissing,
-            SpawnKind::NotExecutable => Reason::EngineNotExecutable,
-            SpawnKind::Other => Reason::EngineExited,
+            SpawnFailureKind::Missing => Reason::EngineMissing,
+            SpawnFailureKind::NotExecutable => Reason::EngineNotExecutable,
+            SpawnFailureKind::Other => Reason::EngineExited,
         };
-        return Fault::new(reason, sentence);
+        return Fault::new(reason, message);
     }
-    let run = last_run(evidence.kind, evidence.tail);
-    if let Some(taken) = taken_in(run) {
-        return Fault::new(Reason::EnginePortTaken, taken.sentence(evidence.holder));
+    let run = last_run_lines(evidence.kind, evidence.log_tail);
+    if let Some(in_use) = parse_address_in_use(run) {
+        return Fault::new(Reason::EnginePortTaken, in_use.describe(evidence.port_owner));
     }
-    known(evidence.kind, run, |_| true).map_or_else(|| unexplained(evidence, run), |(fault, _)| fault)
+    match_rules(evidence.kind, run, |_| true).map_or_else(|| generic_exit_fault(evidence, run), |(fault, _)| fault)
 }
 
 /// Returns a store error from the log of a running engine, together with the log line. Probes miss these errors,
 /// because a server with a full store keeps responding but stores nothing.
-pub fn trouble(kind: EngineKind, tail: &[String]) -> Option<(Fault, &str)> {
-    let of_the_store = |reason| matches!(reason, Reason::EngineStore | Reason::StandaloneStore);
-    known(kind, last_run(kind, tail), of_the_store)
+pub fn find_store_error(kind: EngineKind, tail: &[String]) -> Option<(Fault, &str)> {
+    let is_store_reason = |reason| matches!(reason, Reason::EngineStore | Reason::StandaloneStore);
+    match_rules(kind, last_run_lines(kind, tail), is_store_reason)
 }
 
 /// Finds the first rule with a `is_relevant` reason that matches a line of `run`. Returns its fault and the latest matching
 /// line.
-fn known(kind: EngineKind, run: &[String], wanted: impl Fn(Reason) -> bool) -> Option<(Fault, &str)> {
-    RULES.iter().filter(|rule| wanted(rule.reason) && rule.kind.is_none_or(|of| of == kind)).find_map(
+fn match_rules(kind: EngineKind, run: &[String], is_relevant: impl Fn(Reason) -> bool) -> Option<(Fault, &str)> {
+    RULES.iter().filter(|rule| is_relevant(rule.reason) && rule.kind.is_none_or(|rule_kind| rule_kind == kind)).find_map(
         |rule| {
             let line = run.iter().rev().find(|line| rule.matches(line))?;
-            let fault = Fault::new(rule.reason, format!("{}: {}", rule.says, quote(line)));
-            Some((fault.withhold(rule.says), line.as_str()))
+            let fault = Fault::new(rule.reason, format!("{}: {}", rule.summary, quote_log_line(line)));
+            Some((fault.with_public_message(rule.summary), line.as_str()))
         },
     )
 }
 
 /// A log pattern: a line that begins with `prefix` and contains all `parts` indicates `reason`. Rules are listed from
 /// most to least informative.
-struct Rule {
+struct DiagnosisRule {
     kind: Option<EngineKind>,
-    start: &'static str,
+    prefix: &'static str,
     parts: &'static [&'static str],
     reason: Reason,
-    says: &'static str,
+    summary: &'static str,
 }
 
-impl Rule {
+impl DiagnosisRule {
     fn matches(&self, line: &str) -> bool {
-        line.starts_with(self.start) && self.parts.iter().all(|part| line.contains(part))
+        line.starts_with(self.prefix) && self.parts.iter().all(|part| line.contains(part))
     }
 }
 
-const fn any(parts: &'static [&'static str], reason: Reason, says: &'static str) -> Rule {
-    Rule { kind: None, start: "", parts, reason, says }
+const fn any_engine_rule(parts: &'static [&'static str], reason: Reason, summary: &'static str) -> DiagnosisRule {
+    DiagnosisRule { kind: None, prefix: "", parts, reason, summary }
 }
 
-const fn nimsforest(parts: &'static [&'static str], reason: Reason, says: &'static str) -> Rule {
-    Rule { kind: Some(EngineKind::Nimsforest), ..any(parts, reason, says) }
+const fn nimsforest_rule(parts: &'static [&'static str], reason: Reason, says: &'static str) -> DiagnosisRule {
+    DiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, says) }
 }
 
-const fn begins(start: &'static str, reason: Reason, says: &'static str) -> Rule {
-    Rule { start, ..any(&[], reason, says) }
+const fn prefix_rule(prefix: &'static str, reason: Reason, says: &'static str) -> DiagnosisRule {
+    DiagnosisRule { prefix, ..any_engine_rule(&[], reason, says) }
 }
 
-const RULES: &[Rule] = &[
-    nimsforest(
+const RULES: &[DiagnosisRule] = &[
+    nimsforest_rule(
         &["filtered consumer not unique on workqueue stream"],
         Reason::NimsforestWorkQueue,
         "NimsForest cannot start because consumers from its previous run still exist",
     ),
-    nimsforest(
+    nimsforest_rule(
         &["consumer is already bound to a subscription"],
         Reason::NimsforestConsumerBound,
         "another node in the cluster is already running NimsForest",
     ),
-    nimsforest(
+    nimsforest_rule(
         &["Node configuration required"],
         Reason::NimsforestNodeInfo,
         "NimsForest cannot read its node-info.json",
     ),
-    nimsforest(
+    nimsforest_rule(
         &["_id is required in"],
         Reason::NimsforestNodeInfo,
         "NimsForest's node-info.json lacks a required id",
     ),
-    nimsforest(
+    nimsforest_rule(
         &["No IPv6 address found"],
         Reason::NimsforestNoAddress,
         "NimsForest found no IPv6 address on this machine",
     ),
-    any(&["[FTL]", "cannot assign requested address"], Reason::EngineListen, LISTEN),
-    any(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN),
-    any(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN),
-    any(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
-    any(&["Can't start JetStream"], Reason::EngineStore, "JetStream cannot use its store"),
-    any(
+    any_engine_rule(&["[FTL]", "cannot assign requested address"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
+    any_engine_rule(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
+    any_engine_rule(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
+    any_engine_rule(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
+    any_engine_rule(&["Can't start JetStream"], Reason::EngineStore, "JetStream cannot use its store"),
+    any_engine_rule(
         &["Detected orphaned stream"],
         Reason::StandaloneStore,
         "the store was written by a standalone server",
     ),
     // "DISABLED" alone is not enough, because a peer-remove also disables JetStream.
-    any(&["JetStream out of", "DISABLED"], Reason::EngineStore, "JetStream ran out of resources and was disabled"),
-    any(&["Critical write error"], Reason::EngineStore, "the JetStream store is not writable"),
-    any(&[": input/output error"], Reason::EngineStore, "I/O error on the disk of the JetStream store"),
-    any(&[": read-only file system"], Reason::EngineStore, "the JetStream store is not writable"),
-    any(&[": disk quota exceeded"], Reason::EngineStore, "the JetStream store is full"),
-    nimsforest(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE),
-    nimsforest(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE),
-    nimsforest(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE),
-    begins("panic: ", Reason::EngineExited, "the engine panicked"),
-    begins("fatal error: ", Reason::EngineExited, "the engine crashed with a fatal error"),
-    begins("goroutine ", Reason::EngineExited, "the engine panicked; the cause is earlier in its log"),
-    begins("nats-server: ", Reason::EngineConfigRefused, "nats-server rejected its configuration"),
+    any_engine_rule(&["JetStream out of", "DISABLED"], Reason::EngineStore, "JetStream ran out of resources and was disabled"),
+    any_engine_rule(&["Critical write error"], Reason::EngineStore, "the JetStream store is not writable"),
+    any_engine_rule(&[": input/output error"], Reason::EngineStore, "I/O error on the disk of the JetStream store"),
+    any_engine_rule(&[": read-only file system"], Reason::EngineStore, "the JetStream store is not writable"),
+    any_engine_rule(&[": disk quota exceeded"], Reason::EngineStore, "the JetStream store is full"),
+    nimsforest_rule(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    nimsforest_rule(&["Failed to create", "timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    nimsforest_rule(&["Failed to create", "deadline exceeded"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
+    prefix_rule("panic: ", Reason::EngineExited, "the engine panicked"),
+    prefix_rule("fatal error: ", Reason::EngineExited, "the engine crashed with a fatal error"),
+    prefix_rule("goroutine ", Reason::EngineExited, "the engine panicked; the cause is earlier in its log"),
+    prefix_rule("nats-server: ", Reason::EngineConfigRefused, "nats-server rejected its configuration"),
 ];
 
-const LISTEN: &str = "the engine cannot listen on its configured address";
-const NO_ROUTE: &str = "NimsForest could not reach any peer on the cluster port";
+const LISTEN_FAILED_SUMMARY: &str = "the engine cannot listen on its configured address";
+const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
 
 /// Returns the lines since the engine's last start, or all lines if the start is no longer in the tail.
-fn last_run(kind: EngineKind, tail: &[String]) -> &[String] {
-    let last = |mark: &str| tail.iter().rposition(|line| line.contains(mark));
-    let own = last("Starting NimsForest").filter(|_| kind == EngineKind::Nimsforest);
+fn last_run_lines(kind: EngineKind, tail: &[String]) -> &[String] {
+    let last_index_of = |marker: &str| tail.iter().rposition(|line| line.contains(marker));
+    let nimsforest_start = last_index_of("Starting NimsForest").filter(|_| kind == EngineKind::Nimsforest);
     // NimsForest logs its own start before that of its embedded server.
-    match own.or_else(|| last("[INF] Starting nats-server")) {
+    match nimsforest_start.or_else(|| last_index_of("[INF] Starting nats-server")) {
         Some(start) => &tail[start..],
         None => tail,
     }
@@ -173,44 +173,44 @@ fn last_run(kind: EngineKind, tail: &[String]) -> &[String] {
 
 /// An address that the engine could not bind because it is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Taken {
+pub struct AddressInUse {
     /// The IP address, if the log names one.
     pub ip: Option<IpAddr>,
     pub port: u16,
 }
 
-impl Taken {
-    fn sentence(&self, holder: Option<&Holder>) -> String {
+impl AddressInUse {
+    fn describe(&self, owner: Option<&PortOwner>) -> String {
         let port = self.port;
-        let place = self.ip.map_or(format!("port {port}"), |ip| format!("port {port} on {ip}"));
-        match holder {
-            Some(holder) => format!("{place} is in use by {holder}"),
-            None => format!("{place} is in use by another program"),
+        let endpoint = self.ip.map_or(format!("port {port}"), |ip| format!("port {port} on {ip}"));
+        match owner {
+            Some(owner) => format!("{endpoint} is in use by {owner}"),
+            None => format!("{endpoint} is in use by another program"),
         }
     }
 }
 
-/// Returns the address that the engine's last run found in use. [`crate::engine::ports::holder`] finds its owner.
-pub fn taken_port(tail: &[String]) -> Option<Taken> {
+/// Returns the address that the engine's last run found in use. [`crate::engine::ports::find_owner`] finds its owner.
+pub fn find_address_in_use(tail: &[String]) -> Option<AddressInUse> {
     // This works for both engine kinds, because the bind error follows the server's start line in either case.
-    taken_in(last_run(EngineKind::NatsServer, tail))
+    parse_address_in_use(last_run_lines(EngineKind::NatsServer, tail))
 }
 
-fn taken_in(run: &[String]) -> Option<Taken> {
+fn parse_address_in_use(run: &[String]) -> Option<AddressInUse> {
     run.iter().rev().find_map(|line| {
         let (before, _) = line.split_once(": bind: address already in use")?;
         let (_, address) = before.rsplit_once("listen tcp ")?;
         let (host, port) = address.rsplit_once(':')?;
-        Some(Taken { ip: host.trim_matches(['[', ']']).parse().ok(), port: port.parse().ok()? })
+        Some(AddressInUse { ip: host.trim_matches(['[', ']']).parse().ok(), port: port.parse().ok()? })
     })
 }
 
 /// Error that a server logs when an agent probes its cluster port. It is harmless.
-const KNOCK: &str = "TLS route handshake error: EOF";
+const PROBE_HANDSHAKE_ERROR: &str = "TLS route handshake error: EOF";
 
-fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
+fn generic_exit_fault(evidence: &ExitEvidence<'_>, run: &[String]) -> Fault {
     let name = evidence.kind.as_str();
-    let ended = match evidence.exit {
+    let exit_summary = match evidence.exit {
         Some(LastExit { signal: Some(9), .. }) => {
             format!("{name} was killed (signal 9), possibly by the kernel's OOM killer")
         }
@@ -219,33 +219,33 @@ fn unexplained(evidence: &Evidence<'_>, run: &[String]) -> Fault {
         Some(_) => format!("{name} exited"),
         None => format!("{name} is not running"),
     };
-    let complains = |line: &&String| {
-        let is_marked = ["[FTL]", "[ERR]", "❌", "FATAL"].iter().any(|mark| line.contains(mark));
-        is_marked && !line.contains(KNOCK)
+    let is_error_line = |line: &&String| {
+        let is_marked = ["[FTL]", "[ERR]", "❌", "FATAL"].iter().any(|marker| line.contains(marker));
+        is_marked && !line.contains(PROBE_HANDSHAKE_ERROR)
     };
     let is_killed = matches!(evidence.exit, Some(LastExit { signal: Some(9), .. }));
-    let telling =
-        run.iter().rev().find(complains).or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
-    let message = match telling {
+    let relevant_line =
+        run.iter().rev().find(is_error_line).or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
+    let message = match relevant_line {
         // SIGKILL gives no warning, so the last ordinary line is unrelated to the exit.
-        Some(line) if is_killed && !complains(&line) => ended.clone(),
-        Some(line) => format!("{ended}; from its log: {}", quote(line)),
-        None => format!("{ended}; its log is empty"),
+        Some(line) if is_killed && !is_error_line(&line) => exit_summary.clone(),
+        Some(line) => format!("{exit_summary}; from its log: {}", quote_log_line(line)),
+        None => format!("{exit_summary}; its log is empty"),
     };
-    Fault::new(Reason::EngineExited, message).withhold(ended)
+    Fault::new(Reason::EngineExited, message).with_public_message(exit_summary)
 }
 
 /// Formats a log line for quoting: removes the timestamp, truncates it, escapes control characters and adds quotation
 /// marks.
-fn quote(line: &str) -> String {
-    let said = ["[FTL] ", "[ERR] ", "[WRN] ", "[INF] "]
+fn quote_log_line(line: &str) -> String {
+    let text = ["[FTL] ", "[ERR] ", "[WRN] ", "[INF] "]
         .iter()
-        .find_map(|mark| line.split_once(mark))
-        .map_or(line, |(_, said)| said);
-    let said = said.trim().trim_start_matches("nats-server: ");
-    let cut: String = said.chars().take(QUOTE).flat_map(escape).collect();
-    let more = if said.chars().count() > QUOTE { "…" } else { "" };
-    format!("\"{cut}{more}\"")
+        .find_map(|marker| line.split_once(marker))
+        .map_or(line, |(_, text)| text);
+    let text = text.trim().trim_start_matches("nats-server: ");
+    let truncated: String = text.chars().take(MAX_QUOTE_CHARS).flat_map(escape).collect();
+    let ellipsis = if text.chars().count() > MAX_QUOTE_CHARS { "…" } else { "" };
+    format!("\"{truncated}{ellipsis}\"")
 }
 
 fn escape(c: char) -> impl Iterator<Item = char> {

@@ -2,23 +2,23 @@
 
 use super::*;
 
-const START: &str = "[11579] 2026/11/22 21:09:51.320897 [INF] Starting nats-server";
-const STAMP: &str = "[11579] 2026/11/22 21:09:51.322511";
+const START_LINE: &str = "[11579] 2026/11/22 21:09:51.320897 [INF] Starting nats-server";
+const LOG_PREFIX: &str = "[11579] 2026/11/22 21:09:51.322511";
 
-fn tail(lines: &[&str]) -> Vec<String> {
+fn log_tail(lines: &[&str]) -> Vec<String> {
     lines.iter().map(|line| (*line).to_owned()).collect()
 }
 
 fn fault_of(kind: EngineKind, lines: &[&str]) -> Fault {
     let exit = LastExit { code: Some(1), signal: None, time: "2026-11-22T21:09:51Z".to_owned() };
-    diagnose(&Evidence { kind, exit: Some(&exit), tail: &tail(lines), spawn: None, holder: None })
+    diagnose(&ExitEvidence { kind, exit: Some(&exit), log_tail: &log_tail(lines), spawn_failure: None, port_owner: None })
 }
 
-fn nats(line: &str) -> Fault {
-    fault_of(EngineKind::NatsServer, &[START, &format!("{STAMP} {line}")])
+fn nats_server_fault(line: &str) -> Fault {
+    fault_of(EngineKind::NatsServer, &[START_LINE, &format!("{LOG_PREFIX} {line}")])
 }
 
-fn forest(line: &str) -> Fault {
+fn nimsforest_fault(line: &str) -> Fault {
     fault_of(EngineKind::Nimsforest, &["🌲 Starting NimsForest...", line])
 }
 
@@ -41,9 +41,9 @@ fn port_in_use_is_reported_with_its_address() {
             6222,
         ),
     ] {
-        let taken = taken_port(&tail(&[START, line])).unwrap();
-        assert_eq!((taken.ip, taken.port), (ip.map(|ip| ip.parse().unwrap()), port));
-        let fault = nats(line);
+        let in_use = find_address_in_use(&log_tail(&[START_LINE, line])).unwrap();
+        assert_eq!((in_use.ip, in_use.port), (ip.map(|ip| ip.parse().unwrap()), port));
+        let fault = nats_server_fault(line);
         assert_eq!(fault.reason, Reason::EnginePortTaken);
         assert!(fault.message.starts_with(&format!("port {port} ")), "{fault}");
     }
@@ -51,13 +51,13 @@ fn port_in_use_is_reported_with_its_address() {
 
 #[test]
 fn port_in_use_is_reported_with_its_owner() {
-    let holder = Holder::Process { pid: 123, name: "nginx".to_owned() };
-    let fault = diagnose(&Evidence {
+    let holder = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
+    let fault = diagnose(&ExitEvidence {
         kind: EngineKind::NatsServer,
         exit: None,
-        tail: &tail(&["[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use"]),
-        spawn: None,
-        holder: Some(&holder),
+        log_tail: &log_tail(&["[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use"]),
+        spawn_failure: None,
+        port_owner: Some(&holder),
     });
     assert_eq!(fault.message, "port 4222 on 127.0.0.1 is in use by pid 123 (nginx)");
 }
@@ -92,39 +92,39 @@ fn each_known_line_has_its_reason_and_is_quoted() {
         ),
         (Reason::StandaloneStore, "[WRN] Detected orphaned stream 'G > ORDERS', will cleanup", "ORDERS"),
     ] {
-        let fault = nats(line);
+        let fault = nats_server_fault(line);
         assert_eq!(fault.reason, reason, "{line}");
         assert!(fault.message.contains(quoted), "{fault}");
-        assert!(!fault.message.contains(STAMP), "{fault}");
+        assert!(!fault.message.contains(LOG_PREFIX), "{fault}");
     }
 }
 
 #[test]
 fn full_store_is_detected_while_the_engine_runs() {
-    let full = "[31181] 2026/11/22 21:33:01.043086 [ERR] Filestore [S] Critical write error: \
+    let disk_full_line = "[31181] 2026/11/22 21:33:01.043086 [ERR] Filestore [S] Critical write error: \
                 write /srv/js/jetstream/$G/streams/S/msgs/1.blk: no space left on device";
-    let lines = tail(&[START, full, "[INF] something else"]);
-    let (fault, line) = trouble(EngineKind::NatsServer, &lines).unwrap();
-    assert_eq!(line, full);
+    let lines = log_tail(&[START_LINE, disk_full_line, "[INF] something else"]);
+    let (fault, line) = find_store_error(EngineKind::NatsServer, &lines).unwrap();
+    assert_eq!(line, disk_full_line);
     assert_eq!(fault.reason, Reason::EngineStore);
     assert!(fault.message.starts_with("the JetStream store is full"), "{fault}");
-    let past = tail(&[full, START]);
-    assert_eq!(trouble(EngineKind::NatsServer, &past), None);
-    assert_eq!(trouble(EngineKind::NatsServer, &tail(&[START, "[FTL] bind: permission denied"])), None);
+    let previous_run = log_tail(&[disk_full_line, START_LINE]);
+    assert_eq!(find_store_error(EngineKind::NatsServer, &previous_run), None);
+    assert_eq!(find_store_error(EngineKind::NatsServer, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])), None);
 }
 
 #[test]
 fn the_first_line_of_a_go_panic_is_quoted() {
     let line = "fatal error: failed to reserve page summary memory";
-    let fault = fault_of(EngineKind::NatsServer, &[START, line, "", "runtime stack:"]);
+    let fault = fault_of(EngineKind::NatsServer, &[START_LINE, line, "", "runtime stack:"]);
     assert_eq!(fault.reason, Reason::EngineExited);
     assert_eq!(fault.message, format!("the engine crashed with a fatal error: \"{line}\""));
 }
 
 #[test]
 fn rejected_config_is_diagnosed_without_a_start_line() {
-    let refused = "nats-server: bad.conf:1:0: unknown field \"jetstreem\"";
-    let fault = fault_of(EngineKind::NatsServer, &[refused, ""]);
+    let rejection_line = "nats-server: bad.conf:1:0: unknown field \"jetstreem\"";
+    let fault = fault_of(EngineKind::NatsServer, &[rejection_line, ""]);
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
     assert!(fault.message.ends_with("\"bad.conf:1:0: unknown field \"jetstreem\"\""), "{fault}");
 }
@@ -161,7 +161,7 @@ fn nimsforest_errors_have_their_own_reason_codes() {
             "2026/11/22 20:00:00 ❌ Failed to create river: context deadline exceeded",
         ),
     ] {
-        assert_eq!(forest(line).reason, reason, "{line}");
+        assert_eq!(nimsforest_fault(line).reason, reason, "{line}");
         assert_eq!(
             fault_of(EngineKind::NatsServer, &[line]).reason,
             Reason::EngineExited,
@@ -176,7 +176,7 @@ fn port_in_use_takes_precedence_over_the_resulting_timeout() {
         EngineKind::Nimsforest,
         &[
             "🌲 Starting NimsForest...",
-            START,
+            START_LINE,
             "[FTL] Can't start monitoring: can't listen to the monitor port: listen tcp :8222: bind: address already in use",
             "❌ Failed to start embedded NATS server: NATS server failed to start within timeout",
         ],
@@ -189,9 +189,9 @@ fn errors_from_a_previous_run_are_ignored() {
     let fault = fault_of(
         EngineKind::NatsServer,
         &[
-            START,
+            START_LINE,
             "[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use",
-            START,
+            START_LINE,
             "[FTL] Can't start JetStream: storage directory is not writable",
         ],
     );
@@ -205,22 +205,22 @@ fn unknown_failure_reports_the_exit_status_and_last_error_line() {
     assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"❌ something new\"");
     let fault = fault_of(EngineKind::Nimsforest, &["goodbye\u{1b}[0m"]);
     assert_eq!(fault.message, "nimsforest exited with code 1; from its log: \"goodbye\\u{1b}[0m\"");
-    let knock = "[7] [ERR] 127.0.0.1:47782 - rid:12 - TLS route handshake error: EOF";
-    let fault = fault_of(EngineKind::NatsServer, &["[7] [ERR] real error", knock]);
+    let probe_line = "[7] [ERR] 127.0.0.1:47782 - rid:12 - TLS route handshake error: EOF";
+    let fault = fault_of(EngineKind::NatsServer, &["[7] [ERR] real error", probe_line]);
     assert!(fault.message.ends_with("from its log: \"real error\""), "{}", fault.message);
 }
 
 #[test]
 fn sigkill_and_failed_spawn_are_reported() {
-    let mut evidence = Evidence {
+    let mut evidence = ExitEvidence {
         kind: EngineKind::NatsServer,
         exit: None,
-        tail: &[],
-        spawn: Some((SpawnKind::Missing, "/opt/nats-server does not exist")),
-        holder: None,
+        log_tail: &[],
+        spawn_failure: Some((SpawnFailureKind::Missing, "/opt/nats-server does not exist")),
+        port_owner: None,
     };
     assert_eq!(diagnose(&evidence), Fault::new(Reason::EngineMissing, "/opt/nats-server does not exist"));
-    evidence.spawn = None;
+    evidence.spawn_failure = None;
     let killed = LastExit { code: None, signal: Some(9), time: String::new() };
     evidence.exit = Some(&killed);
     assert!(diagnose(&evidence).message.contains("killed (signal 9)"));
@@ -229,5 +229,5 @@ fn sigkill_and_failed_spawn_are_reported() {
 #[test]
 fn long_lines_are_truncated() {
     let fault = fault_of(EngineKind::NatsServer, &[&"x".repeat(5000)]);
-    assert!(fault.message.chars().count() < QUOTE + 80, "{}", fault.message.len());
+    assert!(fault.message.chars().count() < MAX_QUOTE_CHARS + 80, "{}", fault.message.len());
 }

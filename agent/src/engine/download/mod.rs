@@ -5,37 +5,37 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_core::program::{Sha256, printable};
+use forest_core::program::{Sha256, redact_url};
 use forest_core::reason::Reason;
 use reqwest::{Client, Response, StatusCode, redirect};
 use sha2::{Digest as _, Sha256 as Hasher};
 use tokio::sync::mpsc;
 use url::Url;
 
-use crate::fault::{Fault, chain};
-use crate::files::{self, FileError, Pending};
-use crate::settings::Download;
+use crate::fault::{Fault, format_chain};
+use crate::files::{self, FileError, AtomicFile};
+use crate::settings::DownloadSource;
 
 /// Size limit and timeouts of a download.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
+pub struct DownloadLimits {
     /// Maximum size in bytes.
-    pub size: u64,
+    pub max_bytes: u64,
     /// Timeout for connecting.
-    pub connect: Duration,
+    pub connect_timeout: Duration,
     /// Maximum time between two chunks.
-    pub stall: Duration,
+    pub stall_timeout: Duration,
     /// Timeout for the whole download.
-    pub total: Duration,
+    pub total_timeout: Duration,
 }
 
-impl Default for Bounds {
+impl Default for DownloadLimits {
     fn default() -> Self {
         Self {
-            size: 512 << 20,
-            connect: Duration::from_secs(10),
-            stall: Duration::from_secs(30),
-            total: Duration::from_secs(1800),
+            max_bytes: 512 << 20,
+            connect_timeout: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(30),
+            total_timeout: Duration::from_secs(1800),
         }
     }
 }
@@ -44,41 +44,41 @@ impl Default for Bounds {
 ///
 /// # Errors
 /// Fails with [`Reason::DownloadSha256`] if the digest does not match, and with [`Reason::DownloadFailed`] otherwise.
-pub async fn fetch_http(download: &Download, target: &Path, bounds: Bounds) -> Result<(), Fault> {
-    let response = request(&download.url, bounds).await?;
+pub async fn fetch_http(download: &DownloadSource, target: &Path, limits: DownloadLimits) -> Result<(), Fault> {
+    let response = send_request(&download.url, limits).await?;
     let expected = response.content_length().unwrap_or(0);
-    if expected > bounds.size {
-        return Err(too_large(&download.url, bounds.size));
+    if expected > limits.max_bytes {
+        return Err(too_large_fault(&download.url, limits.max_bytes));
     }
     // Write on a separate thread, because the disk may stall. If this future is dropped, the channel closes without an
     // end marker and the thread discards the file.
-    let (pieces, inbox) = mpsc::channel(16);
+    let (chunk_tx, chunk_rx) = mpsc::channel(16);
     let writer = {
         let (download, target) = (download.clone(), target.to_owned());
-        tokio::task::spawn_blocking(move || write_pieces(inbox, &download, &target, bounds.size))
+        tokio::task::spawn_blocking(move || write_chunks(chunk_rx, &download, &target, limits.max_bytes))
     };
-    let sent = send_pieces(response, &download.url, &pieces).await;
-    drop(pieces);
-    let written = writer.await.map_err(|err| failed(&download.url, format!("the write task failed: {err}")))?;
+    let send_result = send_chunks(response, &download.url, &chunk_tx).await;
+    drop(chunk_tx);
+    let write_outcome = writer.await.map_err(|err| download_fault(&download.url, format!("the write task failed: {err}")))?;
     // A failed writer closes the channel, so its error is the root cause.
-    match (sent, written) {
-        (_, Written::Failed(fault)) | (Err(fault), _) => Err(fault),
-        (Ok(()), Written::Placed) => Ok(()),
-        (Ok(()), Written::Cut) => Err(failed(&download.url, "the transfer ended early")),
+    match (send_result, write_outcome) {
+        (_, WriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
+        (Ok(()), WriteOutcome::Installed) => Ok(()),
+        (Ok(()), WriteOutcome::Truncated) => Err(download_fault(&download.url, "the transfer ended early")),
     }
 }
 
 /// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This
 /// blocks whenever `source` does, so a file on the share must be copied on the share's I/O worker.
-pub fn copy(source: &mut dyn Read, download: &Download, target: &Path, bounds: Bounds) -> Result<(), Fault> {
-    let mut sink = Sink::create(download, target, bounds.size)?;
-    let mut piece = vec![0; 64 << 10];
+pub fn copy(source: &mut dyn Read, download: &DownloadSource, target: &Path, limits: DownloadLimits) -> Result<(), Fault> {
+    let mut sink = DownloadSink::create(download, target, limits.max_bytes)?;
+    let mut chunk = vec![0; 64 << 10];
     loop {
-        match source.read(&mut piece) {
+        match source.read(&mut chunk) {
             Ok(0) => return sink.finish(),
-            Ok(n) => sink.take(&piece[..n])?,
+            Ok(n) => sink.write_chunk(&chunk[..n])?,
             Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(err) => return Err(failed(&download.url, format!("read error: {err}"))),
+            Err(err) => return Err(download_fault(&download.url, format!("read error: {err}"))),
         }
     }
 }
@@ -88,25 +88,25 @@ pub fn file_path(url: &Url) -> Option<PathBuf> {
     (url.scheme() == "file").then(|| url.to_file_path().ok()).flatten()
 }
 
-async fn request(url: &Url, bounds: Bounds) -> Result<Response, Fault> {
-    let response = client(bounds)
-        .map_err(|err| failed(url, chain(&err)))?
+async fn send_request(url: &Url, limits: DownloadLimits) -> Result<Response, Fault> {
+    let response = build_client(limits)
+        .map_err(|err| download_fault(url, format_chain(&err)))?
         .get(url.clone())
         .send()
         .await
-        .map_err(|err| failed(url, chain(&err.without_url())))?;
+        .map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
     match response.status() {
         StatusCode::OK => Ok(response),
-        status => Err(failed(url, format!("the server responded with {status}"))),
+        status => Err(download_fault(url, format!("the server responded with {status}"))),
     }
 }
 
-fn client(bounds: Bounds) -> Result<Client, reqwest::Error> {
-    crate::jetstream::monitor::install_crypto();
+fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
+    crate::jetstream::monitor::install_crypto_provider();
     Client::builder()
-        .connect_timeout(bounds.connect)
-        .read_timeout(bounds.stall)
-        .timeout(bounds.total)
+        .connect_timeout(limits.connect_timeout)
+        .read_timeout(limits.stall_timeout)
+        .timeout(limits.total_timeout)
         .redirect(redirect::Policy::limited(5))
         .referer(false)
         .user_agent(concat!("forest-agent/", env!("CARGO_PKG_VERSION")))
@@ -114,90 +114,90 @@ fn client(bounds: Bounds) -> Result<Client, reqwest::Error> {
 }
 
 /// A chunk of the file, or `None` as the end marker.
-type Piece = Option<Vec<u8>>;
+type ChunkMessage = Option<Vec<u8>>;
 
-async fn send_pieces(mut response: Response, url: &Url, pieces: &mpsc::Sender<Piece>) -> Result<(), Fault> {
+async fn send_chunks(mut response: Response, url: &Url, chunk_tx: &mpsc::Sender<ChunkMessage>) -> Result<(), Fault> {
     loop {
-        let chunk = response.chunk().await.map_err(|err| failed(url, chain(&err.without_url())))?;
-        let end = chunk.is_none();
-        let gone = pieces.send(chunk.map(|chunk| chunk.to_vec())).await.is_err();
-        if end || gone {
+        let chunk = response.chunk().await.map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
+        let is_last = chunk.is_none();
+        let is_closed = chunk_tx.send(chunk.map(|chunk| chunk.to_vec())).await.is_err();
+        if is_last || is_closed {
             return Ok(());
         }
     }
 }
 
-enum Written {
-    Placed,
+enum WriteOutcome {
+    Installed,
     /// The channel closed without the end marker.
-    Cut,
+    Truncated,
     Failed(Fault),
 }
 
-fn write_pieces(mut inbox: mpsc::Receiver<Piece>, download: &Download, target: &Path, size: u64) -> Written {
-    let mut write = || -> Result<Written, Fault> {
-        let mut sink = Sink::create(download, target, size)?;
-        while let Some(piece) = inbox.blocking_recv() {
-            match piece {
-                Some(bytes) => sink.take(&bytes)?,
-                None => return sink.finish().map(|()| Written::Placed),
+fn write_chunks(mut chunk_rx: mpsc::Receiver<ChunkMessage>, download: &DownloadSource, target: &Path, max_bytes: u64) -> WriteOutcome {
+    let mut write = || -> Result<WriteOutcome, Fault> {
+        let mut sink = DownloadSink::create(download, target, max_bytes)?;
+        while let Some(chunk) = chunk_rx.blocking_recv() {
+            match chunk {
+                Some(bytes) => sink.write_chunk(&bytes)?,
+                None => return sink.finish().map(|()| WriteOutcome::Installed),
             }
         }
-        Ok(Written::Cut)
+        Ok(WriteOutcome::Truncated)
     };
-    write().unwrap_or_else(Written::Failed)
+    write().unwrap_or_else(WriteOutcome::Failed)
 }
 
 /// Destination of a download. It enforces the size limit, hashes the data and writes it.
-struct Sink<'a> {
-    download: &'a Download,
-    pending: Pending,
+struct DownloadSink<'a> {
+    download: &'a DownloadSource,
+    pending_file: AtomicFile,
     hasher: Hasher,
-    room: u64,
-    size: u64,
+    remaining_bytes: u64,
+    max_bytes: u64,
 }
 
-impl<'a> Sink<'a> {
-    fn create(download: &'a Download, target: &Path, size: u64) -> Result<Self, Fault> {
-        files::parent_dir(target).map_err(disk(&download.url))?;
+impl<'a> DownloadSink<'a> {
+    fn create(download: &'a DownloadSource, target: &Path, max_bytes: u64) -> Result<Self, Fault> {
+        files::create_parent_dirs(target).map_err(disk_fault(&download.url))?;
         Ok(Self {
             download,
-            pending: Pending::create(target, 0o755).map_err(disk(&download.url))?,
+            pending_file: AtomicFile::create(target, 0o755).map_err(disk_fault(&download.url))?,
             hasher: Hasher::new(),
-            room: size,
-            size,
+            remaining_bytes: max_bytes,
+            max_bytes,
         })
     }
 
-    fn take(&mut self, bytes: &[u8]) -> Result<(), Fault> {
-        let left = self.room.checked_sub(bytes.len() as u64);
-        self.room = left.ok_or_else(|| too_large(&self.download.url, self.size))?;
+    fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), Fault> {
+        let remaining = self.remaining_bytes.checked_sub(bytes.len() as u64);
+        self.remaining_bytes = remaining.ok_or_else(|| too_large_fault(&self.download.url, self.max_bytes))?;
         self.hasher.update(bytes);
-        self.pending.write(bytes).map_err(disk(&self.download.url))
+        self.pending_file.write(bytes).map_err(disk_fault(&self.download.url))
     }
 
     fn finish(self) -> Result<(), Fault> {
-        let (found, expected) = (Sha256(self.hasher.finalize().into()), self.download.sha256);
-        if found != expected {
-            let url = printable(&self.download.url);
-            let message = format!("sha256 mismatch for {url}: expected {expected}, got {found}");
+        let (actual, expected) = (Sha256(self.hasher.finalize().into()), self.download.sha256);
+        if actual != expected {
+            let url = redact_url(&self.download.url);
+            let message = format!("sha256 mismatch for {url}: expected {expected}, got {actual}");
             return Err(Fault::new(Reason::DownloadSha256, message));
         }
-        self.pending.commit().map_err(disk(&self.download.url))
+        self.pending_file.commit().map_err(disk_fault(&self.download.url))
     }
 }
 
-fn failed(url: &Url, why: impl AsRef<str>) -> Fault {
-    let message = format!("failed to download {}: {}", printable(url), why.as_ref());
+fn download_fault(url: &Url, cause: impl AsRef<str>) -> Fault {
+    let message = format!("failed to download {}: {}", redact_url(url), cause.as_ref());
     Fault::new(Reason::DownloadFailed, message)
 }
 
-fn too_large(url: &Url, size: u64) -> Fault {
-    failed(url, format!("the file is larger than {} MiB", size >> 20))
+fn too_large_fault(url: &Url, max_bytes: u64) -> Fault {
+    download_fault(url, format!("the file is larger than {} MiB", max_bytes >> 20))
 }
 
-fn disk(url: &Url) -> impl FnOnce(FileError) -> Fault {
-    move |err| failed(url, chain(&err))
+fn disk_fault(url: &Url) -> impl FnOnce(FileError) -> Fault {
+    move |err| download_fault(url, format_chain(&err))
 }
 
 #[cfg(test)]

@@ -20,31 +20,31 @@ fn serve(bytes: Vec<u8>) -> Url {
     format!("http://user:secret@{address}/engine?token=secret").parse().unwrap()
 }
 
-fn answer(status: &str, length: usize, body: &[u8]) -> Vec<u8> {
+fn http_response(status: &str, length: usize, body: &[u8]) -> Vec<u8> {
     let mut bytes = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n").into_bytes();
     bytes.extend_from_slice(body);
     bytes
 }
 
 /// Temporary directory that holds the download target.
-struct Place {
+struct TargetDir {
     dir: tempfile::TempDir,
 }
 
-impl Place {
-    fn with_an_old_engine() -> Self {
-        let place = Self { dir: tempfile::tempdir().unwrap() };
-        fs::write(place.target(), "old").unwrap();
-        place
+impl TargetDir {
+    fn with_existing_binary() -> Self {
+        let target_dir = Self { dir: tempfile::tempdir().unwrap() };
+        fs::write(target_dir.target(), "old").unwrap();
+        target_dir
     }
 
     fn target(&self) -> PathBuf {
         self.dir.path().join("engine")
     }
 
-    async fn fetch(&self, url: Url, content: &[u8], bounds: Bounds) -> Result<(), Fault> {
-        let download = Download { url, sha256: Sha256::of(content) };
-        fetch_http(&download, &self.target(), bounds).await
+    async fn fetch(&self, url: Url, content: &[u8], limits: DownloadLimits) -> Result<(), Fault> {
+        let download = DownloadSource { url, sha256: Sha256::digest(content) };
+        fetch_http(&download, &self.target(), limits).await
     }
 
     #[track_caller]
@@ -60,56 +60,56 @@ fn missing_parent_directories_are_created() {
     let source = dir.path().join("source");
     fs::write(&source, "program").unwrap();
     let url = Url::from_file_path(&source).unwrap();
-    let download = Download { url, sha256: Sha256::of("program") };
+    let download = DownloadSource { url, sha256: Sha256::digest("program") };
     let target = dir.path().join("opt/nimsforest/bin/engine");
-    copy(&mut fs::File::open(&source).unwrap(), &download, &target, Bounds::default()).unwrap();
+    copy(&mut fs::File::open(&source).unwrap(), &download, &target, DownloadLimits::default()).unwrap();
     assert_eq!(fs::read(target).unwrap(), b"program");
 }
 
 #[tokio::test]
 async fn valid_download_is_installed_as_an_executable() {
-    let place = Place::with_an_old_engine();
+    let target_dir = TargetDir::with_existing_binary();
     let content = vec![7; 300_000];
-    let url = serve(answer("200 OK", content.len(), &content));
-    place.fetch(url, &content, Bounds::default()).await.unwrap();
-    assert_eq!(fs::read(place.target()).unwrap(), content);
-    let mode = fs::metadata(place.target()).unwrap().permissions().mode();
+    let url = serve(http_response("200 OK", content.len(), &content));
+    target_dir.fetch(url, &content, DownloadLimits::default()).await.unwrap();
+    assert_eq!(fs::read(target_dir.target()).unwrap(), content);
+    let mode = fs::metadata(target_dir.target()).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o755);
-    assert_eq!(fs::read_dir(place.dir.path()).unwrap().count(), 1);
+    assert_eq!(fs::read_dir(target_dir.dir.path()).unwrap().count(), 1);
 }
 
 #[tokio::test]
 async fn digest_mismatch_is_rejected_and_reports_both_digests() {
-    let place = Place::with_an_old_engine();
+    let target_dir = TargetDir::with_existing_binary();
     let fault =
-        place.fetch(serve(answer("200 OK", 3, b"bad")), b"good", Bounds::default()).await.unwrap_err();
+        target_dir.fetch(serve(http_response("200 OK", 3, b"bad")), b"good", DownloadLimits::default()).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadSha256);
     for content in ["bad", "good"] {
-        let digest = Sha256::of(content).to_string();
+        let digest = Sha256::digest(content).to_string();
         assert!(fault.message.contains(&digest), "{fault}");
     }
     assert!(!fault.message.contains("secret"), "{fault}");
-    place.assert_untouched();
+    target_dir.assert_untouched();
 }
 
 #[tokio::test]
 async fn failed_download_keeps_the_existing_binary() {
-    let small = Bounds { size: 100, ..Bounds::default() };
+    let small = DownloadLimits { max_bytes: 100, ..DownloadLimits::default() };
     let chunked = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\nc8\r\n".to_vec();
     let endless = [chunked, vec![7; 200], b"\r\n0\r\n\r\n".to_vec()].concat();
-    for (bytes, said) in [
-        (answer("404 Not Found", 0, b""), "404 Not Found"),
-        (answer("200 OK", 50, b"cut"), "failed to download"),
-        (answer("200 OK", 200, b"long"), "larger than"),
+    for (bytes, expected_message) in [
+        (http_response("404 Not Found", 0, b""), "404 Not Found"),
+        (http_response("200 OK", 50, b"cut"), "failed to download"),
+        (http_response("200 OK", 200, b"long"), "larger than"),
         (endless, "larger than"),
         (b"nonsense\r\n\r\n".to_vec(), "failed to download"),
     ] {
-        let place = Place::with_an_old_engine();
-        let fault = place.fetch(serve(bytes), b"good", small).await.unwrap_err();
+        let target_dir = TargetDir::with_existing_binary();
+        let fault = target_dir.fetch(serve(bytes), b"good", small).await.unwrap_err();
         assert_eq!(fault.reason, Reason::DownloadFailed);
-        assert!(fault.message.contains(said), "{fault}");
+        assert!(fault.message.contains(expected_message), "{fault}");
         assert!(!fault.message.contains("secret"), "{fault}");
-        place.assert_untouched();
+        target_dir.assert_untouched();
     }
 }
 
@@ -118,46 +118,46 @@ async fn https_finds_a_crypto_provider() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("https://{}/engine", listener.local_addr().unwrap()).parse().unwrap();
     std::thread::spawn(move || drop(listener.accept()));
-    let place = Place::with_an_old_engine();
-    let fault = place.fetch(url, b"good", Bounds::default()).await.unwrap_err();
+    let target_dir = TargetDir::with_existing_binary();
+    let fault = target_dir.fetch(url, b"good", DownloadLimits::default()).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadFailed);
-    place.assert_untouched();
+    target_dir.assert_untouched();
 }
 
 #[tokio::test]
 async fn download_times_out_when_the_server_stalls() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/engine", listener.local_addr().unwrap()).parse().unwrap();
-    let place = Place::with_an_old_engine();
-    let bounds = Bounds { stall: Duration::from_millis(50), ..Bounds::default() };
-    let fault = place.fetch(url, b"good", bounds).await.unwrap_err();
+    let target_dir = TargetDir::with_existing_binary();
+    let limits = DownloadLimits { stall_timeout: Duration::from_millis(50), ..DownloadLimits::default() };
+    let fault = target_dir.fetch(url, b"good", limits).await.unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadFailed);
-    place.assert_untouched();
+    target_dir.assert_untouched();
 }
 
 #[test]
 fn a_file_is_copied_like_a_download() {
-    let place = Place::with_an_old_engine();
+    let target_dir = TargetDir::with_existing_binary();
     let mut download =
-        Download { url: "file:///mnt/forest/bin/engine".parse().unwrap(), sha256: Sha256::of("new") };
+        DownloadSource { url: "file:///mnt/forest/bin/engine".parse().unwrap(), sha256: Sha256::digest("new") };
     assert_eq!(file_path(&download.url), Some("/mnt/forest/bin/engine".into()));
-    let fault = copy(&mut &b"other"[..], &download, &place.target(), Bounds::default()).unwrap_err();
+    let fault = copy(&mut &b"other"[..], &download, &target_dir.target(), DownloadLimits::default()).unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadSha256);
-    place.assert_untouched();
+    target_dir.assert_untouched();
 
-    let fault = copy(&mut Broken, &download, &place.target(), Bounds::default()).unwrap_err();
+    let fault = copy(&mut FailingReader, &download, &target_dir.target(), DownloadLimits::default()).unwrap_err();
     assert!(fault.message.contains("file:///mnt/forest/bin/engine"), "{fault}");
-    place.assert_untouched();
+    target_dir.assert_untouched();
 
-    copy(&mut &b"new"[..], &download, &place.target(), Bounds::default()).unwrap();
-    assert_eq!(fs::read(place.target()).unwrap(), b"new");
+    copy(&mut &b"new"[..], &download, &target_dir.target(), DownloadLimits::default()).unwrap();
+    assert_eq!(fs::read(target_dir.target()).unwrap(), b"new");
     download.url = "https://example.org/engine".parse().unwrap();
     assert_eq!(file_path(&download.url), None);
 }
 
-struct Broken;
+struct FailingReader;
 
-impl Read for Broken {
+impl Read for FailingReader {
     fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
         Err(io::Error::other("share disconnected"))
     }

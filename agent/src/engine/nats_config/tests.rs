@@ -1,34 +1,34 @@
 use std::ffi::OsStr;
 
-use forest_core::registry::Document;
-use forest_core::secrets::{AllowLists, Permissions, Record, Secrets};
+use forest_core::registry::SharedDocument;
+use forest_core::secrets::{AllowLists, UserPermissions, ClusterRecord, ClusterDocument};
 use proptest::prelude::*;
 
 use super::*;
 
-fn record() -> Record {
+fn record() -> ClusterRecord {
     let text = r#"{"founder":"n1","bootstrap_id":"f","route":{"user":"route","password":"r0ute"},
                    "sys":{"user":"agent","password":"s-ys"}}"#;
-    Secrets::parse(text.as_bytes()).unwrap().record().unwrap().clone()
+    ClusterDocument::parse(text.as_bytes()).unwrap().record().unwrap().clone()
 }
 
-fn render(store_dir: &Path, role: Role<'_>, routes: &[SocketAddr]) -> String {
+fn render(store_dir: &Path, role: ServerRole<'_>, routes: &[SocketAddr]) -> String {
     let record = record();
     NatsConfig {
         name: "grove-node-1",
         role,
-        client: "127.0.0.1:4222".parse().unwrap(),
+        client_listen: "127.0.0.1:4222".parse().unwrap(),
         store_dir,
-        limits: Limits { max_memory: 1 << 28, max_file: 1 << 33 },
-        cluster: Some(Cluster {
+        limits: JetStreamLimits { max_memory: 1 << 28, max_file: 1 << 33 },
+        cluster: Some(ClusterConfig {
             name: "grove",
             listen: "[::]:6222".parse().unwrap(),
             advertise: "[fd00::2]:6222".parse().unwrap(),
             routes,
-            expects: 0,
-            route: Some(&record.route),
-            dial: &[Dial { credentials: &record.route, mark: "" }],
-            sys: &record.sys,
+            expected_voters: 0,
+            route_auth: Some(&record.route),
+            dial_credentials: &[RouteDialCredentials { credentials: &record.route, url_suffix: "" }],
+            system_user: &record.sys,
             tls: None,
         }),
     }
@@ -36,14 +36,14 @@ fn render(store_dir: &Path, role: Role<'_>, routes: &[SocketAddr]) -> String {
     .text()
 }
 
-fn engine() -> Role<'static> {
-    Role::Engine { monitor: "[::]:8222".parse().unwrap(), takes_streams: true, has_door: false }
+fn engine_role() -> ServerRole<'static> {
+    ServerRole::Engine { monitor: "[::]:8222".parse().unwrap(), accepts_streams: true, has_client_gate: false }
 }
 
 #[test]
 fn engine_config_matches_the_snapshot() {
     let routes = ["[fd00::2]:6222".parse().unwrap(), "10.0.0.3:6222".parse().unwrap()];
-    insta::assert_snapshot!(render(Path::new("/var/lib/nimsforest/jetstream"), engine(), &routes), @r#"
+    insta::assert_snapshot!(render(Path::new("/var/lib/nimsforest/jetstream"), engine_role(), &routes), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"
@@ -77,30 +77,30 @@ fn engine_config_matches_the_snapshot() {
 
 #[test]
 fn a_witness_has_no_tag_and_no_monitor() {
-    let text = render(Path::new("/x"), Role::Witness, &[]);
+    let text = render(Path::new("/x"), ServerRole::Witness, &[]);
     assert!(!text.contains("server_tags") && !text.contains("http"), "{text}");
     assert!(text.contains("unique_tag: \"node:\""));
 }
 
-fn external_user(name: &str, permissions: Permissions) -> User {
+fn external_user(name: &str, permissions: UserPermissions) -> ExternalUser {
     let key = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
-    User { name: name.parse().unwrap(), key: key.parse().unwrap(), permissions }
+    ExternalUser { name: name.parse().unwrap(), key: key.parse().unwrap(), permissions }
 }
 
-fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> User {
+fn limited_user(name: &str, publish: &[&str], subscribe: &[&str], respond: &[&str]) -> ExternalUser {
     let lists = AllowLists {
         publish: publish.iter().map(|subject| subject.parse().unwrap()).collect(),
         subscribe: subscribe.iter().map(|subject| subject.parse().unwrap()).collect(),
         respond: respond.iter().map(|prefix| prefix.parse().unwrap()).collect(),
     };
-    external_user(name, Permissions::Limited(lists))
+    external_user(name, UserPermissions::Limited(lists))
 }
 
 #[test]
 fn responder_gets_publish_permissions_on_inboxes_instead_of_allow_responses() {
     let user = limited_user("clock", &["ticks"], &["time"], &["_INBOX", "_INBOX_shop"]);
     assert_eq!(
-        permissions(&user),
+        render_permissions(&user),
         r#", permissions: {publish: {allow: ["ticks", "_INBOX.>", "_INBOX_shop.>"]}, subscribe: {allow: ["time", "_INBOX_clock.>"]}}"#
     );
 }
@@ -108,7 +108,7 @@ fn responder_gets_publish_permissions_on_inboxes_instead_of_allow_responses() {
 #[test]
 fn limited_user_with_empty_lists_may_only_subscribe_to_its_inbox() {
     assert_eq!(
-        permissions(&limited_user("idle", &[], &[], &[])),
+        render_permissions(&limited_user("idle", &[], &[], &[])),
         r#", permissions: {publish: {deny: [">"]}, subscribe: {allow: ["_INBOX_idle.>"]}}"#
     );
 }
@@ -116,14 +116,14 @@ fn limited_user_with_empty_lists_may_only_subscribe_to_its_inbox() {
 #[test]
 fn ingress_server_config_lists_each_user_with_its_permissions() {
     let users = [
-        external_user("app", Permissions::Unrestricted),
+        external_user("app", UserPermissions::Unrestricted),
         limited_user("shop", &["orders.>"], &[], &[]),
         limited_user("screen", &[], &["news.*"], &[]),
     ];
     let file = |name: &str| (PathBuf::from(name), Secret::from(String::new()));
     let tls =
-        Tls { own: file("/run/routes.pem"), authority: file("/run/ca.pem"), digest: "c0ffee".to_owned() };
-    insta::assert_snapshot!(render(Path::new("/x"), Role::Front { users: &users, tls: &tls }, &[]), @r#"
+        TlsFiles { cert_and_key: file("/run/routes.pem"), ca_bundle: file("/run/ca.pem"), digest: "c0ffee".to_owned() };
+    insta::assert_snapshot!(render(Path::new("/x"), ServerRole::Ingress { users: &users, tls: &tls }, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
     listen: "127.0.0.1:4222"
@@ -156,34 +156,34 @@ fn ingress_server_config_lists_each_user_with_its_permissions() {
 fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
     let record = record();
     let render = |client: &str, ip: &str| {
-        let cluster = Cluster {
+        let cluster = ClusterConfig {
             name: "grove",
             listen: "[::]:6222".parse().unwrap(),
             advertise: SocketAddr::new(ip.parse().unwrap(), 6222),
             routes: &[],
-            expects: 0,
-            route: None,
-            dial: &[],
-            sys: &record.sys,
+            expected_voters: 0,
+            route_auth: None,
+            dial_credentials: &[],
+            system_user: &record.sys,
             tls: None,
         };
-        let limits = Limits { max_memory: 1, max_file: 1 };
-        let (client, store_dir) = (client.parse().unwrap(), Path::new("/x"));
-        NatsConfig { name: "n", role: engine(), client, store_dir, limits, cluster: Some(cluster) }
+        let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
+        let (client_listen, store_dir) = (client.parse().unwrap(), Path::new("/x"));
+        NatsConfig { name: "n", role: engine_role(), client_listen, store_dir, limits, cluster: Some(cluster) }
             .render()
             .text()
     };
-    let is_silent = |client, ip| render(client, ip).contains("no_advertise: true");
-    assert!(is_silent("127.0.0.1:4222", "fd00::2"));
-    assert!(!is_silent("0.0.0.0:4222", "fd00::2"));
+    let has_no_advertise = |client, ip| render(client, ip).contains("no_advertise: true");
+    assert!(has_no_advertise("127.0.0.1:4222", "fd00::2"));
+    assert!(!has_no_advertise("0.0.0.0:4222", "fd00::2"));
     // In a local forest, clients can reach the loopback addresses of all nodes.
-    assert!(!is_silent("127.1.2.3:4222", "127.1.2.3"));
+    assert!(!has_no_advertise("127.1.2.3:4222", "127.1.2.3"));
 }
 
 #[test]
 fn config_includes_the_client_gate_file_only_when_enabled() {
-    let text = |has_door| {
-        let role = Role::Engine { monitor: "[::]:8222".parse().unwrap(), takes_streams: true, has_door };
+    let text = |has_client_gate| {
+        let role = ServerRole::Engine { monitor: "[::]:8222".parse().unwrap(), accepts_streams: true, has_client_gate };
         render(Path::new("/x"), role, &[])
     };
     assert!(text(true).contains("\ninclude \"client-gate.conf\"\n"));
@@ -216,7 +216,7 @@ proptest! {
 
     #[test]
     fn store_path_cannot_add_lines_to_the_config(bytes in proptest::collection::vec(any::<u8>(), 0..80)) {
-        let text = render(Path::new(OsStr::from_bytes(&bytes)), engine(), &[]);
-        prop_assert_eq!(text.lines().count(), render(Path::new("/x"), engine(), &[]).lines().count());
+        let text = render(Path::new(OsStr::from_bytes(&bytes)), engine_role(), &[]);
+        prop_assert_eq!(text.lines().count(), render(Path::new("/x"), engine_role(), &[]).lines().count());
     }
 }

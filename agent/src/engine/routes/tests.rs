@@ -1,140 +1,140 @@
 use std::path::Path;
 
-use forest_core::registry::Document as _;
-use forest_core::secrets::Secrets;
+use forest_core::registry::SharedDocument as _;
+use forest_core::secrets::ClusterDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::nats_config::{Cluster, NatsConfig, Role};
-use crate::node::Limits;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::node::JetStreamLimits;
 
 /// Returns the cluster record at each stage of two rotations.
-fn stages() -> Vec<Record> {
-    let mut secrets = Secrets::empty().found(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
-    let mut all = vec![secrets.record().unwrap().clone()];
-    while all.len() < 7 {
-        let progress = secrets.record().unwrap().progress();
+fn rotation_stages() -> Vec<ClusterRecord> {
+    let mut secrets = ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
+    let mut records = vec![secrets.record().unwrap().clone()];
+    while records.len() < 7 {
+        let progress = secrets.record().unwrap().rotation_progress();
         let next = secrets.advance_rotation(progress);
         secrets = next.or_else(|| secrets.begin_rotation(None, Timestamp::UNIX_EPOCH)).unwrap();
         if secrets.record().unwrap().is_rotating {
-            all.push(secrets.record().unwrap().clone());
+            records.push(secrets.record().unwrap().clone());
         }
     }
-    all
+    records
 }
 
-fn config(record: &Record, renewed: bool, nodes: u8) -> Config {
+fn config(record: &ClusterRecord, new_password_only: bool, nodes: u8) -> RenderedConfig {
     let routes: Vec<_> = (1..=nodes).map(|n| ([127, 0, 0, n], 6222).into()).collect();
-    let force = record.in_force();
-    let cluster = Cluster {
+    let credentials = record.active_credentials();
+    let cluster = ClusterConfig {
         name: "grove",
         listen: routes[0],
         advertise: routes[0],
         routes: &routes,
-        expects: 0,
-        route: Some(force.accept),
-        dial: &dials(record, renewed),
-        sys: force.sys,
+        expected_voters: 0,
+        route_auth: Some(credentials.accept),
+        dial_credentials: &engine_dial_credentials(record, new_password_only),
+        system_user: credentials.sys,
         tls: None,
     };
-    let limits = Limits { max_memory: 1, max_file: 1 };
-    let (name, client, store_dir) = ("n1", ([127, 0, 0, 1], 4222).into(), Path::new("/s"));
-    NatsConfig { name, role: Role::Witness, client, store_dir, limits, cluster: Some(cluster) }.render()
+    let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
+    let (name, client_listen, store_dir) = ("n1", ([127, 0, 0, 1], 4222).into(), Path::new("/s"));
+    NatsConfig { name, role: ServerRole::Witness, client_listen, store_dir, limits, cluster: Some(cluster) }.render()
 }
 
 /// Model of nats-server's measured behaviour: the loaded config, and the URL that identifies each route.
-struct Model {
-    loaded: Config,
-    known_by: Vec<Route>,
+struct ServerRouteModel {
+    loaded: RenderedConfig,
+    connected: Vec<RouteUrl>,
     closed: usize,
 }
 
-impl Model {
-    fn start(config: &Config) -> Self {
-        let (loaded, known_by) = (config.clone(), config.routes.clone());
-        Self { loaded, known_by, closed: 0 }
+impl ServerRouteModel {
+    fn start(config: &RenderedConfig) -> Self {
+        let (loaded, connected) = (config.clone(), config.routes.clone());
+        Self { loaded, connected, closed: 0 }
     }
 
     /// Reloads `config`. Routes whose URL was removed are closed, and newly listed URLs are dialed.
-    fn read(&mut self, config: &Config) {
+    fn reload(&mut self, config: &RenderedConfig) {
         let (before, after) = (&self.loaded.routes, &config.routes);
-        let new: Vec<&Route> = after.iter().filter(|route| !before.contains(route)).collect();
-        let goes = |route: &Route| before.contains(route) && !after.contains(route);
-        let (closed, stand): (Vec<_>, Vec<_>) = self.known_by.drain(..).partition(goes);
-        self.known_by = stand;
+        let new: Vec<&RouteUrl> = after.iter().filter(|route| !before.contains(route)).collect();
+        let is_removed = |route: &RouteUrl| before.contains(route) && !after.contains(route);
+        let (closed, remaining): (Vec<_>, Vec<_>) = self.connected.drain(..).partition(is_removed);
+        self.connected = remaining;
         for route in new {
-            if !self.known_by.iter().any(|known| known.to == route.to) {
-                self.known_by.push(route.clone());
+            if !self.connected.iter().any(|existing| existing.target == route.target) {
+                self.connected.push(route.clone());
             }
         }
         // Routes to removed nodes are expected to close.
-        for lost in closed.iter().filter(|route| ends(config).contains(&route.to)) {
+        for lost in closed.iter().filter(|route| route_targets(config).contains(&route.target)) {
             self.closed += 1;
             assert!(
-                self.known_by.iter().any(|route| route.to == lost.to),
+                self.connected.iter().any(|route| route.target == lost.target),
                 "the closed route to {} is never redialed",
-                lost.to
+                lost.target
             );
         }
         self.loaded = config.clone();
     }
 
     /// Reloads if necessary, as the engine step does.
-    fn tell(&mut self, planned: &Config, all_stand: bool) {
-        if is_due(&self.loaded, planned, all_stand) {
-            self.read(&passing(&self.loaded, planned, all_stand));
+    fn reload_if_needed(&mut self, desired: &RenderedConfig, all_routes_up: bool) {
+        if needs_reload(&self.loaded, desired, all_routes_up) {
+            self.reload(&transitional_config(&self.loaded, desired, all_routes_up));
         }
     }
 }
 
 #[test]
 fn rotation_closes_no_connected_route_and_needs_one_reload() {
-    let all = stages();
-    let mut model = Model::start(&config(&all[0], false, 3));
-    let mut told = 0;
-    for record in &all {
-        let planned = config(record, false, 3);
-        told += usize::from(is_due(&model.loaded, &planned, true));
-        model.tell(&planned, true);
-        assert_eq!(model.loaded.rest(), planned.rest(), "the accepted credentials must be reloaded immediately");
+    let records = rotation_stages();
+    let mut model = ServerRouteModel::start(&config(&records[0], false, 3));
+    let mut reloads = 0;
+    for record in &records {
+        let desired = config(record, false, 3);
+        reloads += usize::from(needs_reload(&model.loaded, &desired, true));
+        model.reload_if_needed(&desired, true);
+        assert_eq!(model.loaded.without_routes(), desired.without_routes(), "the accepted credentials must be reloaded immediately");
     }
-    assert_eq!(told, 2);
+    assert_eq!(reloads, 2);
     // Add a node, then remove it.
-    model.tell(&config(all.last().unwrap(), false, 4), true);
-    model.tell(&config(all.last().unwrap(), false, 3), true);
-    assert_eq!(ends(&model.loaded).len(), 3);
+    model.reload_if_needed(&config(records.last().unwrap(), false, 4), true);
+    model.reload_if_needed(&config(records.last().unwrap(), false, 3), true);
+    assert_eq!(route_targets(&model.loaded).len(), 3);
     assert_eq!(model.closed, 0);
 }
 
 #[test]
 fn missing_route_causes_all_routes_to_be_redialed() {
-    let all = stages();
-    let done = config(&all[3], false, 3);
-    let mut model = Model::start(&config(&all[0], false, 3));
-    for record in &all[..4] {
-        model.tell(&config(record, false, 3), true);
+    let records = rotation_stages();
+    let final_config = config(&records[3], false, 3);
+    let mut model = ServerRouteModel::start(&config(&records[0], false, 3));
+    for record in &records[..4] {
+        model.reload_if_needed(&config(record, false, 3), true);
     }
-    assert!(model.loaded != done);
-    model.tell(&done, false);
-    assert!(model.loaded == done);
-    assert!(model.known_by.iter().all(|route| done.routes.contains(route)));
+    assert!(model.loaded != final_config);
+    model.reload_if_needed(&final_config, false);
+    assert!(model.loaded == final_config);
+    assert!(model.connected.iter().all(|route| final_config.routes.contains(route)));
 }
 
 #[test]
 fn route_list_is_loaded_unchanged_without_a_rotation() {
-    let all = stages();
-    let (three, four) = (config(&all[0], false, 3), config(&all[0], false, 4));
+    let records = rotation_stages();
+    let (three, four) = (config(&records[0], false, 3), config(&records[0], false, 4));
     for (from, to) in [(&three, &four), (&four, &three)] {
-        assert!(is_due(from, to, true) && passing(from, to, true) == *to);
-        assert!(!is_due(from, from, true) && !is_due(from, from, false));
+        assert!(needs_reload(from, to, true) && transitional_config(from, to, true) == *to);
+        assert!(!needs_reload(from, from, true) && !needs_reload(from, from, false));
     }
 }
 
 #[test]
 fn witness_uses_only_the_new_credentials_once_they_are_accepted() {
-    let told: Vec<_> = stages()[..4].iter().map(|record| dials_of_witness(record).len()).collect();
-    assert_eq!(told, [1, 2, 1, 1]);
+    let counts: Vec<_> = rotation_stages()[..4].iter().map(|record| witness_dial_credentials(record).len()).collect();
+    assert_eq!(counts, [1, 2, 1, 1]);
 }
 
 proptest! {
@@ -142,19 +142,19 @@ proptest! {
     /// restarts or the agent forgets which config it has loaded.
     #[test]
     fn every_closed_route_is_redialed(
-        how in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
+        scenario in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),
     ) {
-        let all = stages();
-        let mut model = Model::start(&config(&all[0], false, 3));
-        for (record, (forgets, all_stand, restarts, nodes)) in all.iter().zip(&how) {
-            let planned = config(record, !all_stand, *nodes);
+        let records = rotation_stages();
+        let mut model = ServerRouteModel::start(&config(&records[0], false, 3));
+        for (record, (forgets, all_routes_up, restarts, nodes)) in records.iter().zip(&scenario) {
+            let desired = config(record, !all_routes_up, *nodes);
             if *restarts {
-                model = Model::start(&planned);
+                model = ServerRouteModel::start(&desired);
             } else if *forgets {
                 // The agent does not know the loaded config, so it reloads unconditionally.
-                model.read(&planned);
+                model.reload(&desired);
             } else {
-                model.tell(&planned, *all_stand);
+                model.reload_if_needed(&desired, *all_routes_up);
             }
         }
     }

@@ -2,19 +2,19 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::super::packet::{Fate, Packet, Ruleset};
+use super::super::packet::{PacketVerdict, SimulatedPacket, NftRuleset};
 use super::super::policy::tests::{registry, settings};
 use super::*;
-use crate::settings::Settings;
+use crate::settings::AgentSettings;
 
-const NAME: &str = "forest_agent_ab";
+const TABLE_NAME: &str = "forest_agent_ab";
 
-fn table(more: &str, nodes: &[(&str, &str)]) -> Table {
-    Table::of(NAME, &Policy::of(&settings(more), Some(&registry(nodes)), None))
+fn table(extra_config: &str, nodes: &[(&str, &str)]) -> NftTable {
+    NftTable::from_policy(TABLE_NAME, &FirewallPolicy::for_node(&settings(extra_config), Some(&registry(nodes)), None))
 }
 
 /// Formats each rule as one line with its chain, conditions, verdict and comment.
-fn readable(table: &Table) -> Vec<String> {
+fn format_rules(table: &NftTable) -> Vec<String> {
     let rules = table.objects.iter().filter_map(|object| object.get("rule"));
     let text = |value: &Value| value.to_string().replace('"', "");
     let statement = |statement: &Value| match statement.get("match") {
@@ -36,8 +36,8 @@ fn readable(table: &Table) -> Vec<String> {
 
 #[test]
 fn rules_match_snapshot_when_monitoring_is_restricted_to_listed_networks() {
-    let more = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
-    insta::assert_snapshot!(readable(&table(more, &[("n-2", "fd00::2")])).join("\n"), @r"
+    let extra_config = "firewall: { monitoring_from: [10.1.2.3/8, \"2001:db8::7\"] }\n";
+    insta::assert_snapshot!(format_rules(&table(extra_config, &[("n-2", "fd00::2")])).join("\n"), @r"
     forward: ip daddr == 169.254.169.254; tcp dport == 80; drop # metadata service: no containers or VMs
     input: iifname == lo; accept # loopback
     input: tcp dport == {set:[6222,6223]}; ip saddr == @peers4; accept # routes
@@ -57,44 +57,44 @@ fn rules_match_snapshot_when_monitoring_is_restricted_to_listed_networks() {
 /// element.
 #[test]
 fn table_listed_by_nft_equals_the_table_that_was_written() {
-    let wanted = table("listen: { client: \"[::]:4222\" }\n", &[("n-2", "10.0.0.2"), ("n-3", "10.0.0.1")]);
+    let desired = table("listen: { client: \"[::]:4222\" }\n", &[("n-2", "10.0.0.2"), ("n-3", "10.0.0.1")]);
     let mut listed: Vec<Value> = vec![
         json!({"metainfo": {"version": "1.0.6", "json_schema_version": 1}}),
-        json!({"table": {"family": "inet", "name": NAME, "handle": 2}}),
-        json!({"rule": {"family": "ip", "table": NAME, "chain": "input", "handle": 9, "expr": []}}),
+        json!({"table": {"family": "inet", "name": TABLE_NAME, "handle": 2}}),
+        json!({"rule": {"family": "ip", "table": TABLE_NAME, "chain": "input", "handle": 9, "expr": []}}),
     ];
-    for (n, object) in wanted.objects.iter().rev().enumerate() {
+    for (n, object) in desired.objects.iter().rev().enumerate() {
         // nft preserves the order of the rules within a chain.
-        let place = if object.get("rule").is_some() { 3 } else { listed.len() };
-        listed.insert(place, object.clone());
-        let inner = listed[place].as_object_mut().unwrap().values_mut().next().unwrap();
+        let index = if object.get("rule").is_some() { 3 } else { listed.len() };
+        listed.insert(index, object.clone());
+        let inner = listed[index].as_object_mut().unwrap().values_mut().next().unwrap();
         inner["handle"] = json!(n);
         if let Some(list) = inner.get_mut("elem").and_then(Value::as_array_mut) {
             list.reverse();
         }
     }
     let text = json!({"nftables": listed}).to_string();
-    assert_eq!(Table::parse(NAME, &text).unwrap().as_ref(), Some(&wanted));
-    assert_eq!(Table::parse("forest_agent_a", &text).unwrap(), None);
+    assert_eq!(NftTable::parse(TABLE_NAME, &text).unwrap().as_ref(), Some(&desired));
+    assert_eq!(NftTable::parse("forest_agent_a", &text).unwrap(), None);
 
     listed.push(
-        json!({"rule": {"family": "inet", "table": NAME, "chain": "input", "expr": [{"accept": null}]}}),
+        json!({"rule": {"family": "inet", "table": TABLE_NAME, "chain": "input", "expr": [{"accept": null}]}}),
     );
     let text = json!({"nftables": listed}).to_string();
-    assert_ne!(Table::parse(NAME, &text).unwrap(), Some(wanted));
+    assert_ne!(NftTable::parse(TABLE_NAME, &text).unwrap(), Some(desired));
 }
 
 #[test]
 fn transaction_adds_deletes_and_recreates_the_table() {
-    let sent: Value = serde_json::from_str(&table("", &[]).transaction()).unwrap();
+    let sent: Value = serde_json::from_str(&table("", &[]).replace_transaction()).unwrap();
     let kinds: Vec<_> = sent["nftables"].as_array().unwrap().iter().take(4).collect();
-    let of_table = json!({"table": {"family": "inet", "name": NAME}});
-    assert_eq!(kinds[0], &json!({"add": of_table}));
-    assert_eq!(kinds[1], &json!({"delete": of_table}));
-    assert_eq!(kinds[2], &json!({"add": of_table}));
+    let table_ref = json!({"table": {"family": "inet", "name": TABLE_NAME}});
+    assert_eq!(kinds[0], &json!({"add": table_ref}));
+    assert_eq!(kinds[1], &json!({"delete": table_ref}));
+    assert_eq!(kinds[2], &json!({"add": table_ref}));
     assert_eq!(kinds[3]["add"]["set"]["name"], "peers4");
     assert_eq!(
-        serde_json::from_str::<Value>(&removal(NAME)).unwrap()["nftables"].as_array().unwrap().len(),
+        serde_json::from_str::<Value>(&delete_transaction(TABLE_NAME)).unwrap()["nftables"].as_array().unwrap().len(),
         2
     );
 }
@@ -104,7 +104,7 @@ prop_compose! {
         ports in proptest::collection::btree_set(1u16.., 6).prop_shuffle_list(),
         open in any::<(bool, bool)>(),
         nets in proptest::option::of(proptest::collection::vec((any::<IpAddr>(), 0u8..=32), 0..4)),
-    ) -> Settings {
+    ) -> AgentSettings {
         let host = |open: bool| if open { "[::]" } else { "127.0.0.1" };
         let (a, b) = (host(open.0), host(open.1));
         let [p, q, r, s, t, u] = ports[..] else { unreachable!() };
@@ -131,10 +131,10 @@ impl<S: Strategy<Value = BTreeSet<u16>> + 'static> ShuffleList for S {
     }
 }
 
-fn fate(table: &Table, port: u16, from: IpAddr) -> Fate {
-    let ruleset = Ruleset::of(&table.objects);
-    let [input] = ruleset.inputs() else { panic!("expected exactly one input chain") };
-    ruleset.fate(input, &Packet { port, v6: from.is_ipv6(), from: Some(from) })
+fn verdict_for(table: &NftTable, port: u16, from: IpAddr) -> PacketVerdict {
+    let ruleset = NftRuleset::from_objects(&table.objects);
+    let [input] = ruleset.input_chains() else { panic!("expected exactly one input chain") };
+    ruleset.evaluate(input, &SimulatedPacket { port, v6: from.is_ipv6(), from: Some(from) })
 }
 
 proptest! {
@@ -144,42 +144,42 @@ proptest! {
     fn table_accepts_peers_drops_disallowed_sources_and_ignores_other_ports(
         settings in any_settings(),
         nodes in proptest::collection::vec(any::<IpAddr>(), 0..8),
-        stranger in any::<IpAddr>(),
+        outside_ip in any::<IpAddr>(),
         other in 1u16..,
     ) {
         let ids: Vec<_> = nodes.iter().enumerate().map(|(n, ip)| (format!("n-{n}"), ip.to_string())).collect();
         let ids: Vec<_> = ids.iter().map(|(id, ip)| (id.as_str(), ip.as_str())).collect();
-        let policy = Policy::of(&settings, Some(&registry(&ids)), None);
-        let table = Table::of(NAME, &policy);
+        let policy = FirewallPolicy::for_node(&settings, Some(&registry(&ids)), None);
+        let table = NftTable::from_policy(TABLE_NAME, &policy);
         let (listen, witness) = (settings.listen, settings.witness_listen());
         for peer in &policy.peers {
-            for at in [listen.cluster, witness.cluster, listen.monitor, listen.health] {
-                prop_assert_eq!(fate(&table, at.port(), *peer), Fate::ACCEPTED);
+            for addr in [listen.cluster, witness.cluster, listen.monitor, listen.health] {
+                prop_assert_eq!(verdict_for(&table, addr.port(), *peer), PacketVerdict::ACCEPTED);
             }
         }
-        for gate in &policy.gates {
-            let lets_in = match &gate.who {
-                Who::Anyone => true,
-                Who::Nobody => false,
-                Who::PeersAnd(nets) => {
-                    policy.peers.contains(&stranger) || nets.iter().any(|net| net.contains(&stranger))
+        for port_rule in &policy.rules {
+            let is_allowed = match &port_rule.sources {
+                PortAccess::Any => true,
+                PortAccess::LoopbackOnly => false,
+                PortAccess::PeersAndNetworks(nets) => {
+                    policy.peers.contains(&outside_ip) || nets.iter().any(|net| net.contains(&outside_ip))
                 }
             };
-            for port in &gate.ports {
-                let due = if lets_in { Fate::ACCEPTED } else { Fate::DROPPED };
-                prop_assert_eq!(fate(&table, *port, stranger), due, "{}", port);
+            for port in &port_rule.ports {
+                let expected = if is_allowed { PacketVerdict::ACCEPTED } else { PacketVerdict::DROPPED };
+                prop_assert_eq!(verdict_for(&table, *port, outside_ip), expected, "{}", port);
             }
         }
         if !policy.ports().contains(&other) {
-            prop_assert_eq!(fate(&table, other, stranger), Fate::ACCEPTED);
+            prop_assert_eq!(verdict_for(&table, other, outside_ip), PacketVerdict::ACCEPTED);
         }
     }
 
     /// Checks the rules' structure: every input rule except the loopback rule matches only ports of the forest.
     #[test]
     fn input_rules_match_only_the_forest_ports(settings in any_settings()) {
-        let policy = Policy::of(&settings, None, None);
-        let table = Table::of(NAME, &policy);
+        let policy = FirewallPolicy::for_node(&settings, None, None);
+        let table = NftTable::from_policy(TABLE_NAME, &policy);
         let rules: Vec<_> = table.objects.iter().filter_map(|object| object.get("rule")).collect();
         let (input, others): (Vec<&Value>, Vec<&Value>) =
             rules.into_iter().partition(|rule| rule["chain"] == "input");
@@ -188,15 +188,15 @@ proptest! {
             let first = &rule["expr"][0]["match"];
             prop_assert_eq!(&first["left"]["payload"]["field"], "dport");
             let named = first["right"]["set"].as_array().cloned().unwrap_or(vec![first["right"].clone()]);
-            let ours = |port: &Value| policy.ports().iter().any(|known| *port == *known);
-            prop_assert!(named.iter().all(ours), "{}", rule);
+            let is_forest_port = |port: &Value| policy.ports().iter().any(|known| *port == *known);
+            prop_assert!(named.iter().all(is_forest_port), "{}", rule);
         }
-        prop_assert_eq!(Table::parse(NAME, &listing(&table)).unwrap(), Some(table));
+        prop_assert_eq!(NftTable::parse(TABLE_NAME, &listing(&table)).unwrap(), Some(table));
     }
 }
 
-fn listing(table: &Table) -> String {
-    let head = json!({"table": {"family": "inet", "name": NAME, "handle": 1}});
+fn listing(table: &NftTable) -> String {
+    let head = json!({"table": {"family": "inet", "name": TABLE_NAME, "handle": 1}});
     let objects: Vec<_> = std::iter::once(&head).chain(&table.objects).collect();
     json!({"nftables": objects}).to_string()
 }

@@ -2,56 +2,56 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{CopyReport, HealthReport, JetStreamReport, StreamReport, streams};
+use forest_core::health::{ReplicaReport, HealthReport, JetStreamReport, StreamReport, merge_streams};
 use forest_core::size;
 use maud::{Markup, html};
 
-use super::short;
+use super::short_node_name;
 
 /// Maximum number of streams shown.
-const MOST: usize = 50;
+const MAX_STREAMS: usize = 50;
 
 /// Renders the table. It is omitted if there are no streams or the caller may not see their names.
-pub(super) fn table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>) -> Markup {
-    let streams = streams(nodes.values().flatten());
-    let mut held = nodes.values().flatten().filter_map(|report| report.jetstream.as_ref());
-    let all_told = held.all(JetStreamReport::tells_all);
-    let is_silent = |node: &str| nodes.get(node).is_some_and(Option::is_none);
+pub(super) fn render_table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>) -> Markup {
+    let streams = merge_streams(nodes.values().flatten());
+    let mut jetstream_reports = nodes.values().flatten().filter_map(|report| report.jetstream.as_ref());
+    let is_complete = jetstream_reports.all(JetStreamReport::lists_all_streams);
+    let is_unreachable = |node: &str| nodes.get(node).is_some_and(Option::is_none);
     html! {
         @if !streams.is_empty() {
             h2 { "Streams" }
             div .scrollable tabindex="0" {
                 table {
                     thead { tr { @for head in ["stream", "leader", "other replicas", "messages", "size"] { th scope="col" { (head) } } } }
-                    tbody { @for stream in streams.iter().take(MOST) { (row(forest, stream, &is_silent)) } }
+                    tbody { @for stream in streams.iter().take(MAX_STREAMS) { (render_row(forest, stream, &is_unreachable)) } }
                 }
             }
-            @if streams.len() > MOST || !all_told { p .muted { "Only the largest streams are shown." } }
+            @if streams.len() > MAX_STREAMS || !is_complete { p .muted { "Only the largest streams are shown." } }
         }
     }
 }
 
-fn row(forest: &str, stream: &StreamReport, is_silent: &dyn Fn(&str) -> bool) -> Markup {
+fn render_row(forest: &str, stream: &StreamReport, is_unreachable: &dyn Fn(&str) -> bool) -> Markup {
     html! {
         tr {
             th scope="row" { (stream.name) }
             @match &stream.leader {
-                Some(leader) => td { (short(leader, forest)) @if is_silent(leader) { " " span .warn { "unreachable" } } },
+                Some(leader) => td { (short_node_name(leader, forest)) @if is_unreachable(leader) { " " span .warn { "unreachable" } } },
                 None => td .fail { "none (cannot accept messages)" },
             }
             td {
-                @if stream.copies.is_empty() { "-" }
-                @for (n, copy) in stream.copies.iter().enumerate() { @if n > 0 { ", " } (place(forest, copy, is_silent(&copy.node_id))) }
+                @if stream.replicas.is_empty() { "-" }
+                @for (n, replica) in stream.replicas.iter().enumerate() { @if n > 0 { ", " } (render_replica(forest, replica, is_unreachable(&replica.node_id))) }
             }
             td { (stream.messages) }
-            td { (size::human(stream.bytes)) }
+            td { (size::format_bytes(stream.bytes)) }
         }
     }
 }
 
-fn place(forest: &str, copy: &CopyReport, is_silent: bool) -> Markup {
+fn render_replica(forest: &str, replica: &ReplicaReport, is_unreachable: bool) -> Markup {
     html! {
-        (short(&copy.node_id, forest))
-        @if is_silent { " " span .warn { "unreachable" } } @else if !copy.current { " " span .warn { @if copy.lag > 0 { (copy.lag) " behind" } @else { "behind" } } }
+        (short_node_name(&replica.node_id, forest))
+        @if is_unreachable { " " span .warn { "unreachable" } } @else if !replica.current { " " span .warn { @if replica.lag > 0 { (replica.lag) " behind" } @else { "behind" } } }
     }
 }

@@ -37,7 +37,7 @@ fn route_rtt_is_parsed_from_go_duration_format() {
         ("", None),
         ("soon", None),
     ] {
-        let route = Route { rtt: rtt.to_owned(), ..Route::default() };
+        let route = RoutezEntry { rtt: rtt.to_owned(), ..RoutezEntry::default() };
         assert_eq!(route.round_trip().map(|rtt| rtt.as_micros()), micros, "{rtt}");
     }
 }
@@ -47,27 +47,27 @@ fn unspecified_listen_address_is_dialled_on_loopback() {
     for (listen, dial) in
         [("0.0.0.0:1", "127.0.0.1:1"), ("[::]:2", "[::1]:2"), ("[fd00::2]:3", "[fd00::2]:3")]
     {
-        assert_eq!(dialable(listen.parse().unwrap()), dial.parse().unwrap());
+        assert_eq!(dial_address(listen.parse().unwrap()), dial.parse().unwrap());
     }
 }
 
 /// Queries a fake server whose `/healthz` reports one entry of `missing` as unready listeners per request, and then
 /// `ok`.
-async fn health_after(missing: &[&'static str]) -> Healthz {
-    let left = Arc::new(Mutex::new(missing.to_vec()));
-    let answer = move || {
+async fn healthz_after_errors(missing: &[&'static str]) -> Healthz {
+    let remaining = Arc::new(Mutex::new(missing.to_vec()));
+    let handler = move || {
         let error = |missing| json!({"status": "error", "error": format!("failed to be ready for connections after 1ms: {missing}")});
-        std::future::ready(axum::Json(left.lock().unwrap().pop().map_or(json!({"status": "ok"}), error)))
+        std::future::ready(axum::Json(remaining.lock().unwrap().pop().map_or(json!({"status": "ok"}), error)))
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let at = listener.local_addr().unwrap();
-    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
-    Monitor::new(Duration::from_secs(60)).unwrap().healthz(at).await.unwrap()
+    let addr = listener.local_addr().unwrap();
+    tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handler)).into_future());
+    MonitoringClient::new(Duration::from_secs(60)).unwrap().healthz(addr).await.unwrap()
 }
 
 #[tokio::test]
 async fn inconclusive_healthz_response_is_retried() {
-    assert_eq!(health_after(&["", ""]).await.status, "ok");
-    assert!(health_after(&["server, route"]).await.is_starting());
-    assert!(health_after(&[""; VERDICT_TRIES]).await.is_starting());
+    assert_eq!(healthz_after_errors(&["", ""]).await.status, "ok");
+    assert!(healthz_after_errors(&["server, route"]).await.is_starting());
+    assert!(healthz_after_errors(&[""; MAX_HEALTHZ_ATTEMPTS]).await.is_starting());
 }

@@ -2,8 +2,8 @@ use proptest::prelude::*;
 
 use super::*;
 
-fn share(options: &[&str]) -> Share {
-    Share {
+fn share(options: &[&str]) -> ShareSettings {
+    ShareSettings {
         host: "u1.box.example".into(),
         path: "backup/morpheus".into(),
         mountpoint: "/mnt/forest".into(),
@@ -13,12 +13,12 @@ fn share(options: &[&str]) -> Share {
     }
 }
 
-fn request(options: &[&str], password: &str) -> Request {
+fn request(options: &[&str], password: &str) -> MountRequest {
     let address = "[2001:db8::1]:445".parse().unwrap();
-    Request::new(&share(options), address, &Secret::from(password)).unwrap()
+    MountRequest::new(&share(options), address, &Secret::from(password)).unwrap()
 }
 
-fn text(request: &Request) -> &str {
+fn mount_data(request: &MountRequest) -> &str {
     request.expose_data().to_str().unwrap()
 }
 
@@ -27,8 +27,8 @@ fn cifs_options_go_into_the_mount_data() {
     let request = request(&["seal", "vers=3.1.1", "soft"], "s3cret");
     assert_eq!(request.source, "//u1.box.example/backup/morpheus");
     assert_eq!(request.target, PathBuf::from("/mnt/forest"));
-    assert_eq!(request.flags, FLAGS);
-    assert_eq!(text(&request), "ip=2001:db8::1,username=u1,password=s3cret,seal,vers=3.1.1,soft");
+    assert_eq!(request.flags, DEFAULT_MOUNT_FLAGS);
+    assert_eq!(mount_data(&request), "ip=2001:db8::1,username=u1,password=s3cret,seal,vers=3.1.1,soft");
 }
 
 #[test]
@@ -37,45 +37,45 @@ fn mount_flags_and_fstab_options_stay_out_of_the_mount_data() {
         ["suid", "ro", "rw", "_netdev", "x-systemd.automount", " exec ,noatime", "symfollow", "seal", ""];
     let request = request(&options, "s3cret");
     assert_eq!(request.flags, MountFlags::NODEV | MountFlags::NOATIME);
-    assert_eq!(text(&request), "ip=2001:db8::1,username=u1,password=s3cret,seal");
+    assert_eq!(mount_data(&request), "ip=2001:db8::1,username=u1,password=s3cret,seal");
 }
 
 #[test]
 fn port_comes_from_the_last_port_option_and_defaults_to_445() {
-    assert_eq!(port(&share(&["seal"])), 445);
-    assert_eq!(port(&share(&["port=1", "seal,port=4450"])), 4450);
-    assert_eq!(port(&share(&["port=no"])), 445);
+    assert_eq!(smb_port(&share(&["seal"])), 445);
+    assert_eq!(smb_port(&share(&["port=1", "seal,port=4450"])), 4450);
+    assert_eq!(smb_port(&share(&["port=no"])), 445);
 }
 
 #[test]
 fn link_local_address_keeps_its_scope_id() {
     let scoped = std::net::SocketAddrV6::new("fe80::1".parse().unwrap(), 445, 0, 2);
-    assert_eq!(ip(SocketAddr::V6(scoped)), "fe80::1%2");
-    assert_eq!(ip("192.0.2.1:445".parse().unwrap()), "192.0.2.1");
+    assert_eq!(format_ip(SocketAddr::V6(scoped)), "fe80::1%2");
+    assert_eq!(format_ip("192.0.2.1:445".parse().unwrap()), "192.0.2.1");
 }
 
 #[test]
 fn debug_output_hides_the_password() {
-    let shown = format!("{:?}", request(&["seal"], "s3cret"));
-    assert!(shown.contains("//u1.box.example/backup/morpheus"));
-    assert!(!shown.contains("s3cret") && !shown.contains("115, 51"), "{shown}");
+    let debug_output = format!("{:?}", request(&["seal"], "s3cret"));
+    assert!(debug_output.contains("//u1.box.example/backup/morpheus"));
+    assert!(!debug_output.contains("s3cret") && !debug_output.contains("115, 51"), "{debug_output}");
 }
 
 #[test]
 fn overlong_or_nul_options_are_rejected_without_showing_the_password() {
-    let long = "x".repeat(DATA_MAX);
+    let long = "x".repeat(MAX_MOUNT_DATA_BYTES);
     let address = "192.0.2.1:445".parse().unwrap();
-    let fault = Request::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
+    let fault = MountRequest::new(&share(&[&long]), address, &Secret::from("s3cret")).unwrap_err();
     assert_eq!(fault.reason, Reason::ShareMountFailed);
     assert!(fault.message.contains("exceed the 4096-byte limit"), "{fault}");
     assert!(!fault.message.contains("s3cret"));
-    let fault = Request::new(&share(&["a\0b"]), address, &Secret::from("s3cret")).unwrap_err();
+    let fault = MountRequest::new(&share(&["a\0b"]), address, &Secret::from("s3cret")).unwrap_err();
     assert!(fault.message.contains("NUL"), "{fault}");
 }
 
 /// Parses the data like the kernel's `smb3_fs_context_parse_monolithic`: splits at commas and reads a doubled comma as
 /// a literal one.
-fn as_the_kernel_reads(data: &str) -> Vec<(String, String)> {
+fn parse_like_kernel(data: &str) -> Vec<(String, String)> {
     let mut options = Vec::new();
     let mut rest = data.chars().peekable();
     let mut option = String::new();
@@ -101,9 +101,9 @@ proptest! {
     #[test]
     fn any_password_round_trips_through_the_kernel_parser(password in "[ -~äß,=]{1,40}") {
         let request = request(&["seal", "vers=3.1.1"], &password);
-        let read = as_the_kernel_reads(text(&request));
+        let parsed = parse_like_kernel(mount_data(&request));
         let expected = [("ip", "2001:db8::1"), ("username", "u1"), ("password", &password), ("seal", ""), ("vers", "3.1.1")];
         let expected: Vec<_> = expected.iter().map(|(k, v)| ((*k).to_owned(), (*v).to_owned())).collect();
-        prop_assert_eq!(read, expected);
+        prop_assert_eq!(parsed, expected);
     }
 }

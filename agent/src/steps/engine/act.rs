@@ -3,174 +3,174 @@
 use std::time::Instant;
 
 use forest_core::reason::Reason;
-use forest_core::secrets::Secrets;
+use forest_core::secrets::ClusterDocument;
 
 use super::EngineStep;
-use super::decide::{Asked, FILE_CLOCK, Next};
-use super::wanted::{Run, Wanted};
-use crate::child::Want;
-use crate::cluster::door::Door;
-use crate::cluster::first_vote::until_listens;
-use crate::cluster::marker::MarkerFile;
-use crate::cluster::reload::reload;
-use crate::engine::behind::BehindFile;
-use crate::engine::nats_config::Config;
-use crate::engine::planned::{Draft, Planned};
+use super::decide::{EngineRunRequest, FILE_TIMESTAMP_TOLERANCE, EngineAction};
+use super::wanted::{EngineRunSpec, DesiredEngine};
+use crate::child::DesiredRun;
+use crate::cluster::door::ClientGate;
+use crate::cluster::first_vote::wait_for_route_port;
+use crate::cluster::marker::JoinMarkerFile;
+use crate::cluster::reload::reload_server;
+use crate::engine::behind::PendingRoutesFile;
+use crate::engine::nats_config::RenderedConfig;
+use crate::engine::planned::{DraftConfig, LaunchSpec};
 use crate::engine::{lame_duck, nats_server};
 use crate::fault::Fault;
-use crate::node::Seen;
+use crate::node::ObservedState;
 use crate::settings::EngineKind;
-use crate::steps::Verdict;
-use crate::steps::disk::off_thread;
+use crate::steps::Decision;
+use crate::steps::disk::run_blocking;
 
 impl EngineStep {
-    pub(super) async fn make_so(self, seen: Seen) -> Result<String, Fault> {
-        let displaced = self.keeper.displaced(&seen).await;
-        if displaced.is_none() && self.settings.engine.kind == EngineKind::Nimsforest {
+    pub(super) async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        if id_conflict.is_none() && self.settings.engine.kind == EngineKind::Nimsforest {
             // Ignore a failed download here, because the check below reports the missing binary.
-            let _ = self.server.fetch(&seen).await;
+            let _ = self.server_binary.download_if_needed(&observed).await;
         }
-        let (step, known) = (self.clone(), seen.clone());
-        let (wanted, verdict, _) = off_thread(move || step.compare(&known, displaced)).await?;
-        let next = match verdict {
-            Verdict::Due(_, next) => next,
-            Verdict::Stands(detail) => return Ok(detail),
-            Verdict::Waits(fault) => return Err(fault),
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
+        let action = match decision {
+            Decision::Pending(_, action) => action,
+            Decision::InSync(detail) => return Ok(detail),
+            Decision::Waiting(fault) => return Err(fault),
         };
-        match wanted {
-            Wanted::Stop(reason) => {
-                self.stop(&reason);
-                Ok(format!("stopping the engine: {reason}"))
+        match desired {
+            DesiredEngine::Stop(cause) => {
+                self.request_stop(&cause);
+                Ok(format!("stopping the engine: {cause}"))
             }
-            Wanted::Retire(reason) => {
-                if let Some(pid) = seen.engine.pid.filter(|_| seen.runs_server(&self.settings)) {
-                    lame_duck::retire(pid, &self.settings.state_dir.join("log/engine.log")).await;
+            DesiredEngine::LameDuckStop(cause) => {
+                if let Some(pid) = observed.engine.pid.filter(|_| observed.runs_nats_server(&self.settings)) {
+                    lame_duck::shut_down(pid, &self.settings.state_dir.join("log/engine.log")).await;
                 }
-                self.stop(&reason);
-                Ok(format!("stopping the engine after lame duck mode: {reason}"))
+                self.request_stop(&cause);
+                Ok(format!("stopping the engine after lame duck mode: {cause}"))
             }
-            Wanted::Hold(fault) | Wanted::Displaced(fault) => {
-                self.stop(&fault.message);
+            DesiredEngine::DoNotStart(fault) | DesiredEngine::IdConflict(fault) => {
+                self.request_stop(&fault.message);
                 Err(fault)
             }
-            Wanted::Turn(stale, expects) => {
+            DesiredEngine::AcquireJoinSlot(stale_slots, expected_voters) => {
                 let node = self.settings.node.clone();
-                let take = move |secrets: &Secrets| secrets.take_turn(&node, expects, &stale);
-                let who = if self.turn(&seen, take).await? { "this node" } else { "another node" };
-                Ok(format!("{who} holds the slot to join the meta group"))
+                let take_slot = move |secrets: &ClusterDocument| secrets.acquire_join_slot(&node, expected_voters, &stale_slots);
+                let holder = if self.update_secrets(&observed, take_slot).await? { "this node" } else { "another node" };
+                Ok(format!("{holder} holds the slot to join the meta group"))
             }
-            Wanted::Pair => {
+            DesiredEngine::BecomeBootstrapPeer => {
                 let node = self.settings.node.clone();
-                let is_partner = self.turn(&seen, move |secrets| secrets.pair_with(&node)).await?;
-                let who = if is_partner { "this node" } else { "another server" };
-                Ok(format!("{who} bootstraps the meta group together with the founder"))
+                let is_bootstrap_peer = self.update_secrets(&observed, move |secrets| secrets.set_bootstrap_peer(&node)).await?;
+                let holder = if is_bootstrap_peer { "this node" } else { "another server" };
+                Ok(format!("{holder} bootstraps the meta group together with the founder"))
             }
-            Wanted::Alone(planned, fault) => self.start_alone(*planned, &fault).await,
-            Wanted::Run(run) => {
-                let ends_turn = run.ends_turn;
-                let done = self.run_by(*run, next, &seen).await;
-                if ends_turn {
+            DesiredEngine::RunWithoutStandby(spec, fault) => self.start_without_standby(*spec, &fault).await,
+            DesiredEngine::Run(run) => {
+                let releases_join_slot = run.releases_join_slot;
+                let result = self.configure_and_run(*run, action, &observed).await;
+                if releases_join_slot {
                     // Release the join slot last, so that an unwritable share does not keep the engine from its peers.
                     let node = self.settings.node.clone();
-                    self.turn(&seen, move |secrets| secrets.end_turn(&node)).await?;
+                    self.update_secrets(&observed, move |secrets| secrets.release_join_slot(&node)).await?;
                 }
-                done
+                result
             }
         }
     }
 
-    fn stop(&self, reason: &str) {
-        self.memory().asks(Asked::Stop);
-        self.want(Want::Stop { reason: reason.to_owned() });
+    fn request_stop(&self, cause: &str) {
+        self.state().record_request(EngineRunRequest::Stop);
+        self.request_run(DesiredRun::Stop { reason: cause.to_owned() });
     }
 
-    pub(super) async fn turn(
+    pub(super) async fn update_secrets(
         &self,
-        seen: &Seen,
-        change: impl Fn(&Secrets) -> Option<Secrets> + Send + 'static,
+        observed: &ObservedState,
+        change: impl Fn(&ClusterDocument) -> Option<ClusterDocument> + Send + 'static,
     ) -> Result<bool, Fault> {
-        let Some(dir) = &seen.dir else {
+        let Some(dir) = &observed.share_dir else {
             return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
         };
-        self.keeper.update(dir, move |secrets| Ok(change(secrets))).await
+        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
     }
 
     /// Validates and writes the configuration, requests a run from the supervisor, and then performs `action`.
-    async fn run_by(&self, run: Run, next: Next, seen: &Seen) -> Result<String, Fault> {
+    async fn configure_and_run(&self, run: EngineRunSpec, action: EngineAction, observed: &ObservedState) -> Result<String, Fault> {
         let step = self.clone();
-        let (run, draft) = off_thread(move || step.prepare(run)).await?;
-        let planned = run.planned;
-        nats_server::check_config(&planned.command, draft.path()).await?;
-        let written = planned.clone();
-        off_thread(move || {
+        let (run, draft) = run_blocking(move || step.prepare_start(run)).await?;
+        let spec = run.server_spec;
+        nats_server::check_config(&spec.command, draft.path()).await?;
+        let spec_to_write = spec.clone();
+        run_blocking(move || {
             drop(draft);
-            written.write()
+            spec_to_write.write()
         })
         .await?;
-        if seen.engine.pid.is_none() {
+        if observed.engine.pid.is_none() {
             // Make the start time clearly later than the file's timestamp, so that no reload is needed afterwards.
-            tokio::time::sleep(FILE_CLOCK.unsigned_abs()).await;
-            if let Some(founder) = run.after {
-                until_listens(founder).await;
+            tokio::time::sleep(FILE_TIMESTAMP_TOLERANCE.unsigned_abs()).await;
+            if let Some(founder) = run.start_after {
+                wait_for_route_port(founder).await;
             }
         }
-        self.memory().asks(Asked::Run(Box::new(planned.clone())));
-        self.want(Want::Run(planned.command.clone()));
-        match next {
-            Next::GoOn => Ok(format!("running the engine with config {}", planned.file.display())),
-            Next::Tell(pid, config) => {
-                self.tell(pid, config, planned).await?;
+        self.state().record_request(EngineRunRequest::Run(Box::new(spec.clone())));
+        self.request_run(DesiredRun::Run(spec.command.clone()));
+        match action {
+            EngineAction::KeepRunning => Ok(format!("running the engine with config {}", spec.config_path.display())),
+            EngineAction::Reload(pid, config) => {
+                self.reload_config(pid, config, spec).await?;
                 Ok(format!("reloaded the configuration of the engine (pid {pid})"))
             }
-            Next::Renew(renewal) => self.renew(seen, renewal).await,
-            Next::Swap(pid) => {
-                let Some(application) = &run.application else { return Ok("nothing to do".to_owned()) };
-                let done = self.swap(pid, application, seen).await?;
-                self.memory().makes_way(pid, Instant::now());
-                Ok(done)
+            EngineAction::Restart(restart) => self.restart(observed, restart).await,
+            EngineAction::SwitchToNimsforest(pid) => {
+                let Some(nimsforest_spec) = &run.nimsforest_spec else { return Ok("nothing to do".to_owned()) };
+                let result = self.switch_to_nimsforest(pid, nimsforest_spec, observed).await?;
+                self.state().record_replacement(pid, Instant::now());
+                Ok(result)
             }
-            Next::End(pid, why) => {
-                self.want(Want::Replace { pid });
-                self.memory().makes_way(pid, Instant::now());
-                Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {why}"))
+            EngineAction::SwitchToStandby(pid, cause) => {
+                self.request_run(DesiredRun::Replace { pid });
+                self.state().record_replacement(pid, Instant::now());
+                Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
             }
         }
     }
 
     /// Persists the state that must exist before a start, and writes a draft of the configuration.
-    fn prepare(&self, run: Run) -> Result<(Run, Draft), Fault> {
+    fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftConfig), Fault> {
         // An old server may reject the configuration, which would hide the real cause.
-        if let Err(fault) = self.versions.supported(&run.planned.command.program, EngineKind::NatsServer)
+        if let Err(fault) = self.versions.require_supported(&run.server_spec.command.binary, EngineKind::NatsServer)
             && fault.reason == Reason::EngineUnsupported
         {
             return Err(fault);
         }
-        if let Some((founding, phase)) = &run.note {
-            MarkerFile::new(&self.settings).note(founding, *phase)?;
+        if let Some((bootstrap_id, phase)) = &run.join_marker {
+            JoinMarkerFile::new(&self.settings).write_phase(bootstrap_id, *phase)?;
         }
-        run.limits.freeze(&self.settings)?;
-        self.certificates.keep()?;
+        run.limits.persist_if_absent(&self.settings)?;
+        self.certificates.persist()?;
         // The configuration may include the client gate file, so it must exist.
-        Door::new(&self.settings).hang()?;
-        let draft = run.planned.write_draft()?;
+        ClientGate::new(&self.settings).ensure_file()?;
+        let draft = run.server_spec.write_draft()?;
         Ok((run, draft))
     }
 
     /// Reloads the server `pid` with `config`, and then writes the `spec` configuration for its next start.
-    async fn tell(&self, pid: u32, config: Config, planned: Planned) -> Result<(), Fault> {
-        let passing = Planned { text: config.clone(), ..planned.clone() };
-        let behind = BehindFile::new(&self.settings);
-        off_thread(move || {
+    async fn reload_config(&self, pid: u32, config: RenderedConfig, spec: LaunchSpec) -> Result<(), Fault> {
+        let transitional = LaunchSpec { config: config.clone(), ..spec.clone() };
+        let pending_routes = PendingRoutesFile::new(&self.settings);
+        run_blocking(move || {
             // The pending-routes record refers to the previously loaded configuration.
-            behind.remove()?;
-            passing.write()
+            pending_routes.remove()?;
+            transitional.write()
         })
         .await?;
-        self.memory().signals(Instant::now());
-        let told = reload(pid, &self.settings.state_dir.join("log/engine.log")).await;
-        off_thread(move || planned.write()).await?;
-        told?;
-        self.memory().has_read(pid, config);
+        self.state().record_reload_signal(Instant::now());
+        let reload_result = reload_server(pid, &self.settings.state_dir.join("log/engine.log")).await;
+        run_blocking(move || spec.write()).await?;
+        reload_result?;
+        self.state().record_loaded_config(pid, config);
         Ok(())
     }
 }

@@ -7,303 +7,303 @@
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 
-use super::renewal::Renewal;
+use super::renewal::RestartReason;
 use super::swap;
-use super::wanted::{Run, Wanted};
-use crate::cluster::marker::Phase;
+use super::wanted::{EngineRunSpec, DesiredEngine};
+use crate::cluster::marker::JoinPhase;
 use crate::cluster::renewal;
-use crate::engine::nats_config::Config;
-use crate::engine::planned::Planned;
+use crate::engine::nats_config::RenderedConfig;
+use crate::engine::planned::LaunchSpec;
 use crate::engine::routes;
-use crate::engine::started::Started;
+use crate::engine::started::LaunchDigest;
 use crate::fault::Fault;
-use crate::node::{ChildView, Limits};
+use crate::node::{ChildSummary, JetStreamLimits};
 use crate::settings::EngineKind;
-use crate::steps::Verdict;
+use crate::steps::Decision;
 
 /// Allowance for file timestamps, which lag behind the clock by a few milliseconds.
-pub(super) const FILE_CLOCK: SignedDuration = SignedDuration::from_millis(50);
+pub(super) const FILE_TIMESTAMP_TOLERANCE: SignedDuration = SignedDuration::from_millis(50);
 /// Minimum delay before another reload for an unreachable JetStream API. It lets the next probes show whether the last
 /// reload helped.
-const RELOAD_PAUSE: Duration = Duration::from_secs(10);
+const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// In-memory record of the step's previous actions.
 #[derive(Clone, Default)]
-pub(super) struct Memory {
-    asked: Option<Asked>,
+pub(super) struct EngineStepState {
+    last_request: Option<EngineRunRequest>,
     /// The pid and configuration of the last confirmed configuration load.
-    loaded: Option<(u32, Config)>,
+    loaded_config: Option<(u32, RenderedConfig)>,
     /// Time of the last reload signal.
-    signalled: Option<Instant>,
+    last_reload_at: Option<Instant>,
     /// Pid of the server whose routes were switched to the new password.
-    renewed: Option<u32>,
+    new_password_pid: Option<u32>,
     /// Pid and time of the last request to switch between NimsForest and the standby server.
-    made_way: Option<(u32, Instant)>,
+    last_replacement: Option<(u32, Instant)>,
 }
 
 /// A request sent to the supervisor.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum EngineRunRequest {
     /// Run this command with this validated configuration.
-    Run(Box<Planned>),
+    Run(Box<LaunchSpec>),
     /// Stop the engine.
     Stop,
 }
 
-impl Memory {
+impl EngineStepState {
     /// Returns whether this run of the agent has sent any request to the supervisor.
-    pub(super) fn has_asked(&self) -> bool {
-        self.asked.is_some()
+    pub(super) fn has_sent_request(&self) -> bool {
+        self.last_request.is_some()
     }
 
     /// Returns the launch spec of the last request, if that was a request to run.
-    pub(super) fn planned(&self) -> Option<Planned> {
-        match &self.asked {
-            Some(Asked::Run(planned)) => Some((**planned).clone()),
+    pub(super) fn requested_spec(&self) -> Option<LaunchSpec> {
+        match &self.last_request {
+            Some(EngineRunRequest::Run(spec)) => Some((**spec).clone()),
             _ => None,
         }
     }
 
     /// Records a request to the supervisor.
-    pub(super) fn asks(&mut self, asked: Asked) {
-        self.asked = Some(asked);
+    pub(super) fn record_request(&mut self, request: EngineRunRequest) {
+        self.last_request = Some(request);
     }
 
     /// Records that a reload signal is being sent.
-    pub(super) fn signals(&mut self, now: Instant) {
-        self.signalled = Some(now);
+    pub(super) fn record_reload_signal(&mut self, now: Instant) {
+        self.last_reload_at = Some(now);
     }
 
     /// Records that the server `pid` has loaded `config`.
-    pub(super) fn has_read(&mut self, pid: u32, config: Config) {
-        self.loaded = Some((pid, config));
+    pub(super) fn record_loaded_config(&mut self, pid: u32, config: RenderedConfig) {
+        self.loaded_config = Some((pid, config));
     }
 
     /// Records a request to replace the process `pid`.
-    pub(super) fn makes_way(&mut self, pid: u32, now: Instant) {
-        self.made_way = Some((pid, now));
+    pub(super) fn record_replacement(&mut self, pid: u32, now: Instant) {
+        self.last_replacement = Some((pid, now));
     }
 
     /// Returns whether the server has been missing a route since the old password was revoked. It then lists only the
     /// new password until it exits or the rotation ends. `pid` is the running server, or `None` outside that stage of a
     /// rotation.
-    pub(super) fn is_renewed(&mut self, pid: Option<u32>, all_stand: bool) -> bool {
-        if self.renewed != pid || pid.is_none() {
-            self.renewed = pid.filter(|_| !all_stand);
+    pub(super) fn uses_new_route_password(&mut self, pid: Option<u32>, all_routes_up: bool) -> bool {
+        if self.new_password_pid != pid || pid.is_none() {
+            self.new_password_pid = pid.filter(|_| !all_routes_up);
         }
-        self.renewed.is_some()
+        self.new_password_pid.is_some()
     }
 
-    fn loaded(&self, pid: u32) -> Option<&Config> {
-        self.loaded.as_ref().filter(|(process, _)| *process == pid).map(|(_, config)| config)
+    fn loaded_config(&self, pid: u32) -> Option<&RenderedConfig> {
+        self.loaded_config.as_ref().filter(|(process, _)| *process == pid).map(|(_, config)| config)
     }
 }
 
-pub(super) struct Inputs<'a> {
+pub(super) struct EngineInputs<'a> {
     pub(super) now: Instant,
-    pub(super) child: ChildView,
+    pub(super) child: ChildSummary,
     /// The engine's pid, if it is a nats-server configured by the agent and it responds.
-    pub(super) server: Option<u32>,
+    pub(super) server_pid: Option<u32>,
     /// The NATS version and engine kind of the responding process.
-    pub(super) version: Option<(Version, EngineKind)>,
+    pub(super) version: Option<(NatsVersion, EngineKind)>,
     /// The time of the last configuration load, as reported by the server.
-    pub(super) loaded: Option<Timestamp>,
+    pub(super) config_loaded_at: Option<Timestamp>,
     /// Whether the server has a route to every reachable node.
-    pub(super) all_stand: bool,
+    pub(super) all_routes_up: bool,
     /// Whether the server follows a meta leader but its JetStream API is unreachable.
-    pub(super) is_deaf: bool,
+    pub(super) is_api_unreachable: bool,
     /// Further inputs that apply if the engine should run.
-    pub(super) run: Found<'a>,
+    pub(super) actual: ActualEngine<'a>,
 }
 
 /// How the running process's launch options compare with the current configuration.
 #[derive(Default)]
-pub(super) enum Origin {
+pub(super) enum LaunchOptionsMatch {
     /// The process was started with the current options. The digest is persisted.
-    Fits(Started),
+    Matches(LaunchDigest),
     /// The process was started with different options.
     #[default]
     Differs,
     /// There is nothing to compare, as with a NimsForest process on a node that does not know yet whether it should run
     /// it.
-    Unplanned,
+    NoLaunchSpec,
 }
 
 /// The actual state that matters when the engine should run.
 #[derive(Default)]
-pub(super) struct Found<'a> {
+pub(super) struct ActualEngine<'a> {
     /// The error if the service user cannot be used.
-    pub(super) no_account: Option<Fault>,
+    pub(super) service_user_error: Option<Fault>,
     /// Time at which the desired configuration was written, or `None` if the file differs from it.
-    pub(super) written: Option<Timestamp>,
+    pub(super) config_written_at: Option<Timestamp>,
     /// The previous configuration from this agent and its write time, if the file still holds it.
-    pub(super) before: Option<(Config, Timestamp)>,
+    pub(super) previous_config: Option<(RenderedConfig, Timestamp)>,
     /// Whether the process is recorded as having loaded the whole configuration except the routes.
-    pub(super) is_behind: bool,
-    pub(super) origin: Origin,
+    pub(super) has_pending_routes: bool,
+    pub(super) launch_match: LaunchOptionsMatch,
     /// The reason why a desired binary must not use the store.
-    pub(super) withheld: Option<Fault>,
+    pub(super) start_blocker: Option<Fault>,
     /// The reason to restart the process, if any.
-    pub(super) renewal: Option<Renewal>,
+    pub(super) restart: Option<RestartReason>,
     /// Whether a restart requested by the operator has completed.
-    pub(super) is_restarted: bool,
+    pub(super) is_restart_complete: bool,
     /// The state of the NimsForest startup, on the node that should run NimsForest.
-    pub(super) swap: Option<swap::Inputs<'a>>,
+    pub(super) swap: Option<swap::SwapInputs<'a>>,
 }
 
 /// The action to take on the running process once the configuration is ready.
 #[derive(Clone)]
-pub(super) enum Next {
+pub(super) enum EngineAction {
     /// Leave the process running.
-    GoOn,
+    KeepRunning,
     /// Reload the server with this configuration, which is chosen so that no established route is closed.
-    Tell(u32, Config),
+    Reload(u32, RenderedConfig),
     /// Restart the process.
-    Renew(Renewal),
+    Restart(RestartReason),
     /// Prepare the store through this standby server, and then replace the server with NimsForest.
-    Swap(u32),
+    SwitchToNimsforest(u32),
     /// Replace this NimsForest process with the standby server, because it failed to become operational.
-    End(u32, String),
+    SwitchToStandby(u32, String),
 }
 
 /// A fact to persist for later runs of the agent.
-pub(super) enum Note {
+pub(super) enum EngineStateUpdate {
     /// The engine's storage limits.
-    Limits(Limits),
+    Limits(JetStreamLimits),
     /// The engine's certificate.
     Certificate,
     /// The bootstrap id and this node's join phase.
-    Phase(String, Phase),
+    JoinPhase(String, JoinPhase),
     /// The pid and the digest of the options that it was started with.
-    Started(u32, Started),
+    LaunchDigest(u32, LaunchDigest),
     /// The process has loaded all of this configuration except the routes.
-    Behind(u32, Config),
+    PendingRoutes(u32, RenderedConfig),
     /// The version and kind of the server that writes to the store.
-    Version(Version, EngineKind),
+    Version(NatsVersion, EngineKind),
     /// The requested restart has completed.
-    Restarted,
+    RestartCompleted,
 }
 
 pub(super) fn decide(
-    inputs: &Inputs<'_>,
-    wanted: &Wanted,
-    memory: &mut Memory,
-) -> (Verdict<Next>, Vec<Note>) {
+    inputs: &EngineInputs<'_>,
+    desired: &DesiredEngine,
+    state: &mut EngineStepState,
+) -> (Decision<EngineAction>, Vec<EngineStateUpdate>) {
     let child = inputs.child;
-    let due = |reason, message: &str| Verdict::Due(Fault::new(reason, message), Next::GoOn);
+    let drifted = |cause, message: &str| Decision::Pending(Fault::new(cause, message), EngineAction::KeepRunning);
     // Persist the version as early as possible, because it keeps older servers off the store.
-    let mut notes: Vec<_> =
-        inputs.version.iter().map(|(version, kind)| Note::Version(*version, *kind)).collect();
-    let is_stopped = memory.asked == Some(Asked::Stop);
-    let verdict = match wanted {
-        Wanted::Stop(reason) | Wanted::Retire(reason) if is_stopped => {
-            Verdict::Stands(format!("stopped: {reason}"))
+    let mut updates: Vec<_> =
+        inputs.version.iter().map(|(version, kind)| EngineStateUpdate::Version(*version, *kind)).collect();
+    let is_stopped = state.last_request == Some(EngineRunRequest::Stop);
+    let decision = match desired {
+        DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) if is_stopped => {
+            Decision::InSync(format!("stopped: {cause}"))
         }
-        Wanted::Stop(reason) | Wanted::Retire(reason) => due(Reason::EngineStopped, reason),
-        Wanted::Displaced(fault) if is_stopped || child == ChildView::default() => {
-            Verdict::Waits(fault.clone())
+        DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => drifted(Reason::EngineStopped, cause),
+        DesiredEngine::IdConflict(fault) if is_stopped || child == ChildSummary::default() => {
+            Decision::Waiting(fault.clone())
         }
-        Wanted::Displaced(fault) => Verdict::Due(fault.clone(), Next::GoOn),
+        DesiredEngine::IdConflict(fault) => Decision::Pending(fault.clone(), EngineAction::KeepRunning),
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
-        Wanted::Hold(fault) if matches!(memory.asked, Some(Asked::Run(_))) && child.pid.is_none() => {
-            Verdict::Due(fault.clone(), Next::GoOn)
+        DesiredEngine::DoNotStart(fault) if matches!(state.last_request, Some(EngineRunRequest::Run(_))) && child.pid.is_none() => {
+            Decision::Pending(fault.clone(), EngineAction::KeepRunning)
         }
-        Wanted::Hold(fault) => Verdict::Waits(fault.clone()),
-        Wanted::Alone(..) if child == ChildView::default() || child.stopped => {
-            due(Reason::EngineStarting, "NimsForest has not been started yet")
+        DesiredEngine::DoNotStart(fault) => Decision::Waiting(fault.clone()),
+        DesiredEngine::RunWithoutStandby(..) if child == ChildSummary::default() || child.stopped => {
+            drifted(Reason::EngineStarting, "NimsForest has not been started yet")
         }
-        Wanted::Alone(_, fault) => Verdict::Waits(fault.clone()),
-        Wanted::Turn(..) | Wanted::Pair => {
-            due(Reason::WaitsForFounder, "the engine is waiting for its slot to join the meta group")
+        DesiredEngine::RunWithoutStandby(_, fault) => Decision::Waiting(fault.clone()),
+        DesiredEngine::AcquireJoinSlot(..) | DesiredEngine::BecomeBootstrapPeer => {
+            drifted(Reason::WaitsForFounder, "the engine is waiting for its slot to join the meta group")
         }
-        Wanted::Run(run) => decide_run(inputs, run, memory, &mut notes),
+        DesiredEngine::Run(run) => decide_run(inputs, run, state, &mut updates),
     };
-    (verdict, notes)
+    (decision, updates)
 }
 
-fn decide_run(inputs: &Inputs<'_>, run: &Run, memory: &mut Memory, notes: &mut Vec<Note>) -> Verdict<Next> {
-    let (found, planned) = (&inputs.run, &run.planned);
-    let of_process = decide_process(inputs, run, memory, notes);
-    let is_asked = matches!(&memory.asked, Some(Asked::Run(asked)) if **asked == *planned);
-    let missing = if run.ends_turn {
+fn decide_run(inputs: &EngineInputs<'_>, run: &EngineRunSpec, state: &mut EngineStepState, updates: &mut Vec<EngineStateUpdate>) -> Decision<EngineAction> {
+    let (actual, spec) = (&inputs.actual, &run.server_spec);
+    let process_decision = decide_process(inputs, run, state, updates);
+    let is_requested = matches!(&state.last_request, Some(EngineRunRequest::Run(request)) if **request == *spec);
+    let drift = if run.releases_join_slot {
         "the engine has joined the meta group but has not released its join slot yet"
-    } else if let Some(fault) = &found.no_account {
+    } else if let Some(fault) = &actual.service_user_error {
         // Report this for a running engine too, so that it is not stopped in favour of one that cannot start.
-        return Verdict::Waits(fault.clone());
-    } else if !is_asked || found.written.is_none() || inputs.child.stopped {
+        return Decision::Waiting(fault.clone());
+    } else if !is_requested || actual.config_written_at.is_none() || inputs.child.stopped {
         // `stopped` means that the reconciler stopped the engine while the node was marked as removed.
         "the engine is not running with the current configuration yet"
-    } else if matches!(run.note, Some((_, Phase::Founding | Phase::Joining))) {
+    } else if matches!(run.join_marker, Some((_, JoinPhase::Bootstrapping | JoinPhase::Joining))) {
         "the engine must join the meta group again"
     } else {
         // Persist these again in case their files were lost.
-        notes.extend([Note::Limits(run.limits), Note::Certificate]);
-        notes.extend(run.note.iter().map(|(founding, phase)| Note::Phase(founding.clone(), *phase)));
-        return of_process;
+        updates.extend([EngineStateUpdate::Limits(run.limits), EngineStateUpdate::Certificate]);
+        updates.extend(run.join_marker.iter().map(|(bootstrap_id, phase)| EngineStateUpdate::JoinPhase(bootstrap_id.clone(), *phase)));
+        return process_decision;
     };
-    let next = if let Verdict::Due(_, next) = of_process { next } else { Next::GoOn };
-    Verdict::Due(Fault::new(Reason::EngineStarting, missing), next)
+    let action = if let Decision::Pending(_, action) = process_decision { action } else { EngineAction::KeepRunning };
+    Decision::Pending(Fault::new(Reason::EngineStarting, drift), action)
 }
 
 /// Decides what to do with the running process, assuming that everything else is in sync.
 fn decide_process(
-    inputs: &Inputs<'_>,
-    run: &Run,
-    memory: &mut Memory,
-    notes: &mut Vec<Note>,
-) -> Verdict<Next> {
-    let (found, planned) = (&inputs.run, &run.planned);
-    if found.is_restarted {
-        notes.push(Note::Restarted);
+    inputs: &EngineInputs<'_>,
+    run: &EngineRunSpec,
+    state: &mut EngineStepState,
+    updates: &mut Vec<EngineStateUpdate>,
+) -> Decision<EngineAction> {
+    let (actual, spec) = (&inputs.actual, &run.server_spec);
+    if actual.is_restart_complete {
+        updates.push(EngineStateUpdate::RestartCompleted);
     }
-    let waits = |renewal: &&Renewal| matches!(renewal.next, renewal::Next::Wait(_));
+    let is_waiting = |restart: &&RestartReason| matches!(restart.action, renewal::RestartOrderAction::Wait(_));
     // Never stop a process that could not be started again.
-    if let Some(renewal) =
-        found.renewal.as_ref().filter(|renewal| !waits(renewal) && found.withheld.is_none())
+    if let Some(restart) =
+        actual.restart.as_ref().filter(|restart| !is_waiting(restart) && actual.start_blocker.is_none())
     {
-        return Verdict::Due(renewal.fault.clone(), Next::Renew(renewal.clone()));
+        return Decision::Pending(restart.fault.clone(), EngineAction::Restart(restart.clone()));
     }
     if let Some(pid) = inputs.child.pid {
-        match &found.origin {
-            Origin::Fits(started) => notes.push(Note::Started(pid, started.clone())),
-            Origin::Differs => return Verdict::Waits(restart_needed(pid)),
-            Origin::Unplanned => {}
+        match &actual.launch_match {
+            LaunchOptionsMatch::Matches(digest) => updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone())),
+            LaunchOptionsMatch::Differs => return Decision::Waiting(restart_needed_fault(pid)),
+            LaunchOptionsMatch::NoLaunchSpec => {}
         }
     }
-    if let Some(told) = inputs.server.and_then(|pid| tell(inputs, planned, pid, memory, notes)) {
-        return told;
+    if let Some(reload_decision) = inputs.server_pid.and_then(|pid| decide_reload(inputs, spec, pid, state, updates)) {
+        return reload_decision;
     }
-    if let (Some(pid), Some(fault)) = (inputs.child.pid, &found.withheld) {
+    if let (Some(pid), Some(fault)) = (inputs.child.pid, &actual.start_blocker) {
         let message =
             format!("{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops", fault.message);
-        return Verdict::Waits(Fault { message, ..fault.clone() });
+        return Decision::Waiting(Fault { message, ..fault.clone() });
     }
     // This comes after the reload check, so a server that is waiting to restart still learns about new peers.
-    if let Some(renewal) = &found.renewal {
-        return Verdict::Waits(renewal.fault.clone());
+    if let Some(restart) = &actual.restart {
+        return Decision::Waiting(restart.fault.clone());
     }
-    let mending = |message, next| Verdict::Due(Fault::new(Reason::NimsforestMending, message), next);
-    match found.swap.as_ref().map(|swap| swap::next(swap, memory.made_way)) {
-        Some(swap::Next::Wait(fault)) => Verdict::Waits(fault),
-        Some(swap::Next::Swap(pid)) => {
+    let nimsforest_drift = |message, action| Decision::Pending(Fault::new(Reason::NimsforestPreparingStore, message), action);
+    match actual.swap.as_ref().map(|swap| swap::next_action(swap, state.last_replacement)) {
+        Some(swap::SwapAction::Wait(fault)) => Decision::Waiting(fault),
+        Some(swap::SwapAction::SwitchToNimsforest(pid)) => {
             let message = "NimsForest has not replaced the standby nats-server yet";
-            mending(message.to_owned(), Next::Swap(pid))
+            nimsforest_drift(message.to_owned(), EngineAction::SwitchToNimsforest(pid))
         }
-        Some(swap::Next::End(pid, why)) => {
-            mending(format!("NimsForest must be restarted: {why}"), Next::End(pid, why))
+        Some(swap::SwapAction::SwitchToStandby(pid, cause)) => {
+            nimsforest_drift(format!("NimsForest must be restarted: {cause}"), EngineAction::SwitchToStandby(pid, cause))
         }
-        Some(swap::Next::Leave) | None => {
-            let wanted = run.application.as_ref().unwrap_or(planned);
-            let (program, file) = (wanted.command.program.display(), wanted.file.display());
-            Verdict::Stands(format!("set to run {program} with config {file}"))
+        Some(swap::SwapAction::DoNothing) | None => {
+            let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
+            let (binary, file) = (active_spec.command.binary.display(), active_spec.config_path.display());
+            Decision::InSync(format!("set to run {binary} with config {file}"))
         }
     }
 }
 
-fn restart_needed(pid: u32) -> Fault {
+fn restart_needed_fault(pid: u32) -> Fault {
     let message = format!(
         "the engine (pid {pid}) needs a restart: node_id, listen or engine (including its environment \
          variables and files) changed in agent.yaml since it started"
@@ -312,61 +312,61 @@ fn restart_needed(pid: u32) -> Fault {
 }
 
 /// Returns a reload decision if the server `pid` needs one.
-fn tell(
-    inputs: &Inputs<'_>,
-    planned: &Planned,
+fn decide_reload(
+    inputs: &EngineInputs<'_>,
+    spec: &LaunchSpec,
     pid: u32,
-    memory: &mut Memory,
-    notes: &mut Vec<Note>,
-) -> Option<Verdict<Next>> {
-    let fault = if is_unread(inputs, planned, pid, memory, notes) {
-        Fault::new(Reason::EngineReloadSilent, "the engine has not reloaded its new configuration yet")
-    } else if is_deaf(inputs, memory) {
+    state: &mut EngineStepState,
+    updates: &mut Vec<EngineStateUpdate>,
+) -> Option<Decision<EngineAction>> {
+    let fault = if is_config_stale(inputs, spec, pid, state, updates) {
+        Fault::new(Reason::EngineReloadUnconfirmed, "the engine has not reloaded its new configuration yet")
+    } else if needs_reload_for_api(inputs, state) {
         let message = "the JetStream API is unreachable from the engine although there is a meta leader; the engine \
              needs a reload";
-        Fault::new(Reason::JetstreamNoAnswer, message)
+        Fault::new(Reason::JetstreamApiUnreachable, message)
     } else {
         return None;
     };
-    let config = memory.loaded(pid).map_or_else(
-        || planned.text.clone(),
-        |loaded| routes::passing(loaded, &planned.text, inputs.all_stand),
+    let config = state.loaded_config(pid).map_or_else(
+        || spec.config.clone(),
+        |loaded| routes::transitional_config(loaded, &spec.config, inputs.all_routes_up),
     );
-    Some(Verdict::Due(fault, Next::Tell(pid, config)))
+    Some(Decision::Pending(fault, EngineAction::Reload(pid, config)))
 }
 
 /// Returns whether the server may not have loaded the required parts of its configuration.
-fn is_unread(
-    inputs: &Inputs<'_>,
-    planned: &Planned,
+fn is_config_stale(
+    inputs: &EngineInputs<'_>,
+    spec: &LaunchSpec,
     pid: u32,
-    memory: &mut Memory,
-    notes: &mut Vec<Note>,
+    state: &mut EngineStepState,
+    updates: &mut Vec<EngineStateUpdate>,
 ) -> bool {
-    if memory.loaded(pid).is_none() {
-        if inputs.all_stand && inputs.run.is_behind {
+    if state.loaded_config(pid).is_none() {
+        if inputs.all_routes_up && inputs.actual.has_pending_routes {
             return false;
         }
         // Compare timestamps only until the loaded configuration is known, because the clock may be adjusted later.
-        let written = inputs.run.written.map(|since| (&planned.text, since));
-        let before = inputs.run.before.as_ref().map(|(text, since)| (text, *since));
-        let has_read = |(_, since): &(&Config, Timestamp)| {
-            inputs.loaded.is_some_and(|loaded| loaded >= *since + FILE_CLOCK)
+        let current = inputs.actual.config_written_at.map(|written_at| (&spec.config, written_at));
+        let previous = inputs.actual.previous_config.as_ref().map(|(text, written_at)| (text, *written_at));
+        let was_loaded = |(_, written_at): &(&RenderedConfig, Timestamp)| {
+            inputs.config_loaded_at.is_some_and(|loaded| loaded >= *written_at + FILE_TIMESTAMP_TOLERANCE)
         };
-        memory.loaded = written.or(before).filter(has_read).map(|(text, _)| (pid, text.clone()));
+        state.loaded_config = current.or(previous).filter(was_loaded).map(|(text, _)| (pid, text.clone()));
     }
-    let Some(loaded) = memory.loaded(pid) else { return true };
-    let due = routes::is_due(loaded, &planned.text, inputs.all_stand);
-    if !due && *loaded != planned.text {
-        notes.push(Note::Behind(pid, planned.text.clone()));
+    let Some(loaded) = state.loaded_config(pid) else { return true };
+    let needs_reload = routes::needs_reload(loaded, &spec.config, inputs.all_routes_up);
+    if !needs_reload && *loaded != spec.config {
+        updates.push(EngineStateUpdate::PendingRoutes(pid, spec.config.clone()));
     }
-    due
+    needs_reload
 }
 
 /// Returns whether the server needs a reload because its JetStream API cannot reach the meta leader that it follows.
-fn is_deaf(inputs: &Inputs<'_>, memory: &Memory) -> bool {
-    let lately = memory.signalled.is_some_and(|at| inputs.now.saturating_duration_since(at) < RELOAD_PAUSE);
-    inputs.is_deaf && !lately
+fn needs_reload_for_api(inputs: &EngineInputs<'_>, state: &EngineStepState) -> bool {
+    let reloaded_recently = state.last_reload_at.is_some_and(|at| inputs.now.saturating_duration_since(at) < MIN_RELOAD_INTERVAL);
+    inputs.is_api_unreachable && !reloaded_recently
 }
 
 #[cfg(test)]

@@ -3,98 +3,98 @@
 use std::path::Path;
 use std::time::Instant;
 
-use forest_core::secrets::rotation::Stage;
+use forest_core::secrets::rotation::RotationStage;
 
 use super::EngineStep;
-use super::decide::{Found, Inputs, Origin};
-use super::wanted::{Run, Server, Wanted, wanted};
-use crate::engine::behind::BehindFile;
-use crate::engine::planned::Planned;
-use crate::engine::started::Started;
+use super::decide::{ActualEngine, EngineInputs, LaunchOptionsMatch};
+use super::wanted::{EngineRunSpec, NatsServerBinary, DesiredEngine, desired_engine};
+use crate::engine::behind::PendingRoutesFile;
+use crate::engine::planned::LaunchSpec;
+use crate::engine::started::LaunchDigest;
 use crate::fault::Fault;
-use crate::jetstream::version::needs_door;
-use crate::node::Seen;
+use crate::jetstream::version::needs_client_gate;
+use crate::node::ObservedState;
 use crate::settings::EngineKind;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
-const DEAF_LOOKS: u32 = 2;
+const API_FAILURE_THRESHOLD: u32 = 2;
 /// Consecutive probes without a route before it counts as missing. Fewer may only mean that a node has just started.
-const ROUTELESS_LOOKS: u32 = 3;
+const MISSING_ROUTE_THRESHOLD: u32 = 3;
 
 impl EngineStep {
     /// Returns the engine's desired state.
-    pub(super) fn wanted(&self, seen: &Seen) -> Result<Wanted, Fault> {
-        let record = seen.record();
-        let accepted = record.is_some_and(|record| record.progress().stage == Stage::Accepted);
-        let renewed = self.memory().is_renewed(seen.engine.pid.filter(|_| accepted), all_stand(seen));
-        let program = self.program(seen);
-        let server = match &program {
-            Ok(program) => Ok(Server { program, has_door: self.has_door(program, seen)? }),
+    pub(super) fn desired_state(&self, observed: &ObservedState) -> Result<DesiredEngine, Fault> {
+        let record = observed.cluster_record();
+        let is_rotation_accepted = record.is_some_and(|record| record.rotation_progress().stage == RotationStage::Accepted);
+        let new_password_only = self.state().uses_new_route_password(observed.engine.pid.filter(|_| is_rotation_accepted), has_all_routes(observed));
+        let binary = self.nats_server_binary(observed);
+        let server = match &binary {
+            Ok(binary) => Ok(NatsServerBinary { binary, has_client_gate: self.requires_client_gate(binary, observed)? }),
             Err(fault) => Err(fault.clone()),
         };
-        wanted(&self.settings, server, seen, renewed, &self.certificates)
+        desired_engine(&self.settings, server, observed, new_password_only, &self.certificates)
     }
 
     /// Returns whether the client gate is needed. The running server's version takes precedence, because a newer binary
     /// may already be installed and waiting for a restart.
-    fn has_door(&self, program: &Path, seen: &Seen) -> Result<bool, Fault> {
-        let answers = seen.runs_server(&self.settings) && seen.view.answers == seen.engine.pid;
-        let version = match seen.view.version.filter(|_| answers) {
-            None => self.versions.of(program, EngineKind::NatsServer)?,
-            runs => runs,
+    fn requires_client_gate(&self, binary: &Path, observed: &ObservedState) -> Result<bool, Fault> {
+        let is_responding = observed.runs_nats_server(&self.settings) && observed.view.responding_pid == observed.engine.pid;
+        let version = match observed.view.version.filter(|_| is_responding) {
+            None => self.versions.version_of(binary, EngineKind::NatsServer)?,
+            running_version => running_version,
         };
-        Ok(version.is_some_and(needs_door))
+        Ok(version.is_some_and(needs_client_gate))
     }
 
     /// Collects the actual state to compare with `desired`.
-    pub(super) fn found<'a>(&self, seen: &'a Seen, wanted: &Wanted) -> Result<Inputs<'a>, Fault> {
-        let (view, settings) = (&seen.view, &*self.settings);
-        let answers = seen.engine.pid.filter(|pid| view.answers == Some(*pid));
-        let runs_server = seen.runs_server(settings);
+    pub(super) fn collect_inputs<'a>(&self, observed: &'a ObservedState, desired: &DesiredEngine) -> Result<EngineInputs<'a>, Fault> {
+        let (view, settings) = (&observed.view, &*self.settings);
+        let responding_pid = observed.engine.pid.filter(|pid| view.responding_pid == Some(*pid));
+        let runs_server = observed.runs_nats_server(settings);
         let kind = if runs_server { EngineKind::NatsServer } else { settings.engine.kind };
-        Ok(Inputs {
+        Ok(EngineInputs {
             now: Instant::now(),
-            child: seen.engine,
-            server: answers.filter(|_| runs_server),
-            version: view.version.filter(|_| answers.is_some()).map(|version| (version, kind)),
-            loaded: view.loaded,
-            all_stand: all_stand(seen),
-            is_deaf: seen.deaf_looks >= DEAF_LOOKS,
-            run: if let Wanted::Run(run) = wanted { self.found_of(run, seen)? } else { Found::default() },
+            child: observed.engine,
+            server_pid: responding_pid.filter(|_| runs_server),
+            version: view.version.filter(|_| responding_pid.is_some()).map(|version| (version, kind)),
+            config_loaded_at: view.config_loaded_at,
+            all_routes_up: has_all_routes(observed),
+            is_api_unreachable: observed.api_failures >= API_FAILURE_THRESHOLD,
+            actual: if let DesiredEngine::Run(run) = desired { self.actual_state(run, observed)? } else { ActualEngine::default() },
         })
     }
 
-    fn found_of<'a>(&self, run: &Run, seen: &'a Seen) -> Result<Found<'a>, Fault> {
-        let (settings, planned, pid) = (&*self.settings, &run.planned, seen.engine.pid);
-        let runs = match settings.engine.kind {
+    fn actual_state<'a>(&self, run: &EngineRunSpec, observed: &'a ObservedState) -> Result<ActualEngine<'a>, Fault> {
+        let (settings, spec, pid) = (&*self.settings, &run.server_spec, observed.engine.pid);
+        let running_kind = match settings.engine.kind {
             EngineKind::NatsServer => Some(EngineKind::NatsServer),
-            EngineKind::Nimsforest => seen.runs.filter(|(of, _)| Some(*of) == pid).map(|(_, kind)| kind),
+            EngineKind::Nimsforest => observed.running_engine.filter(|(process, _)| Some(*process) == pid).map(|(_, kind)| kind),
         };
-        let origin = match (pid, run.by(runs)) {
-            (Some(pid), Some(by)) => {
-                let started = Started::new(settings, &by.command);
-                if started.fits(pid)? { Origin::Fits(started) } else { Origin::Differs }
+        let launch_match = match (pid, run.spec_for(running_kind)) {
+            (Some(pid), Some(process_spec)) => {
+                let digest = LaunchDigest::new(settings, &process_spec.command);
+                if digest.matches_process(pid)? { LaunchOptionsMatch::Matches(digest) } else { LaunchOptionsMatch::Differs }
             }
-            _ => Origin::Unplanned,
+            _ => LaunchOptionsMatch::NoLaunchSpec,
         };
-        let (renewal, is_restarted) = self.renewal(seen)?;
-        let written = |planned: &Planned| planned.written_at().filter(|_| planned.is_written());
-        let before = self.memory().planned().filter(|before| before != planned);
-        Ok(Found {
-            no_account: planned.command.account().err(),
-            written: written(planned),
-            before: before.and_then(|before| Some((before.text.clone(), written(&before)?))),
-            is_behind: pid.is_some_and(|pid| BehindFile::new(settings).is_noted(pid, &planned.text)),
-            origin,
-            withheld: pid.and_then(|_| self.admits(run).err()),
-            renewal,
-            is_restarted,
-            swap: self.swap_inputs(seen, run),
+        let (restart, is_restart_complete) = self.pending_restart(observed)?;
+        let written_at = |spec: &LaunchSpec| spec.written_at().filter(|_| spec.is_written());
+        let previous = self.state().requested_spec().filter(|previous| previous != spec);
+        Ok(ActualEngine {
+            service_user_error: spec.command.service_user().err(),
+            config_written_at: written_at(spec),
+            previous_config: previous.and_then(|previous| Some((previous.config.clone(), written_at(&previous)?))),
+            has_pending_routes: pid.is_some_and(|pid| PendingRoutesFile::new(settings).is_recorded(pid, &spec.config)),
+            launch_match,
+            start_blocker: pid.and_then(|_| self.check_downgrades(run).err()),
+            restart,
+            is_restart_complete,
+            swap: self.swap_inputs(observed, run),
         })
     }
 }
 
 /// Returns whether the engine has a route to every reachable node.
-fn all_stand(seen: &Seen) -> bool {
-    seen.routeless.is_none_or(|(looks, _)| looks < ROUTELESS_LOOKS)
+fn has_all_routes(observed: &ObservedState) -> bool {
+    observed.missing_route_probes.is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
 }

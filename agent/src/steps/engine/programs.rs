@@ -4,39 +4,39 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_core::version::Version;
+use forest_core::version::NatsVersion;
 
 use super::EngineStep;
-use super::wanted::Run;
-use crate::child::Want;
+use super::wanted::EngineRunSpec;
+use crate::child::DesiredRun;
 use crate::engine::plain;
-use crate::engine::planned::Planned;
+use crate::engine::planned::LaunchSpec;
 use crate::fault::Fault;
-use crate::node::Seen;
+use crate::node::ObservedState;
 use crate::settings::EngineKind;
-use crate::steps::disk::off_thread;
+use crate::steps::disk::run_blocking;
 
 /// Maximum wait for a running NimsForest to report its embedded server version.
-const ANSWERS: Duration = Duration::from_secs(60);
+const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl EngineStep {
     /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
-    pub(super) fn program(&self, seen: &Seen) -> Result<PathBuf, Fault> {
+    pub(super) fn nats_server_binary(&self, observed: &ObservedState) -> Result<PathBuf, Fault> {
         if self.settings.engine.kind == EngineKind::NatsServer {
             return Ok(self.settings.engine.binary.clone());
         }
-        let path = self.server.path.clone()?;
-        if self.server.due(seen)?.is_none() {
+        let path = self.server_binary.path.clone()?;
+        if self.server_binary.pending_download(observed)?.is_none() {
             if !path.exists() {
                 let message =
                     format!("the standby nats-server binary {} for NimsForest does not exist", path.display());
                 let fault = Fault::new(Reason::NimsforestNoServer, message);
-                return Err(match self.inside.version() {
-                    Some(version) => fault.advise(plain::advice(version)),
+                return Err(match self.embedded_version.version() {
+                    Some(version) => fault.with_remedy(plain::standby_remedy(version)),
                     None => fault,
                 });
             }
-            self.inside.admits_beside(self.told(seen)?, &path)?;
+            self.embedded_version.check_standby_with_reported(self.reported_embedded_version(observed)?, &path)?;
         }
         Ok(path)
     }
@@ -46,15 +46,15 @@ impl EngineStep {
     /// # Errors
     /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
     /// may replace NimsForest until it is known.
-    fn told(&self, seen: &Seen) -> Result<Option<Version>, Fault> {
-        let Some(pid) = seen.engine.pid.filter(|_| !seen.runs_server(&self.settings)) else {
+    fn reported_embedded_version(&self, observed: &ObservedState) -> Result<Option<NatsVersion>, Fault> {
+        let Some(pid) = observed.engine.pid.filter(|_| !observed.runs_nats_server(&self.settings)) else {
             return Ok(None);
         };
-        if seen.view.answers == Some(pid) {
-            return Ok(seen.view.version);
+        if observed.view.responding_pid == Some(pid) {
+            return Ok(observed.view.version);
         }
-        let begins = !self.memory().has_asked() && seen.lives.lasts(Instant::now()) < ANSWERS;
-        if begins && self.inside.version().is_none() {
+        let is_starting = !self.state().has_sent_request() && observed.nimsforest_runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
+        if is_starting && self.embedded_version.version().is_none() {
             let message = "NimsForest is running but has not reported its embedded NATS server version yet";
             return Err(Fault::new(Reason::EngineStarting, message));
         }
@@ -62,27 +62,27 @@ impl EngineStep {
     }
 
     /// Checks that each binary in `run` is allowed to use the store.
-    pub(super) fn admits(&self, run: &Run) -> Result<(), Fault> {
-        let server = &run.planned.command.program;
-        match (self.settings.engine.kind, &run.application) {
-            (EngineKind::NatsServer, _) => self.written.admits(server).map(drop),
-            (EngineKind::Nimsforest, application) => {
-                self.written.by_server().admits(server)?;
-                application.as_ref().map_or(Ok(()), |own| self.written.admits(&own.command.program).map(drop))
+    pub(super) fn check_downgrades(&self, run: &EngineRunSpec) -> Result<(), Fault> {
+        let server = &run.server_spec.command.binary;
+        match (self.settings.engine.kind, &run.nimsforest_spec) {
+            (EngineKind::NatsServer, _) => self.downgrade_guard.check_binary(server).map(drop),
+            (EngineKind::Nimsforest, nimsforest_spec) => {
+                self.downgrade_guard.for_standby().check_binary(server)?;
+                nimsforest_spec.as_ref().map_or(Ok(()), |spec| self.downgrade_guard.check_binary(&spec.command.binary).map(drop))
             }
         }
     }
 
     /// Starts NimsForest once without a standby server. It is never restarted automatically, because nothing could
     /// prepare its store.
-    pub(super) async fn start_alone(&self, planned: Planned, fault: &Fault) -> Result<String, Fault> {
-        let written = planned.clone();
-        off_thread(move || written.write()).await?;
+    pub(super) async fn start_without_standby(&self, spec: LaunchSpec, fault: &Fault) -> Result<String, Fault> {
+        let spec_to_write = spec.clone();
+        run_blocking(move || spec_to_write.write()).await?;
         let reason = format!(
             "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
             fault.message
         );
-        self.want(Want::Once { instead_of: None, command: planned.command, reason: reason.clone() });
+        self.request_run(DesiredRun::RunOnce { replace_pid: None, command: spec.command, reason: reason.clone() });
         Ok(reason)
     }
 }
@@ -95,42 +95,42 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::engine::certificate::Certificates;
-    use crate::engine::program::Versions;
-    use crate::node::{ChildView, View};
-    use crate::settings::{Program, Settings};
-    use crate::share::lane::Lane;
-    use crate::steps::{Registrar, SecretsKeeper, ServerProgram};
+    use crate::engine::certificate::CertificateManager;
+    use crate::engine::program::VersionCache;
+    use crate::node::{ChildSummary, ClusterView};
+    use crate::settings::{BinarySettings, AgentSettings};
+    use crate::share::lane::IoWorker;
+    use crate::steps::{NodeRegistrar, SecretsStore, AuxiliaryServerBinary};
 
     /// The version cannot be read from the NimsForest binary, and no previous agent run has recorded it.
     #[test]
     fn standby_server_must_match_the_version_reported_by_the_running_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
-        let at = |name: &str| dir.path().join(name);
-        fs::write(at("forest"), "no version info").unwrap();
-        fs::write(at("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n").unwrap();
-        fs::set_permissions(at("server"), fs::Permissions::from_mode(0o755)).unwrap();
+        let temp_path = |name: &str| dir.path().join(name);
+        fs::write(temp_path("forest"), "no version info").unwrap();
+        fs::write(temp_path("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n").unwrap();
+        fs::set_permissions(temp_path("server"), fs::Permissions::from_mode(0o755)).unwrap();
         let text = format!(
             "{{forest_id: f, node_id: n, engine: {{kind: nimsforest, binary: {}}}, state_dir: {}}}",
-            at("forest").display(),
+            temp_path("forest").display(),
             dir.path().display()
         );
-        let settings = Arc::new(Settings::parse(&text, Path::new("agent.yaml")).unwrap());
-        let server = ServerProgram::new(&settings, Ok(Program { path: at("server"), download: None }));
+        let settings = Arc::new(AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        let server = AuxiliaryServerBinary::new(&settings, Ok(BinarySettings { path: temp_path("server"), download: None }));
         let registrar =
-            Registrar::new(Arc::clone(&settings), Default::default(), Arc::new(Lane::new("reads")));
-        let wants = tokio::sync::mpsc::unbounded_channel().0;
-        let keepers = (SecretsKeeper::new(registrar), Certificates::new(Arc::clone(&settings)));
-        let step = EngineStep::new(settings, server, keepers, wants, &Versions::default());
-        let with = |answers, version| Seen {
-            engine: ChildView { pid: Some(7), active: true, stopped: false },
-            view: Arc::new(View { answers, version, ..View::default() }),
-            ..Seen::default()
+            NodeRegistrar::new(Arc::clone(&settings), Default::default(), Arc::new(IoWorker::new("reads")));
+        let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
+        let stores = (SecretsStore::new(registrar), CertificateManager::new(Arc::clone(&settings)));
+        let step = EngineStep::new(settings, server, stores, supervisor_tx, &VersionCache::default());
+        let observed_with = |responding_pid, version| ObservedState {
+            engine: ChildSummary { pid: Some(7), active: true, stopped: false },
+            view: Arc::new(ClusterView { responding_pid, version, ..ClusterView::default() }),
+            ..ObservedState::default()
         };
-        let refused = |seen: &Seen| step.program(seen).unwrap_err().reason;
-        assert_eq!(refused(&with(None, None)), Reason::EngineStarting);
-        assert_eq!(refused(&with(Some(7), Some(Version::new(2, 12, 3)))), Reason::NimsforestNoServer);
-        assert_eq!(step.program(&with(Some(7), Some(Version::new(2, 15, 0)))), Ok(at("server")));
-        assert_eq!(step.program(&Seen::default()), Ok(at("server")), "any standby server is accepted if the embedded version is unknown");
+        let refusal_reason = |observed: &ObservedState| step.nats_server_binary(observed).unwrap_err().reason;
+        assert_eq!(refusal_reason(&observed_with(None, None)), Reason::EngineStarting);
+        assert_eq!(refusal_reason(&observed_with(Some(7), Some(NatsVersion::new(2, 12, 3)))), Reason::NimsforestNoServer);
+        assert_eq!(step.nats_server_binary(&observed_with(Some(7), Some(NatsVersion::new(2, 15, 0)))), Ok(temp_path("server")));
+        assert_eq!(step.nats_server_binary(&ObservedState::default()), Ok(temp_path("server")), "any standby server is accepted if the embedded version is unknown");
     }
 }

@@ -6,190 +6,190 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_core::secrets::Secrets;
+use forest_core::secrets::ClusterDocument;
 use jiff::Timestamp;
 
 use super::EngineStep;
-use crate::account::Account;
-use crate::child::Want;
-use crate::cluster::renewal::{Inputs, Next, next};
-use crate::cluster::situation::{Situation, is_fresh};
-use crate::cluster::witness::{self, note::NoteFile};
+use crate::account::ServiceUser;
+use crate::child::DesiredRun;
+use crate::cluster::renewal::{RestartOrderInputs, RestartOrderAction, next_restart_action};
+use crate::cluster::situation::{MembershipInputs, is_share_data_fresh};
+use crate::cluster::witness::{self, note::LoadedWitnessConfigFile};
 use crate::engine::lame_duck;
-use crate::engine::program::runs_another;
-use crate::engine::restart::{Restart, RestartFile};
+use crate::engine::program::runs_different_binary;
+use crate::engine::restart::{RestartRequest, RestartRequestFile};
 use crate::fault::Fault;
-use crate::jetstream::monitor::{Jsz, Monitor};
-use crate::node::{Ailment, Illness, Seen};
-use crate::steps::disk::off_thread;
+use crate::jetstream::monitor::{Jsz, MonitoringClient};
+use crate::node::{Hang, HangKind, ObservedState};
+use crate::steps::disk::run_blocking;
 
 /// Number of bytes that must be writable before a server is restarted after a disk failure.
-const ROOM: usize = 1 << 20;
+const WRITE_TEST_BYTES: usize = 1 << 20;
 /// Maximum wait for the new engine before other nodes may restart theirs. It is longer than an election.
-const BACK: Duration = Duration::from_secs(45);
-const PAUSE: Duration = Duration::from_millis(250);
-const ANSWER: Duration = Duration::from_secs(2);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A pending restart of the engine.
 #[derive(Debug, Clone)]
-pub(super) struct Renewal {
+pub(super) struct RestartReason {
     pid: u32,
     /// The failure that requires the restart, or `None` if the operator requested it.
-    illness: Option<Illness>,
+    hang_kind: Option<HangKind>,
     /// Whether the restart may proceed now or must wait for other nodes.
-    pub(super) next: Next,
+    pub(super) action: RestartOrderAction,
     /// The fault that is reported while the restart is pending.
     pub(super) fault: Fault,
 }
 
-impl Renewal {
+impl RestartReason {
     /// Returns an operator-requested restart of the process `pid`.
-    pub(super) fn asked(pid: u32) -> Self {
+    pub(super) fn requested(pid: u32) -> Self {
         let fault = Fault::new(Reason::EngineStarting, "a restart of the engine was requested");
-        Self { pid, illness: None, next: Next::Go, fault }
+        Self { pid, hang_kind: None, action: RestartOrderAction::Restart, fault }
     }
 }
 
 impl EngineStep {
     /// Returns the pending restart, if any, and whether an operator-requested restart has completed. Writes nothing.
-    pub(super) fn renewal(&self, seen: &Seen) -> Result<(Option<Renewal>, bool), Fault> {
-        let wanted = RestartFile::new(&self.settings).read();
-        if let Some(pid) = seen.engine.pid.filter(|pid| wanted.as_ref().is_some_and(|it| it.engine == *pid)) {
-            return Ok((Some(Renewal::asked(pid)), false));
+    pub(super) fn pending_restart(&self, observed: &ObservedState) -> Result<(Option<RestartReason>, bool), Fault> {
+        let request = RestartRequestFile::new(&self.settings).read();
+        if let Some(pid) = observed.engine.pid.filter(|pid| request.as_ref().is_some_and(|restart| restart.engine == *pid)) {
+            return Ok((Some(RestartReason::requested(pid)), false));
         }
-        if let Some(ailing) = seen.ailing.filter(|ailing| seen.engine.pid == Some(ailing.pid)) {
-            let (next, ill) = (self.next(seen, &ailing)?, ailing.fault(self.settings.hung_after));
-            let fault = match &next {
-                Next::Wait(what) => {
-                    Fault::new(ill.reason, format!("{}; the restart is waiting for {what}", ill.message)).open()
+        if let Some(hang) = observed.engine_hang.filter(|hang| observed.engine.pid == Some(hang.pid)) {
+            let (action, hang_fault) = (self.schedule_restart(observed, &hang)?, hang.fault(self.settings.hung_after));
+            let fault = match &action {
+                RestartOrderAction::Wait(blocker) => {
+                    Fault::new(hang_fault.reason, format!("{}; the restart is waiting for {blocker}", hang_fault.message)).mark_public()
                 }
-                _ => ill,
+                _ => hang_fault,
             };
             return Ok((
-                Some(Renewal { pid: ailing.pid, illness: Some(ailing.illness), next, fault }),
+                Some(RestartReason { pid: hang.pid, hang_kind: Some(hang.kind), action, fault }),
                 false,
             ));
         }
-        let witness_is_new = |it: &Restart| it.witness.is_none() || it.witness != seen.witness.pid;
-        Ok((None, seen.engine.pid.is_some() && wanted.as_ref().is_some_and(witness_is_new)))
+        let is_witness_replaced = |restart: &RestartRequest| restart.witness.is_none() || restart.witness != observed.witness.pid;
+        Ok((None, observed.engine.pid.is_some() && request.as_ref().is_some_and(is_witness_replaced)))
     }
 
     /// Decides when to restart. An unresponsive engine restarts at once because it is already down. Any other may still
     /// be needed for the quorum.
-    fn next(&self, seen: &Seen, ailing: &Ailment) -> Result<Next, Fault> {
-        if ailing.illness == Illness::Silent {
-            return Ok(Next::Go);
+    fn schedule_restart(&self, observed: &ObservedState, hang: &Hang) -> Result<RestartOrderAction, Fault> {
+        if hang.kind == HangKind::Unresponsive {
+            return Ok(RestartOrderAction::Restart);
         }
-        let situation = Situation::of(&self.settings, seen)?;
-        Ok(next(&Inputs {
-            me: self.settings.node.as_str(),
-            nodes: &situation.nodes,
-            turns: seen.joining(),
-            stale: &seen.turns.stale(Instant::now()),
-            fresh: is_fresh(&self.settings, seen),
-            follows: seen.view.own_leader.is_some(),
-            group: seen.view.group.as_ref(),
-            deaf: ailing.illness == Illness::Deaf,
-            routed: seen.routed,
-            waited: ailing.since.elapsed(),
-            clock: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
+        let membership = MembershipInputs::collect(&self.settings, observed)?;
+        Ok(next_restart_action(&RestartOrderInputs {
+            local_node: self.settings.node.as_str(),
+            nodes: &membership.nodes,
+            join_slots: observed.join_slots(),
+            stale_slot_holders: &observed.join_slot_tracker.expired(Instant::now()),
+            is_fresh: is_share_data_fresh(&self.settings, observed),
+            follows_leader: observed.view.reported_leader.is_some(),
+            group: observed.view.meta_group.as_ref(),
+            api_unreachable: hang.kind == HangKind::ApiUnreachable,
+            fully_routed: observed.has_all_routes,
+            waited: hang.since.elapsed(),
+            unix_time: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
         }))
     }
 
     /// Stops the process. The supervisor already has the command and starts the next one.
-    pub(super) async fn renew(&self, seen: &Seen, renewal: Renewal) -> Result<String, Fault> {
-        let Renewal { pid, illness, next, .. } = renewal;
-        match illness {
+    pub(super) async fn restart(&self, observed: &ObservedState, pending: RestartReason) -> Result<String, Fault> {
+        let RestartReason { pid, hang_kind, action, .. } = pending;
+        match hang_kind {
             None => {
-                let restart = Restart { engine: pid, witness: self.witness_behind(seen) };
-                RestartFile::new(&self.settings).write(&restart)?;
-                self.want(Want::Excuse { pid });
-                self.make_way(pid, seen.runs_server(&self.settings)).await;
+                let restart = RestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
+                RestartRequestFile::new(&self.settings).write(&restart)?;
+                self.request_run(DesiredRun::ExpectExit { pid });
+                self.stop_process(pid, observed.runs_nats_server(&self.settings)).await;
                 Ok(format!("restarting the engine (pid {pid}) as requested"))
             }
-            Some(Illness::Silent) => {
-                self.make_way(pid, false).await;
+            Some(HangKind::Unresponsive) => {
+                self.stop_process(pid, false).await;
                 Ok(format!("restarting the engine (pid {pid}) because it stopped responding"))
             }
-            Some(illness) => self.renew_for_store(seen, pid, illness, next).await,
+            Some(hang_kind) => self.restart_after_jetstream_failure(observed, pid, hang_kind, action).await,
         }
     }
 
     /// Returns the witness's pid if a restart would change its binary, user or configuration. It is not restarted
     /// otherwise, because each restart may cause an election.
-    fn witness_behind(&self, seen: &Seen) -> Option<u32> {
-        let account = Account::of(self.settings.engine.user.as_deref()).ok()?;
+    fn outdated_witness_pid(&self, observed: &ObservedState) -> Option<u32> {
+        let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
         let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
         let is_current = |pid| {
-            let program = self.server.path.as_deref();
-            program.is_ok_and(|program| !runs_another(pid, program))
+            let binary = self.server_binary.path.as_deref();
+            binary.is_ok_and(|binary| !runs_different_binary(pid, binary))
                 && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
-                && NoteFile::new(&self.settings).is_current(pid, &witness::file(&self.settings))
+                && LoadedWitnessConfigFile::new(&self.settings).is_current(pid, &witness::config_path(&self.settings))
         };
-        seen.witness.pid.filter(|pid| !is_current(*pid))
+        observed.witness.pid.filter(|pid| !is_current(*pid))
     }
 
-    async fn renew_for_store(
+    async fn restart_after_jetstream_failure(
         &self,
-        seen: &Seen,
+        observed: &ObservedState,
         pid: u32,
-        illness: Illness,
-        next: Next,
+        hang_kind: HangKind,
+        action: RestartOrderAction,
     ) -> Result<String, Fault> {
         let dir = self.settings.engine.data_dir.clone();
-        off_thread(move || write_some(&dir)).await?;
+        run_blocking(move || test_writable(&dir)).await?;
         let node = self.settings.node.clone();
-        let mut has_turn = seen.joining().iter().any(|turn| turn.node == node.as_str());
-        if let Next::Take(stale) = next {
-            let take = move |secrets: &Secrets| secrets.take_turn(&node, None, &stale);
-            if !self.turn(seen, take).await? {
+        let mut holds_slot = observed.join_slots().iter().any(|slot| slot.node == node.as_str());
+        if let RestartOrderAction::AcquireSlot(stale_slots) = action {
+            let take_slot = move |secrets: &ClusterDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
+            if !self.update_secrets(observed, take_slot).await? {
                 return Ok("engine restart postponed: another node is joining or restarting".to_owned());
             }
-            has_turn = true;
+            holds_slot = true;
         }
-        let leaves =
-            matches!(illness, Illness::StoreFailed | Illness::Deaf) && seen.runs_server(&self.settings);
-        self.make_way(pid, leaves).await;
-        self.until_back(pid, seen.view.own_leader.is_some()).await;
-        if has_turn {
+        let use_lame_duck =
+            matches!(hang_kind, HangKind::StoreFailed | HangKind::ApiUnreachable) && observed.runs_nats_server(&self.settings);
+        self.stop_process(pid, use_lame_duck).await;
+        self.wait_until_restarted(pid, observed.view.reported_leader.is_some()).await;
+        if holds_slot {
             let node = self.settings.node.clone();
-            self.turn(seen, move |secrets| secrets.end_turn(&node)).await?;
+            self.update_secrets(observed, move |secrets| secrets.release_join_slot(&node)).await?;
         }
         Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
     }
 
     /// Stops the process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that clients can
     /// move.
-    async fn make_way(&self, pid: u32, leave: bool) {
+    async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
-        if !(leave && lame_duck::retire(pid, &log).await) {
-            self.want(Want::Replace { pid });
+        if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {
+            self.request_run(DesiredRun::Replace { pid });
         }
     }
 
     /// Waits until a process other than `pid` serves JetStream and, if `requires_leader` is set, has a meta leader. The wait is
     /// limited, because a large store takes a long time to load.
-    async fn until_back(&self, pid: u32, led: bool) {
-        let Ok(monitor) = Monitor::new(ANSWER) else { return };
-        let serves =
-            |jsz: Jsz| !jsz.disabled && (!led || jsz.meta_cluster.is_none_or(|meta| !meta.leader.is_empty()));
-        let begun = Instant::now();
-        while begun.elapsed() < BACK {
-            if !lame_duck::lives(pid) && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(serves) {
+    async fn wait_until_restarted(&self, pid: u32, requires_leader: bool) {
+        let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
+        let is_serving =
+            |jsz: Jsz| !jsz.disabled && (!requires_leader || jsz.meta_cluster.is_none_or(|meta| !meta.leader.is_empty()));
+        let started_at = Instant::now();
+        while started_at.elapsed() < RESTART_TIMEOUT {
+            if !lame_duck::is_alive(pid) && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(is_serving) {
                 return;
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 }
 
 /// Tests that the store directory is writable, leaving no file behind.
-fn write_some(dir: &Path) -> Result<(), Fault> {
-    let written = tempfile::tempfile_in(dir).and_then(|mut file| {
-        file.write_all(&vec![1; ROOM])?;
+fn test_writable(dir: &Path) -> Result<(), Fault> {
+    let result = tempfile::tempfile_in(dir).and_then(|mut file| {
+        file.write_all(&vec![1; WRITE_TEST_BYTES])?;
         file.sync_all()
     });
-    written.map_err(|err| {
+    result.map_err(|err| {
         let message =
             format!("cannot restart the engine after a store failure: {} is still not writable: {err}", dir.display());
         Fault::new(Reason::EngineStore, message)

@@ -10,161 +10,161 @@ use forest_core::reason::Reason;
 use tokio::time::{sleep, timeout};
 
 use super::EngineStep;
-use super::wanted::Run;
-use crate::child::Want;
-use crate::engine::planned::Planned;
+use super::wanted::EngineRunSpec;
+use crate::child::DesiredRun;
+use crate::engine::planned::LaunchSpec;
 use crate::fault::Fault;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
 use crate::jetstream::sys;
 use crate::nimsforest::streams;
-use crate::node::{Lives, Ruling, Seen, SysAt};
-use crate::steps::disk::off_thread;
+use crate::node::{RunHistory, DesiredRole, ObservedState, SystemEndpoint};
+use crate::steps::disk::run_blocking;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
-const HALF_TRIES: u32 = 3;
+const MAX_PARTIAL_START_RETRIES: u32 = 3;
 /// Time during which a request to the supervisor is not repeated.
-const TOLD: Duration = Duration::from_secs(15);
-const ANSWER: Duration = Duration::from_secs(2);
+const REPLACE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a consumer to become unbound. That happens almost immediately once the bound process has exited.
-const UNBOUND: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(100);
+const CONSUMER_UNBIND_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Inputs of the decision to switch.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Inputs<'a> {
+pub(super) struct SwapInputs<'a> {
     /// The engine's pid, or `None` if no process is running or it has been asked to stop.
     pid: Option<u32>,
     /// Whether the server responds and its JetStream accepts changes.
-    serves: bool,
-    lives: &'a Lives,
+    is_jetstream_ready: bool,
+    runs: &'a RunHistory,
     now: Instant,
 }
 
 /// The next action for the engine process.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Next {
+pub(super) enum SwapAction {
     /// Do nothing, because NimsForest is running or a process is being started.
-    Leave,
+    DoNothing,
     /// NimsForest cannot replace the standby server yet.
     Wait(Fault),
     /// Prepare the store through this standby server, and then replace the server with NimsForest.
-    Swap(u32),
+    SwitchToNimsforest(u32),
     /// Replace this NimsForest process with the standby server, because it failed to become operational.
-    End(u32, String),
+    SwitchToStandby(u32, String),
 }
 
 /// Returns the next action. The second argument is the pid and time of the last request to replace a process.
-pub(super) fn next(inputs: &Inputs<'_>, told: Option<(u32, Instant)>) -> Next {
-    let (Some(pid), lives, now) = (inputs.pid, inputs.lives, inputs.now) else { return Next::Leave };
-    if told.is_some_and(|(told, at)| told == pid && now.saturating_duration_since(at) < TOLD) {
-        return Next::Leave;
+pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32, Instant)>) -> SwapAction {
+    let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else { return SwapAction::DoNothing };
+    if last_replacement.is_some_and(|(last_replacement, at)| last_replacement == pid && now.saturating_duration_since(at) < REPLACE_RETRY_INTERVAL) {
+        return SwapAction::DoNothing;
     }
-    if lives.pid() == Some(pid) {
-        return match lives.said() {
-            Some(said) if said.half.is_some() && lives.failures < HALF_TRIES => {
-                Next::End(pid, said.half.clone().unwrap_or_default())
+    if runs.pid() == Some(pid) {
+        return match runs.startup() {
+            Some(startup) if startup.runtime_failure.is_some() && runs.failures < MAX_PARTIAL_START_RETRIES => {
+                SwapAction::SwitchToStandby(pid, startup.runtime_failure.clone().unwrap_or_default())
             }
-            Some(said) if !said.operational && lives.lasts(now) >= PATIENCE => {
-                Next::End(pid, format!("NimsForest is not fully operational after {} s", PATIENCE.as_secs()))
+            Some(startup) if !startup.operational && runs.uptime(now) >= STARTUP_TIMEOUT => {
+                SwapAction::SwitchToStandby(pid, format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()))
             }
-            _ => Next::Leave,
+            _ => SwapAction::DoNothing,
         };
     }
-    let mending = |message: String| Next::Wait(Fault::new(Reason::NimsforestMending, message));
-    match lives.due() {
-        Some(due) if due > now => {
-            mending(format!("retrying NimsForest in {} s", (due - now).as_secs() + 1))
+    let wait_with = |message: String| SwapAction::Wait(Fault::new(Reason::NimsforestPreparingStore, message));
+    match runs.next_start_at() {
+        Some(retry_at) if retry_at > now => {
+            wait_with(format!("retrying NimsForest in {} s", (retry_at - now).as_secs() + 1))
         }
-        _ if !inputs.serves => {
-            mending("waiting for the standby nats-server to be ready before starting NimsForest".to_owned())
+        _ if !inputs.is_jetstream_ready => {
+            wait_with("waiting for the standby nats-server to be ready before starting NimsForest".to_owned())
         }
-        _ => Next::Swap(pid),
+        _ => SwapAction::SwitchToNimsforest(pid),
     }
 }
 
 impl EngineStep {
     /// Returns the inputs of the decision, or `None` if this node should not run NimsForest or another node may be
     /// running it.
-    pub(super) fn swap_inputs<'a>(&self, seen: &'a Seen, run: &Run) -> Option<Inputs<'a>> {
-        run.application.as_ref()?;
-        let may_start = match seen.rulings.latest() {
+    pub(super) fn swap_inputs<'a>(&self, observed: &'a ObservedState, run: &EngineRunSpec) -> Option<SwapInputs<'a>> {
+        run.nimsforest_spec.as_ref()?;
+        let may_start = match observed.failover_status.desired_role() {
             // Another node may be running NimsForest, or it could not start yet.
-            Ruling::Unknown | Ruling::Prepares => false,
+            DesiredRole::Unknown | DesiredRole::Preparing => false,
             // Preparations made for a previous process must be checked again.
-            Ruling::Runs(pid) => seen.engine.pid == Some(pid),
-            Ruling::Founder | Ruling::StandsBy => true,
+            DesiredRole::Active(pid) => observed.engine.pid == Some(pid),
+            DesiredRole::Founder | DesiredRole::Standby => true,
         };
-        if seen.lives.pid().is_none() && !may_start {
+        if observed.nimsforest_runs.pid().is_none() && !may_start {
             return None;
         }
-        let view = &seen.view;
-        let answers = view.answers.is_some() && view.answers == seen.engine.pid;
-        let serves = answers && (view.own_leader.is_some() || view.cluster.is_empty());
-        Some(Inputs { pid: seen.engine.pid, serves, lives: &seen.lives, now: Instant::now() })
+        let view = &observed.view;
+        let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid;
+        let is_jetstream_ready = is_responding && (view.reported_leader.is_some() || view.cluster_name.is_empty());
+        Some(SwapInputs { pid: observed.engine.pid, is_jetstream_ready, runs: &observed.nimsforest_runs, now: Instant::now() })
     }
 
     /// Prepares the store through the standby server `pid`, and then replaces that server with NimsForest.
-    pub(super) async fn swap(&self, pid: u32, application: &Planned, seen: &Seen) -> Result<String, Fault> {
-        let (written, planned) = (self.written.clone(), application.clone());
-        off_thread(move || {
-            written.admits(&planned.command.program)?;
-            planned.command.account()?;
-            planned.write()
+    pub(super) async fn switch_to_nimsforest(&self, pid: u32, nimsforest_spec: &LaunchSpec, observed: &ObservedState) -> Result<String, Fault> {
+        let (downgrade_guard, spec) = (self.downgrade_guard.clone(), nimsforest_spec.clone());
+        run_blocking(move || {
+            downgrade_guard.check_binary(&spec.command.binary)?;
+            spec.command.service_user()?;
+            spec.write()
         })
         .await?;
-        let mending = |err: Unanswered| Fault::new(Reason::NimsforestMending, err.to_string());
-        let api = Api::connect(self.settings.listen.client, ANSWER).await.map_err(mending)?;
-        let swept = streams::sweep(&api).await.map_err(mending)?;
-        unbound(&api).await.map_err(mending)?;
-        self.let_witness_lead(seen).await;
-        let deleted = match &swept[..] {
+        let to_fault = |err: RequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
+        let client = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let deleted_consumers = streams::delete_observers(&client).await.map_err(to_fault)?;
+        wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
+        self.transfer_meta_leadership(observed).await;
+        let cleanup_summary = match &deleted_consumers[..] {
             [] => "no stale consumers to delete".to_owned(),
-            swept => format!("deleted stale consumers from previous runs: {}", swept.join(", ")),
+            deleted_consumers => format!("deleted stale consumers from previous runs: {}", deleted_consumers.join(", ")),
         };
-        let reason = format!("replacing the standby nats-server (pid {pid}) with NimsForest; {deleted}");
-        let command = application.command.clone();
-        self.want(Want::Once { instead_of: Some(pid), command, reason: reason.clone() });
+        let reason = format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
+        let command = nimsforest_spec.command.clone();
+        self.request_run(DesiredRun::RunOnce { replace_pid: Some(pid), command, reason: reason.clone() });
         Ok(reason)
     }
 
     /// Transfers meta leadership away from this node's server, so that the meta group keeps a leader during the switch.
     /// If that fails, the next process waits for an election.
-    async fn let_witness_lead(&self, seen: &Seen) {
-        let me = self.settings.node.as_str();
-        let Some(SysAt { at, sys, witness: Some(_) }) = SysAt::of(&self.settings, seen) else { return };
-        let handed = async {
-            let api = Api::connect_as(at, Some(&sys), ANSWER).await?;
-            while sys::group(&api, ANSWER).await?.is_some_and(|group| group.leader == me) {
-                sys::step_down(&api, ANSWER).await?;
-                sleep(PAUSE).await;
+    async fn transfer_meta_leadership(&self, observed: &ObservedState) {
+        let own_name = self.settings.node.as_str();
+        let Some(SystemEndpoint { address, credentials, witness: Some(_) }) = SystemEndpoint::select(&self.settings, observed) else { return };
+        let transfer = async {
+            let client = NatsClient::connect_as(address, Some(&credentials), REQUEST_TIMEOUT).await?;
+            while sys::fetch_meta_group(&client, REQUEST_TIMEOUT).await?.is_some_and(|group| group.leader == own_name) {
+                sys::step_down_meta_leader(&client, REQUEST_TIMEOUT).await?;
+                sleep(POLL_INTERVAL).await;
             }
-            Ok::<_, Unanswered>(())
+            Ok::<_, RequestError>(())
         };
-        if let Ok(Err(err)) = timeout(2 * ANSWER, handed).await {
+        if let Ok(Err(err)) = timeout(2 * REQUEST_TIMEOUT, transfer).await {
             tracing::debug!(%err, "failed to step down as meta leader before starting NimsForest");
         }
     }
 }
 
 /// Waits until no client is bound to NimsForest's exclusive consumer.
-async fn unbound(api: &Api) -> Result<(), Unanswered> {
-    let begun = Instant::now();
+async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), RequestError> {
+    let started_at = Instant::now();
     loop {
-        let found = streams::look(api, &[]).await;
-        match found {
-            Ok(found) if !found.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) => {
+        let state = streams::fetch_state(client, &[]).await;
+        match state {
+            Ok(state) if !state.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) => {
                 return Ok(());
             }
-            Err(err) if begun.elapsed() >= UNBOUND => return Err(err),
-            Ok(_) if begun.elapsed() >= UNBOUND => {
-                let what = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(Unanswered { what, why: "a client is still bound to it".to_owned() });
+            Err(err) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => return Err(err),
+            Ok(_) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => {
+                let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
+                return Err(RequestError { request, cause: "a client is still bound to it".to_owned() });
             }
-            _ => sleep(PAUSE).await,
+            _ => sleep(POLL_INTERVAL).await,
         }
     }
 }
@@ -174,38 +174,38 @@ mod tests {
     use forest_core::health::LastExit;
 
     use super::*;
-    use crate::node::Said;
+    use crate::node::NimsforestStartup;
 
-    fn inputs(lives: &Lives, now: Instant) -> Inputs<'_> {
-        Inputs { pid: Some(7), serves: true, lives, now }
+    fn inputs(runs: &RunHistory, now: Instant) -> SwapInputs<'_> {
+        SwapInputs { pid: Some(7), is_jetstream_ready: true, runs, now }
     }
 
     #[test]
     fn nimsforest_starts_only_from_a_ready_standby_server() {
-        let (lives, now) = (Lives::default(), Instant::now());
-        assert_eq!(next(&inputs(&lives, now), None), Next::Swap(7));
-        assert_eq!(next(&Inputs { pid: None, ..inputs(&lives, now) }, None), Next::Leave);
-        assert!(matches!(next(&Inputs { serves: false, ..inputs(&lives, now) }, None), Next::Wait(_)));
-        assert_eq!(next(&inputs(&lives, now), Some((7, now))), Next::Leave, "the replacement was already requested");
-        assert_eq!(next(&inputs(&lives, now + TOLD), Some((7, now))), Next::Swap(7));
-        assert_eq!(next(&inputs(&lives, now), Some((6, now))), Next::Swap(7));
+        let (runs, now) = (RunHistory::default(), Instant::now());
+        assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::SwitchToNimsforest(7));
+        assert_eq!(next_action(&SwapInputs { pid: None, ..inputs(&runs, now) }, None), SwapAction::DoNothing);
+        assert!(matches!(next_action(&SwapInputs { is_jetstream_ready: false, ..inputs(&runs, now) }, None), SwapAction::Wait(_)));
+        assert_eq!(next_action(&inputs(&runs, now), Some((7, now))), SwapAction::DoNothing, "the replacement was already requested");
+        assert_eq!(next_action(&inputs(&runs, now + REPLACE_RETRY_INTERVAL), Some((7, now))), SwapAction::SwitchToNimsforest(7));
+        assert_eq!(next_action(&inputs(&runs, now), Some((6, now))), SwapAction::SwitchToNimsforest(7));
     }
 
     #[test]
     fn nimsforest_that_fails_to_start_fully_is_restarted_a_limited_number_of_times() {
-        let (mut lives, now) = (Lives::default(), Instant::now());
-        lives.lives(7, Said::default(), now);
-        assert_eq!(next(&inputs(&lives, now), None), Next::Leave);
-        assert!(matches!(next(&inputs(&lives, now + PATIENCE), None), Next::End(7, _)));
-        let half = || Said { operational: true, half: Some("⚠️".to_owned()), ..Said::default() };
+        let (mut runs, now) = (RunHistory::default(), Instant::now());
+        runs.record_running(7, NimsforestStartup::default(), now);
+        assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::DoNothing);
+        assert!(matches!(next_action(&inputs(&runs, now + STARTUP_TIMEOUT), None), SwapAction::SwitchToStandby(7, _)));
+        let partial_start = || NimsforestStartup { operational: true, runtime_failure: Some("⚠️".to_owned()), ..NimsforestStartup::default() };
         let exit = LastExit { code: Some(0), signal: None, time: String::new() };
-        for _ in 0..HALF_TRIES {
-            lives.lives(7, half(), now);
-            assert!(matches!(next(&inputs(&lives, now), None), Next::End(7, _)));
-            lives.ended(Some(&exit), Fault::new(Reason::EngineExited, "exited"), now);
+        for _ in 0..MAX_PARTIAL_START_RETRIES {
+            runs.record_running(7, partial_start(), now);
+            assert!(matches!(next_action(&inputs(&runs, now), None), SwapAction::SwitchToStandby(7, _)));
+            runs.record_exit(Some(&exit), Fault::new(Reason::EngineExited, "exited"), now);
         }
-        assert!(matches!(next(&inputs(&lives, now), None), Next::Wait(_)));
-        lives.lives(7, half(), now);
-        assert_eq!(next(&inputs(&lives, now), None), Next::Leave);
+        assert!(matches!(next_action(&inputs(&runs, now), None), SwapAction::Wait(_)));
+        runs.record_running(7, partial_start(), now);
+        assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::DoNothing);
     }
 }

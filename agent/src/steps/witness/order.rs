@@ -4,111 +4,111 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use forest_core::reason::Reason;
-use forest_core::secrets::Record;
+use forest_core::secrets::ClusterRecord;
 use futures::FutureExt;
 use tokio::time::timeout;
 
 use super::WitnessStep;
-use super::decide::Order;
-use crate::cluster::companion::Destination;
-use crate::cluster::machine::{spares, staying};
-use crate::cluster::situation::Situation;
+use super::decide::WitnessMetaRequest;
+use crate::cluster::companion::TargetCluster;
+use crate::cluster::machine::{can_remove_witness, remaining_nodes};
+use crate::cluster::situation::MembershipInputs;
 use crate::fault::Fault;
-use crate::jetstream::client::Api;
-use crate::jetstream::monitor::Unanswered;
-use crate::jetstream::removal::Remover;
+use crate::jetstream::client::NatsClient;
+use crate::jetstream::monitor::RequestError;
+use crate::jetstream::removal::PeerRemover;
 use crate::jetstream::sys;
-use crate::node::{Seen, SysAt};
+use crate::node::{ObservedState, SystemEndpoint};
 use crate::settings::EngineKind;
 
 /// Timeout for a request to the meta leader.
-pub(super) const ORDER: Duration = Duration::from_secs(5);
+pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Short timeout for a step-down, because no server responds during the election. The next check observes the new
 /// leader.
-const GIVES_UP: Duration = Duration::from_secs(1);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl WitnessStep {
-    pub(super) async fn order(
+    pub(super) async fn send_meta_request(
         &self,
-        situation: &Situation,
-        seen: &Seen,
-        order: Order,
+        membership: &MembershipInputs,
+        observed: &ObservedState,
+        request: WitnessMetaRequest,
         name: &str,
     ) -> Result<String, Fault> {
-        let failed = |err: Unanswered| Fault::new(Reason::WitnessDown, err.to_string());
-        let Some(record) = situation.record.clone() else {
+        let to_fault = |err: RequestError| Fault::new(Reason::WitnessDown, err.to_string());
+        let Some(record) = membership.record.clone() else {
             return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets are no longer available"));
         };
-        let asked = (situation.nodes.clone(), record);
-        let give = |api: Api| order.give(api, name.to_owned(), asked.clone(), self.remover.clone()).boxed();
-        let by = if let Some(SysAt { at, sys, .. }) = SysAt::of(&self.settings, seen) {
-            let mut link = self.link.lock().await;
-            let api = link.to(at, Some(&sys), ORDER).await.map_err(failed)?;
-            give(api).await.map_err(failed)?;
+        let cluster_state = (membership.nodes.clone(), record);
+        let send = |client: NatsClient| request.send(client, name.to_owned(), cluster_state.clone(), self.remover.clone()).boxed();
+        let via = if let Some(SystemEndpoint { address, credentials, .. }) = SystemEndpoint::select(&self.settings, observed) {
+            let mut cached_client = self.client.lock().await;
+            let client = cached_client.get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+            send(client).await.map_err(to_fault)?;
             ""
         } else {
-            let destination = self.destination(situation, seen)?;
-            self.program.fetch(seen).await?;
-            self.companion.carry(destination, give).await?;
+            let destination = self.admin_server_target(membership, observed)?;
+            self.binary.download_if_needed(observed).await?;
+            self.admin_server.run_request(destination, send).await?;
             ", through a temporary admin server"
         };
-        Ok(match order {
-            Order::StepDown => format!("asked witness {name} to step down as meta leader{by}"),
-            Order::Remove => format!("peer-removed witness {name} from the meta group{by}"),
+        Ok(match request {
+            WitnessMetaRequest::StepDown => format!("asked witness {name} to step down as meta leader{via}"),
+            WitnessMetaRequest::PeerRemove => format!("peer-removed witness {name} from the meta group{via}"),
         })
     }
 
     /// Returns the cluster that the admin server must join. Only NimsForest clusters need one.
-    fn destination<'a>(&self, situation: &'a Situation, seen: &'a Seen) -> Result<Destination<'a>, Fault> {
-        let cluster = seen.view.cluster.as_str();
-        match (&situation.record, seen.address) {
+    fn admin_server_target<'a>(&self, membership: &'a MembershipInputs, observed: &'a ObservedState) -> Result<TargetCluster<'a>, Fault> {
+        let cluster = observed.view.cluster_name.as_str();
+        match (&membership.record, observed.address) {
             (Some(record), Some(address))
                 if self.settings.engine.kind == EngineKind::Nimsforest && !cluster.is_empty() =>
             {
-                Ok(Destination { cluster, routes: &situation.routes, address, record })
+                Ok(TargetCluster { cluster, routes: &membership.routes, address, record })
             }
             _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
         }
     }
 }
 
-impl Order {
+impl WitnessMetaRequest {
     /// Sends the request about the server `name`. The meta group is queried again first, because the observed state may
     /// be one poll interval old. A server is not removed if it is now the leader or if `nodes` still need its vote.
-    async fn give(
+    async fn send(
         self,
-        api: Api,
+        client: NatsClient,
         name: String,
-        (nodes, record): (BTreeSet<String>, Record),
-        remover: Remover,
-    ) -> Result<(), Unanswered> {
-        let refused = |why: &str| Unanswered { what: format!("peer-remove of {name}"), why: why.to_owned() };
+        (nodes, record): (BTreeSet<String>, ClusterRecord),
+        remover: PeerRemover,
+    ) -> Result<(), RequestError> {
+        let refusal = |cause: &str| RequestError { request: format!("peer-remove of {name}"), cause: cause.to_owned() };
         match self {
             // Step down only if the witness is still the leader, so that a new leader does not step down too.
-            Self::StepDown => match sys::group(&api, GIVES_UP).await? {
+            Self::StepDown => match sys::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {
                 Some(group) if group.leader == name => {
-                    timeout(GIVES_UP, sys::step_down(&api, ORDER)).await.unwrap_or(Ok(()))
+                    timeout(STEP_DOWN_TIMEOUT, sys::step_down_meta_leader(&client, META_REQUEST_TIMEOUT)).await.unwrap_or(Ok(()))
                 }
                 _ => Ok(()),
             },
-            Self::Remove => match sys::group(&api, ORDER).await?.map(|group| group.named(&nodes)) {
-                None => Err(refused("no response from a meta leader")),
-                Some(group) if group.leader == name => Err(refused("refused because it is now the meta leader")),
-                Some(group) if !spares(&staying(&nodes, &record), &record, &group, &name) => {
-                    Err(refused("refused because not all nodes are current"))
+            Self::PeerRemove => match sys::fetch_meta_group(&client, META_REQUEST_TIMEOUT).await?.map(|group| group.resolve_names(&nodes)) {
+                None => Err(refusal("no response from a meta leader")),
+                Some(group) if group.leader == name => Err(refusal("refused because it is now the meta leader")),
+                Some(group) if !can_remove_witness(&remaining_nodes(&nodes, &record), &record, &group, &name) => {
+                    Err(refusal("refused because not all nodes are current"))
                 }
                 // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
-                Some(group) if group.has_current(&name) && !is_kept(&record, &name) => {
-                    Err(refused("refused because the server is alive and current"))
+                Some(group) if group.has_current_member(&name) && !is_assigned(&record, &name) => {
+                    Err(refusal("refused because the server is alive and current"))
                 }
-                Some(group) => remover.remove(&api, &name, &group.leader, ORDER).await,
+                Some(group) => remover.remove(&client, &name, &group.leader, META_REQUEST_TIMEOUT).await,
             },
         }
     }
 }
 
 /// Returns whether the cluster record assigns this witness to a node.
-fn is_kept(record: &Record, name: &str) -> bool {
-    let left = record.leaving.iter().filter_map(|leaving| leaving.witness.as_ref());
-    record.witness.iter().chain(left).any(|duty| duty.name == name)
+fn is_assigned(record: &ClusterRecord, name: &str) -> bool {
+    let leaving_witnesses = record.leaving.iter().filter_map(|leaving| leaving.witness.as_ref());
+    record.witness.iter().chain(leaving_witnesses).any(|assignment| assignment.name == name)
 }

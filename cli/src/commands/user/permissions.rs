@@ -5,9 +5,9 @@ use std::fmt::Display;
 use clap::Args;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::secrets::{AllowLists, InboxPrefix, Permissions, Subject, User};
+use forest_core::secrets::{AllowLists, InboxPrefix, UserPermissions, NatsSubject, ExternalUser};
 
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::shell;
 
 /// Requested changes to a user's permissions.
@@ -15,10 +15,10 @@ use crate::shell;
 pub(super) struct PermissionFlags {
     /// Allow publishing to this subject, such as `orders.>`; repeatable; replaces the publish list
     #[arg(long, value_name = "SUBJECT")]
-    publish: Vec<Subject>,
+    publish: Vec<NatsSubject>,
     /// Allow subscribing to this subject; repeatable; replaces the subscribe list
     #[arg(long, value_name = "SUBJECT")]
-    subscribe: Vec<Subject>,
+    subscribe: Vec<NatsSubject>,
     /// Allow replies to inboxes with this prefix: `_INBOX` by default, or `_INBOX_NAME` for requests from the limited user
     /// NAME; repeatable; replaces the respond list
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "_INBOX")]
@@ -39,7 +39,7 @@ pub(super) struct PermissionFlags {
 
 impl PermissionFlags {
     /// Returns whether any flag replaces or empties a list.
-    pub(super) fn changes_a_list(&self) -> bool {
+    pub(super) fn changes_any_list(&self) -> bool {
         self.changes_publish() || self.changes_subscribe() || self.changes_respond()
     }
 
@@ -56,37 +56,37 @@ impl PermissionFlags {
     }
 
     /// Returns the warnings about `result`, the outcome of [`Self::apply`], and about flags that had no effect.
-    pub(super) fn warnings(&self, result: &Permissions) -> Vec<String> {
-        let mut sentences = warnings(result);
-        if !self.respond.is_empty() && result.limits().is_none() {
-            sentences.push("--respond has no effect on an unrestricted user; to limit it, add --publish SUBJECT or --no-publish".to_owned());
+    pub(super) fn warnings(&self, result: &UserPermissions) -> Vec<String> {
+        let mut messages = warnings(result);
+        if !self.respond.is_empty() && result.allow_lists().is_none() {
+            messages.push("--respond has no effect on an unrestricted user; to limit it, add --publish SUBJECT or --no-publish".to_owned());
         }
-        sentences
+        messages
     }
 
     /// Returns the permissions that result from applying the flags to `current`, which is `None` for a new user.
     ///
     /// # Errors
     /// A usage error if `--no-respond` would have no effect because an unrestricted user keeps its publish permission.
-    pub(super) fn apply(&self, current: Option<&Permissions>) -> Result<Permissions, Failure> {
+    pub(super) fn apply(&self, current: Option<&UserPermissions>) -> Result<UserPermissions, CliError> {
         if self.unrestricted {
-            return Ok(Permissions::Unrestricted);
+            return Ok(UserPermissions::Unrestricted);
         }
         let mut lists = match current {
-            None if !self.changes_a_list() => return Ok(Permissions::Unrestricted),
+            None if !self.changes_any_list() => return Ok(UserPermissions::Unrestricted),
             None => AllowLists::default(),
-            Some(Permissions::Limited(lists)) => lists.clone(),
-            Some(Permissions::Unrestricted) if self.no_respond && !self.changes_publish() => {
+            Some(UserPermissions::Limited(lists)) => lists.clone(),
+            Some(UserPermissions::Unrestricted) if self.no_respond && !self.changes_publish() => {
                 let message = "--no-respond has no effect on an unrestricted user, which may publish to every subject; \
                                add --publish SUBJECT or --no-publish";
-                return Err(Failure::new(Reason::Usage, message));
+                return Err(CliError::new(Reason::Usage, message));
             }
-            Some(Permissions::Unrestricted) if !self.changes_publish() && !self.changes_subscribe() => {
-                return Ok(Permissions::Unrestricted);
+            Some(UserPermissions::Unrestricted) if !self.changes_publish() && !self.changes_subscribe() => {
+                return Ok(UserPermissions::Unrestricted);
             }
-            Some(Permissions::Unrestricted) => AllowLists {
-                publish: vec![Subject::all()],
-                subscribe: vec![Subject::all()],
+            Some(UserPermissions::Unrestricted) => AllowLists {
+                publish: vec![NatsSubject::all()],
+                subscribe: vec![NatsSubject::all()],
                 respond: Vec::new(),
             },
         };
@@ -99,13 +99,13 @@ impl PermissionFlags {
         if self.changes_respond() {
             lists.respond.clone_from(&self.respond);
         }
-        Ok(Permissions::Limited(lists))
+        Ok(UserPermissions::Limited(lists))
     }
 }
 
 /// Describes `permissions` in one line, such as `publish orders.>; subscribe (none); respond _INBOX.>`.
-pub(super) fn summary(permissions: &Permissions) -> String {
-    let Some(lists) = permissions.limits() else {
+pub(super) fn summary(permissions: &UserPermissions) -> String {
+    let Some(lists) = permissions.allow_lists() else {
         return "unrestricted (every subject, including the JetStream API)".to_owned();
     };
     format!(
@@ -124,8 +124,8 @@ fn join_or_none(items: impl Iterator<Item = impl Display>) -> String {
 /// Returns a sentence for each list of a limited user that allows more or less than it appears to.
 ///
 /// The reasons are in docs/security.md, "Limits of user permissions".
-pub(super) fn warnings(permissions: &Permissions) -> Vec<String> {
-    let Some(lists) = permissions.limits() else { return Vec::new() };
+pub(super) fn warnings(permissions: &UserPermissions) -> Vec<String> {
+    let Some(lists) = permissions.allow_lists() else { return Vec::new() };
     let mut warnings = Vec::new();
     if let Some(subject) = find_by_first_token(&lists.publish, &["$JS", "*", ">"]) {
         warnings.push(format!(
@@ -143,27 +143,27 @@ pub(super) fn warnings(permissions: &Permissions) -> Vec<String> {
     warnings
 }
 
-fn find_by_first_token<'a>(subjects: &'a [Subject], tokens: &[&str]) -> Option<&'a Subject> {
+fn find_by_first_token<'a>(subjects: &'a [NatsSubject], tokens: &[&str]) -> Option<&'a NatsSubject> {
     subjects
         .iter()
         .find(|subject| subject.as_str().split('.').next().is_some_and(|first| tokens.contains(&first)))
 }
 
 /// Returns the shell command that creates `user` with its current permissions.
-pub(super) fn add_command(forest: &ForestId, user: &User) -> String {
-    let mut words = vec![format!("morpheus user add {forest} {}", user.name)];
+pub(super) fn add_command(forest: &ForestId, user: &ExternalUser) -> String {
+    let mut args = vec![format!("morpheus user add {forest} {}", user.name)];
     // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
-    let flag = |name: &str, value: &str| format!("--{name}={}", shell::quoted(value));
+    let flag = |name: &str, value: &str| format!("--{name}={}", shell::quote(value));
     match &user.permissions {
-        Permissions::Unrestricted => words.push("--unrestricted".to_owned()),
-        Permissions::Limited(lists) if *lists == AllowLists::default() => {
-            words.push("--no-publish".to_owned());
+        UserPermissions::Unrestricted => args.push("--unrestricted".to_owned()),
+        UserPermissions::Limited(lists) if *lists == AllowLists::default() => {
+            args.push("--no-publish".to_owned());
         }
-        Permissions::Limited(lists) => {
-            words.extend(lists.publish.iter().map(|subject| flag("publish", subject.as_str())));
-            words.extend(lists.subscribe.iter().map(|subject| flag("subscribe", subject.as_str())));
-            words.extend(lists.respond.iter().map(|prefix| flag("respond", prefix.as_str())));
+        UserPermissions::Limited(lists) => {
+            args.extend(lists.publish.iter().map(|subject| flag("publish", subject.as_str())));
+            args.extend(lists.subscribe.iter().map(|subject| flag("subscribe", subject.as_str())));
+            args.extend(lists.respond.iter().map(|prefix| flag("respond", prefix.as_str())));
         }
     }
-    words.join(" ")
+    args.join(" ")
 }

@@ -1,42 +1,42 @@
 use clap::Parser;
-use forest_core::registry::Document as _;
-use forest_core::secrets::Permissions;
+use forest_core::registry::SharedDocument as _;
+use forest_core::secrets::UserPermissions;
 use nkeys::KeyPair;
 use serde_json::Value;
 
 use super::*;
-use crate::failure::Exit;
+use crate::failure::ExitKind;
 
 const UNRESTRICTED: &str = "unrestricted (every subject, including the JetStream API)";
 
 #[derive(Debug, Parser)]
 struct AddCommand {
     #[command(flatten)]
-    add: Add,
+    add: UserAddArgs,
 }
 
-fn parse_add(flags: &str) -> Result<Add, clap::Error> {
-    let words = ["add", "grove", "shop"].into_iter().chain(flags.split_whitespace());
-    AddCommand::try_parse_from(words).map(|command| command.add)
+fn parse_add(flags: &str) -> Result<UserAddArgs, clap::Error> {
+    let args = ["add", "grove", "shop"].into_iter().chain(flags.split_whitespace());
+    AddCommand::try_parse_from(args).map(|command| command.add)
 }
 
 fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn new_key() -> PublicKey {
+fn new_key() -> PublicNkey {
     KeyPair::new_user().public_key().parse().unwrap()
 }
 
 /// Returns secrets whose only user is `shop`, with the stored form `entry`.
-fn secrets_with_entry(entry: &Value) -> Secrets {
-    Secrets::parse(json!({"clients": {"users": {"shop": entry}}}).to_string().as_bytes()).unwrap()
+fn secrets_with_entry(entry: &Value) -> ClusterDocument {
+    ClusterDocument::parse(json!({"clients": {"users": {"shop": entry}}}).to_string().as_bytes()).unwrap()
 }
 
 /// Applies `user add grove shop FLAGS` once for each item of `runs`, and returns the resulting user.
-fn user_after(runs: &[&str]) -> Result<Known, Failure> {
+fn user_after(runs: &[&str]) -> Result<UserEntry, CliError> {
     let key = new_key();
-    let mut secrets = Secrets::empty();
+    let mut secrets = ClusterDocument::empty();
     for (index, flags) in runs.iter().enumerate() {
         let user = parse_add(flags).unwrap().updated_user(&grove(), &secrets, &key, index > 0)?;
         secrets = secrets.with_user(&user).unwrap_or(secrets);
@@ -44,7 +44,7 @@ fn user_after(runs: &[&str]) -> Result<Known, Failure> {
     require_user(&grove(), &secrets, &"shop".parse().unwrap())
 }
 
-fn rights_after(runs: &[&str]) -> String {
+fn permissions_after(runs: &[&str]) -> String {
     permissions::summary(&user_after(runs).unwrap().permissions)
 }
 
@@ -57,7 +57,7 @@ fn new_user_gets_only_what_its_flags_grant() {
         ("--respond --respond=_INBOX_app", "publish (none); subscribe (none); respond _INBOX.> _INBOX_app.>"),
         ("--no-respond", "publish (none); subscribe (none); respond (none)"),
     ] {
-        assert_eq!(rights_after(&[flags]), expected, "{flags}");
+        assert_eq!(permissions_after(&[flags]), expected, "{flags}");
     }
 }
 
@@ -73,7 +73,7 @@ fn each_flag_changes_only_its_own_list_of_a_limited_user() {
         ("--no-respond", "publish a; subscribe b; respond (none)"),
         ("--unrestricted", UNRESTRICTED),
     ] {
-        assert_eq!(rights_after(&["--publish a --subscribe b --respond", flags]), expected, "{flags}");
+        assert_eq!(permissions_after(&["--publish a --subscribe b --respond", flags]), expected, "{flags}");
     }
 }
 
@@ -86,14 +86,14 @@ fn each_flag_changes_only_its_own_direction_of_an_unrestricted_user() {
         ("--subscribe a", "publish >; subscribe a; respond (none)"),
         ("--publish a --no-subscribe --no-respond", "publish a; subscribe (none); respond (none)"),
     ] {
-        assert_eq!(rights_after(&["", flags]), expected, "{flags}");
+        assert_eq!(permissions_after(&["", flags]), expected, "{flags}");
     }
 }
 
 #[test]
 fn user_stays_limited_when_its_last_permission_is_withdrawn() {
     assert_eq!(
-        rights_after(&["--respond", "--no-respond", ""]),
+        permissions_after(&["--respond", "--no-respond", ""]),
         "publish (none); subscribe (none); respond (none)"
     );
 }
@@ -122,13 +122,13 @@ fn contradictory_flags_and_unsafe_prefixes_are_rejected() {
 fn add_does_not_replace_an_invalid_entry() {
     let key = new_key();
     let secrets = secrets_with_entry(&json!({"nkey": key.as_str(), "publish": "orders.>"}));
-    let failure = parse_add("").unwrap().updated_user(&grove(), &secrets, &key, false).unwrap_err();
-    assert!(failure.message.contains("morpheus user remove grove shop"), "{failure}");
+    let error = parse_add("").unwrap().updated_user(&grove(), &secrets, &key, false).unwrap_err();
+    assert!(error.message.contains("morpheus user remove grove shop"), "{error}");
 }
 
 #[test]
 fn add_does_not_restore_a_user_that_was_removed_concurrently() {
-    let result = parse_add("").unwrap().updated_user(&grove(), &Secrets::empty(), &new_key(), true);
+    let result = parse_add("").unwrap().updated_user(&grove(), &ClusterDocument::empty(), &new_key(), true);
     assert_eq!(result.unwrap_err().reason, Reason::Busy);
 }
 
@@ -151,8 +151,8 @@ fn suggested_add_command_recreates_the_same_permissions() {
 
 #[test]
 fn advice_for_replacing_a_key_includes_the_quoted_permissions() {
-    let failure = seed_is_elsewhere(&grove(), &user_after(&["--publish orders.>"]).unwrap());
-    assert!(failure.message.contains("morpheus user add grove shop --publish='orders.>'"), "{failure}");
+    let error = missing_seed_error(&grove(), &user_after(&["--publish orders.>"]).unwrap());
+    assert!(error.message.contains("morpheus user add grove shop --publish='orders.>'"), "{error}");
 }
 
 #[test]
@@ -165,13 +165,13 @@ fn warnings_cover_the_jetstream_api_and_shared_inboxes() {
     for flags in ["--subscribe >", "--subscribe _INBOX.>"] {
         assert!(warnings(flags).contains("replies to other clients"), "{flags}");
     }
-    assert_eq!(permissions::warnings(&Permissions::Unrestricted), [""; 0]);
+    assert_eq!(permissions::warnings(&UserPermissions::Unrestricted), [""; 0]);
 }
 
 #[test]
 fn ineffective_respond_flag_causes_a_warning() {
     let flags = parse_add("--respond").unwrap().permissions;
-    assert!(flags.warnings(&Permissions::Unrestricted).concat().contains("no effect"));
+    assert!(flags.warnings(&UserPermissions::Unrestricted).concat().contains("no effect"));
     assert!(flags.warnings(&flags.apply(None).unwrap()).concat().contains("cannot receive a request"));
 }
 
@@ -180,7 +180,7 @@ fn show_prints_the_key_and_the_permissions() {
     let key = new_key();
     let secrets =
         secrets_with_entry(&json!({"nkey": key.as_str(), "subscribe": ["time"], "respond": ["_INBOX"]}));
-    let shown = show(&grove(), &secrets, &"shop".parse().unwrap()).unwrap();
+    let output = show_user(&grove(), &secrets, &"shop".parse().unwrap()).unwrap();
     let expected = format!(
         "user:     shop\n\
          nkey:     {key}\n\
@@ -188,31 +188,31 @@ fn show_prints_the_key_and_the_permissions() {
          inbox:    _INBOX_shop\n\
          from:     any address"
     );
-    assert_eq!(shown.text, expected);
+    assert_eq!(output.text, expected);
 }
 
 #[test]
 fn show_lists_the_known_users_when_the_name_is_unknown() {
     let secrets = secrets_with_entry(&json!({"nkey": new_key().as_str()}));
-    let failure = show(&grove(), &secrets, &"shoq".parse().unwrap()).unwrap_err();
-    assert_eq!(failure.exit(), Exit::Unknown);
+    let error = show_user(&grove(), &secrets, &"shoq".parse().unwrap()).unwrap_err();
+    assert_eq!(error.exit_kind(), ExitKind::NotFound);
     assert!(
-        failure.message.starts_with("user `shoq` not found") && failure.message.ends_with("known users: shop"),
-        "{failure}"
+        error.message.starts_with("user `shoq` not found") && error.message.ends_with("known users: shop"),
+        "{error}"
     );
 }
 
 #[test]
 fn from_accepts_a_network_an_address_or_any() {
-    assert_eq!(network("any"), Ok(None));
-    assert_eq!(network("192.0.2.7").unwrap().unwrap().to_string(), "192.0.2.7/32");
-    assert_eq!(network("fd00::/8").unwrap().unwrap().to_string(), "fd00::/8");
-    assert!(network("home").unwrap_err().contains("192.0.2.0/24"));
+    assert_eq!(parse_network("any"), Ok(None));
+    assert_eq!(parse_network("192.0.2.7").unwrap().unwrap().to_string(), "192.0.2.7/32");
+    assert_eq!(parse_network("fd00::/8").unwrap().unwrap().to_string(), "fd00::/8");
+    assert!(parse_network("home").unwrap_err().contains("192.0.2.0/24"));
 }
 
 #[test]
 fn from_rejects_any_combined_with_a_network() {
-    let office = network("192.0.2.0/24").unwrap();
+    let office = parse_network("192.0.2.0/24").unwrap();
     assert_eq!(allowed_networks(&[office]), Ok(Some(vec!["192.0.2.0/24".to_owned()])));
     assert_eq!(allowed_networks(&[None]), Ok(None));
     assert_eq!(allowed_networks(&[office, None]).unwrap_err().reason, Reason::Usage);
@@ -222,11 +222,11 @@ fn from_rejects_any_combined_with_a_network() {
 fn missing_ca_advises_waiting_only_before_the_bootstrap() {
     let id: ForestId = "grove".parse().unwrap();
     let now = jiff::Timestamp::now();
-    let without_ca = Secrets::empty().found(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
-    let ca = forest_core::authority::Authority::generate(&id, now).unwrap();
+    let without_ca = ClusterDocument::empty().bootstrap(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
+    let ca = forest_core::authority::CertificateAuthority::generate(&id, now).unwrap();
 
-    assert!(missing_ca(&id, &Secrets::empty()).unwrap().contains("wait until"));
-    let message = missing_ca(&id, &without_ca).unwrap();
+    assert!(missing_ca_message(&id, &ClusterDocument::empty()).unwrap().contains("wait until"));
+    let message = missing_ca_message(&id, &without_ca).unwrap();
     assert!(message.contains("plant a new forest") && !message.contains("wait"), "{message}");
-    assert_eq!(missing_ca(&id, &without_ca.certified_by(&ca).unwrap()), None);
+    assert_eq!(missing_ca_message(&id, &without_ca.with_ca(&ca).unwrap()), None);
 }

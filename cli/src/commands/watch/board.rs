@@ -5,45 +5,45 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use crossterm::event::KeyCode;
-use forest_core::health::{CheckName, HealthReport, Status};
+use forest_core::health::{CheckName, HealthReport, HealthStatus};
 use forest_core::id::NodeId;
 
-use super::Nodes;
-use super::feed::{self, Heard, News};
-use crate::commands::events::merged;
-use crate::forest::probe::{Event, Look};
-use crate::forest::report::Absent;
+use super::WatchedNodes;
+use super::feed::{self, EventHistory, FeedUpdate};
+use crate::commands::events::sort_and_filter_events;
+use crate::forest::probe::{NodeEvent, NodeProbe};
+use crate::forest::report::AbsentNode;
 
 /// Number of samples kept per node, at one sample per second.
-const PAST: usize = 300;
+const MAX_SAMPLES: usize = 300;
 /// Number of log lines kept.
-const LINES: usize = 1000;
+const MAX_LOG_LINES: usize = 1000;
 
 /// The measurements of one probe. A field is `None` if the node did not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(super) struct Sample {
+pub(super) struct LoadSample {
     /// CPU load, in percent of one core.
-    pub(super) cpu: Option<f64>,
+    pub(super) cpu_percent: Option<f64>,
     /// Memory use, in MB.
-    pub(super) memory: Option<f64>,
+    pub(super) memory_mb: Option<f64>,
     /// Messages received by the server per second.
-    pub(super) messages: Option<f64>,
+    pub(super) messages_per_sec: Option<f64>,
     /// Round-trip time from the agent to its NATS server, in milliseconds.
-    pub(super) round_trip: Option<f64>,
+    pub(super) round_trip_ms: Option<f64>,
 }
 
 #[derive(Debug)]
-pub(super) struct Watched {
-    pub(super) look: Look,
+pub(super) struct WatchedNode {
+    pub(super) probe: NodeProbe,
     /// Recent samples, oldest first.
-    pub(super) past: VecDeque<Sample>,
+    pub(super) samples: VecDeque<LoadSample>,
     /// The time and value of the last reading of the server's message counter.
-    counted: Option<(Instant, u64)>,
+    last_message_count: Option<(Instant, u64)>,
 }
 
 /// The sort order of the node table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Sort {
+pub(super) enum SortColumn {
     #[default]
     Node,
     Health,
@@ -54,7 +54,7 @@ pub(super) enum Sort {
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Page {
+pub(super) enum DashboardPage {
     /// The table of all nodes, and the recent events.
     #[default]
     Forest,
@@ -66,48 +66,48 @@ pub(super) enum Page {
 
 /// An action that a key press requests from the caller.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Order {
-    End,
+pub(super) enum KeyAction {
+    Quit,
     /// Start following the log of this node.
-    Follow(NodeId),
-    Unfollow,
+    FollowLog(NodeId),
+    StopFollowingLog,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Board {
+pub(super) struct DashboardState {
     pub(super) forest: String,
-    pub(super) sort: Sort,
-    pub(super) page: Page,
+    pub(super) sort: SortColumn,
+    pub(super) page: DashboardPage,
     pub(super) log: VecDeque<String>,
     /// Nodes without a known address.
-    pub(super) absent: Vec<Absent>,
-    nodes: Vec<Watched>,
-    heard: Heard,
+    pub(super) absent: Vec<AbsentNode>,
+    nodes: Vec<WatchedNode>,
+    history: EventHistory,
     /// The selected node.
-    chosen: Option<NodeId>,
+    selected: Option<NodeId>,
 }
 
-impl Board {
-    pub(super) fn new(forest: &str, absent: Vec<Absent>) -> Self {
+impl DashboardState {
+    pub(super) fn new(forest: &str, absent: Vec<AbsentNode>) -> Self {
         Self { forest: forest.to_owned(), absent, ..Self::default() }
     }
 
-    pub(super) fn hear(&mut self, news: News) {
-        match news {
-            News::Looks(looks) => self.see(looks, Instant::now()),
-            News::Before(node, events) => _ = self.heard.new_ones(&node, events),
-            News::Change(node, event) => _ = self.heard.new_ones(&node, vec![event]),
+    pub(super) fn apply_update(&mut self, update: FeedUpdate) {
+        match update {
+            FeedUpdate::Probes(probes) => self.record_probes(probes, Instant::now()),
+            FeedUpdate::History(node, events) => _ = self.history.record(&node, events),
+            FeedUpdate::Event(node, event) => _ = self.history.record(&node, vec![event]),
         }
     }
 
-    fn see(&mut self, looks: Vec<Look>, now: Instant) {
-        for look in looks {
-            let known = self.nodes.iter_mut().find(|node| node.look.target.node == look.target.node);
-            match known {
-                Some(node) => node.see(look, now),
+    fn record_probes(&mut self, probes: Vec<NodeProbe>, now: Instant) {
+        for probe in probes {
+            let existing = self.nodes.iter_mut().find(|node| node.probe.target.node == probe.target.node);
+            match existing {
+                Some(node) => node.record_probe(probe, now),
                 None => {
-                    let mut node = Watched { look: look.clone(), past: VecDeque::new(), counted: None };
-                    node.see(look, now);
+                    let mut node = WatchedNode { probe: probe.clone(), samples: VecDeque::new(), last_message_count: None };
+                    node.record_probe(probe, now);
                     self.nodes.push(node);
                 }
             }
@@ -115,109 +115,109 @@ impl Board {
     }
 
     /// Removes the nodes that are not in the given set.
-    pub(super) fn keep(&mut self, nodes: &Nodes) {
-        self.nodes.retain(|node| nodes.targets.iter().any(|target| target.node == node.look.target.node));
+    pub(super) fn retain_nodes(&mut self, nodes: &WatchedNodes) {
+        self.nodes.retain(|node| nodes.targets.iter().any(|target| target.node == node.probe.target.node));
         self.absent.clone_from(&nodes.absent);
     }
 
     /// Returns whether the nodes report a different set of peers than the one being watched.
-    pub(super) fn has_others(&self) -> bool {
-        feed::has_others(self.nodes.iter().map(|node| &node.look), &self.absent)
+    pub(super) fn has_membership_changed(&self) -> bool {
+        feed::has_membership_changed(self.nodes.iter().map(|node| &node.probe), &self.absent)
     }
 
     /// Appends a line to the followed log. Late lines from a previously selected node are dropped.
-    pub(super) fn write(&mut self, node: &NodeId, line: String) {
-        if self.page != Page::Log || self.chosen.as_ref() != Some(node) {
+    pub(super) fn append_log_line(&mut self, node: &NodeId, line: String) {
+        if self.page != DashboardPage::Log || self.selected.as_ref() != Some(node) {
             return;
         }
         self.log.push_back(line);
-        while self.log.len() > LINES {
+        while self.log.len() > MAX_LOG_LINES {
             self.log.pop_front();
         }
     }
 
     /// Returns all nodes in the selected sort order.
-    pub(super) fn nodes(&self) -> Vec<&Watched> {
+    pub(super) fn nodes(&self) -> Vec<&WatchedNode> {
         let mut nodes: Vec<_> = self.nodes.iter().collect();
         // Nodes without a measurement sort last.
-        let most = |of: fn(&Sample) -> Option<f64>| {
-            let value = move |node: &&Watched| of(&node.last()).unwrap_or(-1.0);
-            move |a: &&Watched, b: &&Watched| value(b).total_cmp(&value(a))
+        let descending_by = |metric: fn(&LoadSample) -> Option<f64>| {
+            let value = move |node: &&WatchedNode| metric(&node.latest_sample()).unwrap_or(-1.0);
+            move |a: &&WatchedNode, b: &&WatchedNode| value(b).total_cmp(&value(a))
         };
         match self.sort {
-            Sort::Node => {}
-            Sort::Health => {
-                nodes.sort_by_key(|node| Reverse(node.report().map_or(Status::Fail, |report| report.status)));
+            SortColumn::Node => {}
+            SortColumn::Health => {
+                nodes.sort_by_key(|node| Reverse(node.report().map_or(HealthStatus::Fail, |report| report.status)));
             }
-            Sort::Cpu => nodes.sort_by(most(|sample| sample.cpu)),
-            Sort::Memory => nodes.sort_by(most(|sample| sample.memory)),
-            Sort::Messages => nodes.sort_by(most(|sample| sample.messages)),
-            Sort::Clients => nodes.sort_by_key(|node| Reverse(node.look.load().connections)),
+            SortColumn::Cpu => nodes.sort_by(descending_by(|sample| sample.cpu_percent)),
+            SortColumn::Memory => nodes.sort_by(descending_by(|sample| sample.memory_mb)),
+            SortColumn::Messages => nodes.sort_by(descending_by(|sample| sample.messages_per_sec)),
+            SortColumn::Clients => nodes.sort_by_key(|node| Reverse(node.probe.load().connections)),
         }
         nodes
     }
 
     /// Returns the index of the selected node in [`Self::nodes`].
-    pub(super) fn chosen(&self) -> usize {
-        let is_chosen = |node: &&Watched| Some(&node.look.target.node) == self.chosen.as_ref();
-        self.nodes().iter().position(is_chosen).unwrap_or_default()
+    pub(super) fn selected(&self) -> usize {
+        let is_selected = |node: &&WatchedNode| Some(&node.probe.target.node) == self.selected.as_ref();
+        self.nodes().iter().position(is_selected).unwrap_or_default()
     }
 
     /// Returns the latest `limit` events of all nodes, newest first.
-    pub(super) fn events(&self, most: usize) -> Vec<(&str, Event)> {
-        let last = self.heard.last(most).map(|(node, event)| (node, event.clone())).collect();
-        let mut last = merged(last, None);
-        last.reverse();
-        last.truncate(most);
-        last
+    pub(super) fn events(&self, limit: usize) -> Vec<(&str, NodeEvent)> {
+        let latest = self.history.latest(limit).map(|(node, event)| (node, event.clone())).collect();
+        let mut latest = sort_and_filter_events(latest, None);
+        latest.reverse();
+        latest.truncate(limit);
+        latest
     }
 
-    pub(super) fn press(&mut self, key: KeyCode) -> Option<Order> {
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> Option<KeyAction> {
         match key {
-            KeyCode::Char('q') => return Some(Order::End),
-            KeyCode::Down | KeyCode::Char('j') => return self.go(1),
-            KeyCode::Up | KeyCode::Char('k') => return self.go(-1),
+            KeyCode::Char('q') => return Some(KeyAction::Quit),
+            KeyCode::Down | KeyCode::Char('j') => return self.move_selection(1),
+            KeyCode::Up | KeyCode::Char('k') => return self.move_selection(-1),
             KeyCode::Char('s') => self.sort = self.sort.next(),
-            KeyCode::Enter | KeyCode::Right if self.page == Page::Forest => {
-                self.choose()?;
-                self.page = Page::Node;
+            KeyCode::Enter | KeyCode::Right if self.page == DashboardPage::Forest => {
+                self.pin_selection()?;
+                self.page = DashboardPage::Node;
             }
-            KeyCode::Char('l') => return self.follow(),
+            KeyCode::Char('l') => return self.open_log_page(),
             KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => {
-                let was = std::mem::take(&mut self.page);
-                return (was == Page::Log).then_some(Order::Unfollow);
+                let previous_page = std::mem::take(&mut self.page);
+                return (previous_page == DashboardPage::Log).then_some(KeyAction::StopFollowingLog);
             }
             _ => {}
         }
         None
     }
 
-    fn go(&mut self, by: isize) -> Option<Order> {
+    fn move_selection(&mut self, offset: isize) -> Option<KeyAction> {
         let last = self.nodes.len().checked_sub(1)?;
-        let next = self.chosen().saturating_add_signed(by).min(last);
-        let node = self.nodes().get(next)?.look.target.node.clone();
-        if self.chosen.replace(node.clone()) == Some(node) || self.page != Page::Log {
+        let next = self.selected().saturating_add_signed(offset).min(last);
+        let node = self.nodes().get(next)?.probe.target.node.clone();
+        if self.selected.replace(node.clone()) == Some(node) || self.page != DashboardPage::Log {
             return None;
         }
-        self.follow()
+        self.open_log_page()
     }
 
     /// Pins the selection to the highlighted node, so that it follows that node when the order changes.
-    fn choose(&mut self) -> Option<NodeId> {
-        let node = self.nodes().get(self.chosen())?.look.target.node.clone();
-        self.chosen = Some(node.clone());
+    fn pin_selection(&mut self) -> Option<NodeId> {
+        let node = self.nodes().get(self.selected())?.probe.target.node.clone();
+        self.selected = Some(node.clone());
         Some(node)
     }
 
-    fn follow(&mut self) -> Option<Order> {
-        let node = self.choose()?;
-        self.page = Page::Log;
+    fn open_log_page(&mut self) -> Option<KeyAction> {
+        let node = self.pin_selection()?;
+        self.page = DashboardPage::Log;
         self.log.clear();
-        Some(Order::Follow(node))
+        Some(KeyAction::FollowLog(node))
     }
 }
 
-impl Sort {
+impl SortColumn {
     /// Returns the header of the column that the table is sorted by.
     pub(super) fn column(self) -> &'static str {
         match self {
@@ -242,39 +242,39 @@ impl Sort {
     }
 }
 
-impl Watched {
+impl WatchedNode {
     pub(super) fn report(&self) -> Option<&HealthReport> {
-        self.look.health.as_ref().ok().map(|health| &health.report)
+        self.probe.health.as_ref().ok().map(|health| &health.report)
     }
 
-    pub(super) fn last(&self) -> Sample {
-        self.past.back().copied().unwrap_or_default()
+    pub(super) fn latest_sample(&self) -> LoadSample {
+        self.samples.back().copied().unwrap_or_default()
     }
 
-    fn see(&mut self, look: Look, now: Instant) {
-        let load = look.load();
-        let counted = look.varz.as_ref().ok().map(|varz| (now, varz.in_msgs));
-        let rate = |((then, before), (now, count)): ((Instant, u64), (Instant, u64))| {
-            let seconds = now.duration_since(then).as_secs_f64();
+    fn record_probe(&mut self, probe: NodeProbe, now: Instant) {
+        let load = probe.load();
+        let message_count = probe.varz.as_ref().ok().map(|varz| (now, varz.in_msgs));
+        let rate = |((previous_time, previous_count), (now, count)): ((Instant, u64), (Instant, u64))| {
+            let seconds = now.duration_since(previous_time).as_secs_f64();
             // A server restart resets the counter, so a decrease yields no rate.
-            Some(f64::from(u32::try_from(count.checked_sub(before)?).ok()?) / seconds.max(0.001))
+            Some(f64::from(u32::try_from(count.checked_sub(previous_count)?).ok()?) / seconds.max(0.001))
         };
-        let round_trip = look
+        let round_trip_ms = probe
             .health
             .as_ref()
             .ok()
             .and_then(|health| health.report.checks[CheckName::NatsServer].observed_value.as_f64());
-        let sample = Sample {
-            cpu: load.cpu_percent,
-            memory: load.mem_mb,
-            messages: self.counted.zip(counted).and_then(rate),
-            round_trip,
+        let sample = LoadSample {
+            cpu_percent: load.cpu_percent,
+            memory_mb: load.mem_mb,
+            messages_per_sec: self.last_message_count.zip(message_count).and_then(rate),
+            round_trip_ms,
         };
-        self.past.push_back(sample);
-        while self.past.len() > PAST {
-            self.past.pop_front();
+        self.samples.push_back(sample);
+        while self.samples.len() > MAX_SAMPLES {
+            self.samples.pop_front();
         }
-        (self.look, self.counted) = (look, counted);
+        (self.probe, self.last_message_count) = (probe, message_count);
     }
 }
 
@@ -283,66 +283,66 @@ pub(super) mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::forest::probe::{Target, Varz};
+    use crate::forest::probe::{ProbeTarget, VarzResponse};
 
-    fn look(n: u64, cpu: Option<f64>, in_msgs: u64) -> Look {
+    fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbe {
         let node: NodeId = format!("grove-node-{n}").parse().unwrap();
         let ip = format!("127.0.0.{n}").parse().unwrap();
-        let silent = "request to http://127.0.0.1:8223/health failed".to_owned();
-        let varz = cpu.map(|cpu| Varz { cpu, in_msgs, connections: n, ..Varz::default() });
-        Look { target: Target::at(node, ip), health: Err(silent.clone()), varz: varz.ok_or(silent) }
+        let error = "request to http://127.0.0.1:8223/health failed".to_owned();
+        let varz = cpu.map(|cpu| VarzResponse { cpu, in_msgs, connections: n, ..VarzResponse::default() });
+        NodeProbe { target: ProbeTarget::with_default_ports(node, ip), health: Err(error.clone()), varz: varz.ok_or(error) }
     }
 
     /// Returns a dashboard with two samples of three nodes, the third of which is down.
-    pub(in crate::commands::watch) fn board() -> Board {
-        let (mut board, now) = (Board::new("grove", Vec::new()), Instant::now());
+    pub(in crate::commands::watch) fn sample_dashboard() -> DashboardState {
+        let (mut dashboard, now) = (DashboardState::new("grove", Vec::new()), Instant::now());
         for (seconds, messages) in [(0, 100), (2, 300)] {
-            let looks = vec![look(1, Some(3.0), messages), look(2, Some(40.0), 5), look(3, None, 0)];
-            board.see(looks, now + Duration::from_secs(seconds));
+            let probes = vec![fake_probe(1, Some(3.0), messages), fake_probe(2, Some(40.0), 5), fake_probe(3, None, 0)];
+            dashboard.record_probes(probes, now + Duration::from_secs(seconds));
         }
         let event =
-            Event { time: "2026-11-22T20:16:55Z".to_owned(), step: "engine".to_owned(), ..Event::default() };
-        board.hear(News::Change("grove-node-2".parse().unwrap(), event));
-        board
+            NodeEvent { time: "2026-11-22T20:16:55Z".to_owned(), step: "engine".to_owned(), ..NodeEvent::default() };
+        dashboard.apply_update(FeedUpdate::Event("grove-node-2".parse().unwrap(), event));
+        dashboard
     }
 
     #[test]
     fn message_rate_is_per_second_and_absent_for_an_unreachable_node() {
-        let board = board();
-        let last: Vec<_> = board.nodes().iter().map(|node| node.last().messages).collect();
+        let dashboard = sample_dashboard();
+        let last: Vec<_> = dashboard.nodes().iter().map(|node| node.latest_sample().messages_per_sec).collect();
         assert_eq!(last, [Some(100.0), Some(0.0), None]);
-        assert_eq!(board.nodes()[2].past, [Sample::default(); 2]);
+        assert_eq!(dashboard.nodes()[2].samples, [LoadSample::default(); 2]);
     }
 
     #[test]
     fn selection_follows_its_node_when_the_sort_order_changes() {
-        let mut board = board();
-        assert_eq!(board.chosen(), 0);
-        assert_eq!(board.press(KeyCode::Down), None);
-        assert_eq!(board.chosen(), 1);
-        board.press(KeyCode::Char('s'));
-        board.press(KeyCode::Char('s'));
-        assert_eq!((board.sort, board.chosen()), (Sort::Cpu, 0));
+        let mut dashboard = sample_dashboard();
+        assert_eq!(dashboard.selected(), 0);
+        assert_eq!(dashboard.handle_key(KeyCode::Down), None);
+        assert_eq!(dashboard.selected(), 1);
+        dashboard.handle_key(KeyCode::Char('s'));
+        dashboard.handle_key(KeyCode::Char('s'));
+        assert_eq!((dashboard.sort, dashboard.selected()), (SortColumn::Cpu, 0));
         let (first, second): (NodeId, NodeId) =
             ("grove-node-1".parse().unwrap(), "grove-node-2".parse().unwrap());
-        assert_eq!(board.press(KeyCode::Char('l')), Some(Order::Follow(second.clone())));
-        board.write(&second, "a line".to_owned());
-        board.write(&first, "too late".to_owned());
-        assert_eq!(board.log, ["a line"]);
-        assert_eq!(board.press(KeyCode::Down), Some(Order::Follow(first)), "the log follows the selection");
-        assert!(board.log.is_empty());
-        assert_eq!(board.press(KeyCode::Esc), Some(Order::Unfollow));
-        assert_eq!((board.page, board.press(KeyCode::Esc)), (Page::Forest, None));
-        assert_eq!(board.press(KeyCode::Char('q')), Some(Order::End));
+        assert_eq!(dashboard.handle_key(KeyCode::Char('l')), Some(KeyAction::FollowLog(second.clone())));
+        dashboard.append_log_line(&second, "a line".to_owned());
+        dashboard.append_log_line(&first, "too late".to_owned());
+        assert_eq!(dashboard.log, ["a line"]);
+        assert_eq!(dashboard.handle_key(KeyCode::Down), Some(KeyAction::FollowLog(first)), "the log follows the selection");
+        assert!(dashboard.log.is_empty());
+        assert_eq!(dashboard.handle_key(KeyCode::Esc), Some(KeyAction::StopFollowingLog));
+        assert_eq!((dashboard.page, dashboard.handle_key(KeyCode::Esc)), (DashboardPage::Forest, None));
+        assert_eq!(dashboard.handle_key(KeyCode::Char('q')), Some(KeyAction::Quit));
     }
 
     #[test]
     fn nodes_that_have_left_are_removed() {
-        let mut board = board();
-        board.press(KeyCode::Down);
-        let rest = board.nodes()[0].look.target.clone();
-        board.keep(&Nodes { targets: vec![rest], absent: Vec::new() });
-        assert_eq!((board.nodes().len(), board.chosen()), (1, 0));
-        assert!(!board.has_others(), "no node reports other peers");
+        let mut dashboard = sample_dashboard();
+        dashboard.handle_key(KeyCode::Down);
+        let remaining = dashboard.nodes()[0].probe.target.clone();
+        dashboard.retain_nodes(&WatchedNodes { targets: vec![remaining], absent: Vec::new() });
+        assert_eq!((dashboard.nodes().len(), dashboard.selected()), (1, 0));
+        assert!(!dashboard.has_membership_changed(), "no node reports other peers");
     }
 }

@@ -11,129 +11,129 @@ use forest_core::id::NodeId;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::board::{Board, Order};
-use super::feed::Feed;
-use super::{Ground, Nodes, view};
-use crate::failure::Failure;
-use crate::forest::probe::Http;
-use crate::ui::screen::{Keys, Screen};
+use super::board::{DashboardState, KeyAction};
+use super::feed::LiveFeed;
+use super::{WatchSource, WatchedNodes, view};
+use crate::failure::CliError;
+use crate::forest::probe::ProbeClient;
+use crate::ui::screen::{KeyStream, FullScreen};
 
 /// Minimum interval between registry reads that look for added or removed nodes.
-const LOCATING: Duration = Duration::from_secs(10);
+const MIN_LOCATE_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of log lines taken in per redraw.
-const LINES: usize = 200;
+const MAX_LINES_PER_REDRAW: usize = 200;
 
 /// A request from the screen task for background work.
-enum Errand {
-    Locate,
-    Follow(NodeId),
-    Unfollow,
+enum BackgroundRequest {
+    LocateNodes,
+    FollowLog(NodeId),
+    StopFollowingLog,
 }
 
 /// A result of background work.
-pub(super) enum Found {
-    Nodes(Nodes),
+pub(super) enum BackgroundResult {
+    Nodes(WatchedNodes),
     /// A log line of a node.
-    Line(NodeId, String),
+    LogLine(NodeId, String),
 }
 
 pub(super) async fn run(
-    ground: &impl Ground,
+    source: &impl WatchSource,
     forest: &str,
-    nodes: Nodes,
-    terminal: (Screen, Keys),
+    nodes: WatchedNodes,
+    terminal: (FullScreen, KeyStream),
     interrupted: impl Future<Output = ()> + Send + 'static,
-) -> Result<(), Failure> {
-    let (ask, mut asked) = mpsc::unbounded_channel();
-    let (tell, told) = mpsc::unbounded_channel();
-    let http = ground.http().clone();
-    let board = Board::new(forest, nodes.absent.clone());
-    let picture = Picture { board, feed: Feed::of(&http, &nodes.targets), http, nodes, ask, told };
-    let mut picture = tokio::spawn(picture.show(terminal, interrupted));
+) -> Result<(), CliError> {
+    let (request_tx, mut request_rx) = mpsc::unbounded_channel();
+    let (result_tx, result_rx) = mpsc::unbounded_channel();
+    let http = source.http().clone();
+    let dashboard = DashboardState::new(forest, nodes.absent.clone());
+    let screen_task = ScreenTask { dashboard, feed: LiveFeed::spawn(&http, &nodes.targets), http, nodes, request_tx, result_rx };
+    let mut screen_task = tokio::spawn(screen_task.run(terminal, interrupted));
     // The future that forwards a node's log while the log page is open.
-    let mut writing: Pin<Box<dyn Future<Output = Found> + '_>> = Box::pin(pending());
+    let mut log_follower: Pin<Box<dyn Future<Output = BackgroundResult> + '_>> = Box::pin(pending());
     loop {
         tokio::select! {
-            ended = &mut picture => return ended.unwrap_or_else(|_| Err(Failure::broken())),
-            Some(errand) = asked.recv() => match errand {
-                Errand::Locate => {
-                    if let Some(nodes) = ground.nodes().await {
+            exit = &mut screen_task => return exit.unwrap_or_else(|_| Err(CliError::panicked())),
+            Some(request) = request_rx.recv() => match request {
+                BackgroundRequest::LocateNodes => {
+                    if let Some(nodes) = source.nodes().await {
                         // The screen task may have exited.
-                        let _ = tell.send(Found::Nodes(nodes));
+                        let _ = result_tx.send(BackgroundResult::Nodes(nodes));
                     }
                 }
-                Errand::Follow(node) => {
-                    let lines = ground.write(node.clone(), tell.clone());
-                    writing = Box::pin(async move {
-                        let end = lines.await.map_or_else(|failure| failure.message, |()| "end of log".to_owned());
-                        Found::Line(node, end)
+                BackgroundRequest::FollowLog(node) => {
+                    let lines = source.follow_logs(node.clone(), result_tx.clone());
+                    log_follower = Box::pin(async move {
+                        let last_line = lines.await.map_or_else(|error| error.message, |()| "end of log".to_owned());
+                        BackgroundResult::LogLine(node, last_line)
                     });
                 }
-                Errand::Unfollow => writing = Box::pin(pending()),
+                BackgroundRequest::StopFollowingLog => log_follower = Box::pin(pending()),
             },
-            end = &mut writing => {
-                let _ = tell.send(end);
-                writing = Box::pin(pending());
+            last_line = &mut log_follower => {
+                let _ = result_tx.send(last_line);
+                log_follower = Box::pin(pending());
             }
         }
     }
 }
 
-struct Picture {
-    board: Board,
-    feed: Feed,
-    http: Http,
-    nodes: Nodes,
-    ask: mpsc::UnboundedSender<Errand>,
-    told: mpsc::UnboundedReceiver<Found>,
+struct ScreenTask {
+    dashboard: DashboardState,
+    feed: LiveFeed,
+    http: ProbeClient,
+    nodes: WatchedNodes,
+    request_tx: mpsc::UnboundedSender<BackgroundRequest>,
+    result_rx: mpsc::UnboundedReceiver<BackgroundResult>,
 }
 
-impl Picture {
+impl ScreenTask {
     /// Draws the dashboard and handles input until the operator quits.
-    async fn show(
+    async fn run(
         mut self,
-        (mut screen, mut keys): (Screen, Keys),
+        (mut screen, mut keys): (FullScreen, KeyStream),
         interrupted: impl Future<Output = ()>,
-    ) -> Result<(), Failure> {
-        let (mut interrupted, mut located) = (pin!(interrupted), Instant::now());
-        let mut found = Vec::new();
+    ) -> Result<(), CliError> {
+        let (mut interrupted, mut last_located) = (pin!(interrupted), Instant::now());
+        let mut result = Vec::new();
         loop {
-            screen.draw(|frame| view::draw(&self.board, frame))?;
+            screen.draw(|frame| view::draw(&self.dashboard, frame))?;
             tokio::select! {
                 () = &mut interrupted => return Ok(()),
-                key = keys.next() => match key.map(|key| self.board.press(key)) {
+                key = keys.next() => match key.map(|key| self.dashboard.handle_key(key)) {
                     // `None` means that the terminal was closed.
-                    None | Some(Some(Order::End)) => return Ok(()),
-                    Some(Some(Order::Follow(node))) => self.has_done(Errand::Follow(node)),
-                    Some(Some(Order::Unfollow)) => self.has_done(Errand::Unfollow),
+                    None | Some(Some(KeyAction::Quit)) => return Ok(()),
+                    Some(Some(KeyAction::FollowLog(node))) => self.send_request(BackgroundRequest::FollowLog(node)),
+                    Some(Some(KeyAction::StopFollowingLog)) => self.send_request(BackgroundRequest::StopFollowingLog),
                     Some(None) => {}
                 },
-                Some(news) = self.feed.next() => self.board.hear(news),
-                1.. = self.told.recv_many(&mut found, LINES) => {
-                    found.drain(..).for_each(|found| self.take(found));
+                Some(update) = self.feed.next() => self.dashboard.apply_update(update),
+                1.. = self.result_rx.recv_many(&mut result, MAX_LINES_PER_REDRAW) => {
+                    result.drain(..).for_each(|result| self.handle_result(result));
                 }
             }
-            if self.board.has_others() && located.elapsed() >= LOCATING {
-                located = Instant::now();
-                self.has_done(Errand::Locate);
+            if self.dashboard.has_membership_changed() && last_located.elapsed() >= MIN_LOCATE_INTERVAL {
+                last_located = Instant::now();
+                self.send_request(BackgroundRequest::LocateNodes);
             }
         }
     }
 
-    fn has_done(&self, errand: Errand) {
+    fn send_request(&self, request: BackgroundRequest) {
         // The receiver outlives the screen task.
-        let _ = self.ask.send(errand);
+        let _ = self.request_tx.send(request);
     }
 
-    fn take(&mut self, found: Found) {
-        match found {
-            Found::Line(node, line) => self.board.write(&node, line),
-            Found::Nodes(nodes) if nodes != self.nodes => {
-                self.board.keep(&nodes);
-                self.feed = Feed::of(&self.http, &nodes.targets);
+    fn handle_result(&mut self, result: BackgroundResult) {
+        match result {
+            BackgroundResult::LogLine(node, line) => self.dashboard.append_log_line(&node, line),
+            BackgroundResult::Nodes(nodes) if nodes != self.nodes => {
+                self.dashboard.retain_nodes(&nodes);
+                self.feed = LiveFeed::spawn(&self.http, &nodes.targets);
                 self.nodes = nodes;
             }
-            Found::Nodes(_) => {}
+            BackgroundResult::Nodes(_) => {}
         }
     }
 }

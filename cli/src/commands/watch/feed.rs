@@ -9,117 +9,117 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::forest::probe::{Event, Health, Http, Look, Target};
-use crate::forest::report::Absent;
+use crate::forest::probe::{NodeEvent, HealthResponse, ProbeClient, NodeProbe, ProbeTarget};
+use crate::forest::report::AbsentNode;
 
-const LOOK: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before reconnecting to the event stream of a node.
-const PAUSE: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-pub(super) enum News {
+pub(super) enum FeedUpdate {
     /// The results of one probe of all nodes.
-    Looks(Vec<Look>),
+    Probes(Vec<NodeProbe>),
     /// The event history of a node, fetched on connecting. It may repeat known events.
-    Before(NodeId, Vec<Event>),
+    History(NodeId, Vec<NodeEvent>),
     /// A live event of a node. It may repeat an event from the history.
-    Change(NodeId, Event),
+    Event(NodeId, NodeEvent),
 }
 
 /// A stream of probe results and events. Dropping it stops all requests.
-pub(super) struct Feed {
-    news: mpsc::Receiver<News>,
-    _asking: JoinSet<()>,
+pub(super) struct LiveFeed {
+    updates: mpsc::Receiver<FeedUpdate>,
+    _tasks: JoinSet<()>,
 }
 
-impl Feed {
-    pub(super) fn of(http: &Http, targets: &[Target]) -> Self {
-        let (tell, news) = mpsc::channel(16);
-        let mut asking = JoinSet::new();
+impl LiveFeed {
+    pub(super) fn spawn(http: &ProbeClient, targets: &[ProbeTarget]) -> Self {
+        let (sender, updates) = mpsc::channel(16);
+        let mut tasks = JoinSet::new();
         for target in targets {
-            asking.spawn(listen(http.clone(), target.clone(), tell.clone()));
+            tasks.spawn(follow_events(http.clone(), target.clone(), sender.clone()));
         }
-        asking.spawn(look(http.clone(), targets.to_vec(), tell));
-        Self { news, _asking: asking }
+        tasks.spawn(probe_periodically(http.clone(), targets.to_vec(), sender));
+        Self { updates, _tasks: tasks }
     }
 
-    pub(super) async fn next(&mut self) -> Option<News> {
-        self.news.recv().await
+    pub(super) async fn next(&mut self) -> Option<FeedUpdate> {
+        self.updates.recv().await
     }
 }
 
-async fn look(http: Http, targets: Vec<Target>, tell: mpsc::Sender<News>) {
-    let mut moments = interval(LOOK);
+async fn probe_periodically(http: ProbeClient, targets: Vec<ProbeTarget>, sender: mpsc::Sender<FeedUpdate>) {
+    let mut ticker = interval(PROBE_INTERVAL);
     // A hung node delays a probe. Do not catch up on the missed ticks afterwards.
-    moments.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        moments.tick().await;
-        if tell.send(News::Looks(http.look(&targets).await)).await.is_err() {
+        ticker.tick().await;
+        if sender.send(FeedUpdate::Probes(http.probe_all(&targets).await)).await.is_err() {
             return;
         }
     }
 }
 
-async fn listen(http: Http, target: Target, tell: mpsc::Sender<News>) {
+async fn follow_events(http: ProbeClient, target: ProbeTarget, sender: mpsc::Sender<FeedUpdate>) {
     loop {
         // Subscribe before fetching the history, so that an event in between is duplicated instead of lost.
-        let changes = http.changes(&target).await;
-        if let Ok(before) = http.events(&target).await
-            && tell.send(News::Before(target.node.clone(), before)).await.is_err()
+        let stream = http.subscribe_events(&target).await;
+        if let Ok(history) = http.events(&target).await
+            && sender.send(FeedUpdate::History(target.node.clone(), history)).await.is_err()
         {
             return;
         }
-        if let Ok(mut changes) = changes {
-            while let Some(change) = changes.next().await {
-                if tell.send(News::Change(target.node.clone(), change)).await.is_err() {
+        if let Ok(mut stream) = stream {
+            while let Some(event) = stream.next().await {
+                if sender.send(FeedUpdate::Event(target.node.clone(), event)).await.is_err() {
                     return;
                 }
             }
         }
-        sleep(PAUSE).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Returns whether the set of nodes in the health reports differs from the watched and `absent` nodes.
-pub(super) fn has_others<'a>(looks: impl IntoIterator<Item = &'a Look>, absent: &[Absent]) -> bool {
+pub(super) fn has_membership_changed<'a>(probes: impl IntoIterator<Item = &'a NodeProbe>, absent: &[AbsentNode]) -> bool {
     let mut watched: BTreeSet<_> = absent.iter().map(|absent| absent.node_id.as_str()).collect();
-    let mut named = BTreeSet::new();
-    for look in looks {
-        watched.insert(look.target.node.as_str());
-        if let Ok(Health { report, .. }) = &look.health {
+    let mut reported = BTreeSet::new();
+    for probe in probes {
+        watched.insert(probe.target.node.as_str());
+        if let Ok(HealthResponse { report, .. }) = &probe.health {
             let peers = report.checks[CheckName::PeersReachable].peers.iter().flatten();
-            named.extend(peers.map(|peer| peer.node_id.as_str()).chain([report.node_id.as_str()]));
+            reported.extend(peers.map(|peer| peer.node_id.as_str()).chain([report.node_id.as_str()]));
         }
     }
-    !named.is_empty() && named != watched
+    !reported.is_empty() && reported != watched
 }
 
 /// The events received from each node, without duplicates.
 #[derive(Debug, Default)]
-pub(super) struct Heard(BTreeMap<NodeId, Vec<Event>>);
+pub(super) struct EventHistory(BTreeMap<NodeId, Vec<NodeEvent>>);
 
-impl Heard {
+impl EventHistory {
     /// Number of events kept per node, which matches the agent's own limit.
-    const KEPT: usize = 500;
+    const MAX_EVENTS_PER_NODE: usize = 500;
 
-    pub(super) fn knows(&self, node: &NodeId) -> bool {
+    pub(super) fn contains_node(&self, node: &NodeId) -> bool {
         self.0.contains_key(node)
     }
 
     /// Records the events and returns those that are new.
-    pub(super) fn new_ones(&mut self, node: &NodeId, events: Vec<Event>) -> Vec<Event> {
+    pub(super) fn record(&mut self, node: &NodeId, events: Vec<NodeEvent>) -> Vec<NodeEvent> {
         let known = self.0.entry(node.clone()).or_default();
-        let new: Vec<_> = events.into_iter().filter(|event| !known.contains(event)).collect();
-        known.extend(new.iter().cloned());
-        known.drain(..known.len().saturating_sub(Self::KEPT));
-        new
+        let unseen: Vec<_> = events.into_iter().filter(|event| !known.contains(event)).collect();
+        known.extend(unseen.iter().cloned());
+        known.drain(..known.len().saturating_sub(Self::MAX_EVENTS_PER_NODE));
+        unseen
     }
 
     /// Returns the latest `limit` events of each node.
-    pub(super) fn last(&self, most: usize) -> impl Iterator<Item = (&str, &Event)> {
-        let last = move |events: &'_ [Event]| events.len().saturating_sub(most);
+    pub(super) fn latest(&self, limit: usize) -> impl Iterator<Item = (&str, &NodeEvent)> {
+        let first_index = move |events: &'_ [NodeEvent]| events.len().saturating_sub(limit);
         self.0
             .iter()
-            .flat_map(move |(node, events)| events[last(events)..].iter().map(|event| (node.as_str(), event)))
+            .flat_map(move |(node, events)| events[first_index(events)..].iter().map(|event| (node.as_str(), event)))
     }
 }
 
@@ -129,12 +129,12 @@ mod tests {
 
     #[test]
     fn duplicate_events_are_dropped_and_history_is_bounded() {
-        let event = |n: usize| Event { time: n.to_string(), ..Event::default() };
-        let (mut heard, node) = (Heard::default(), "a".parse().unwrap());
-        assert_eq!(heard.new_ones(&node, vec![event(1), event(2)]).len(), 2);
-        assert_eq!(heard.new_ones(&node, vec![event(2), event(3)]), [event(3)]);
-        heard.new_ones(&node, (0..600).map(event).collect());
-        assert_eq!(heard.last(1000).count(), Heard::KEPT);
-        assert!(heard.knows(&node) && !heard.knows(&"b".parse().unwrap()));
+        let event = |n: usize| NodeEvent { time: n.to_string(), ..NodeEvent::default() };
+        let (mut history, node) = (EventHistory::default(), "a".parse().unwrap());
+        assert_eq!(history.record(&node, vec![event(1), event(2)]).len(), 2);
+        assert_eq!(history.record(&node, vec![event(2), event(3)]), [event(3)]);
+        history.record(&node, (0..600).map(event).collect());
+        assert_eq!(history.latest(1000).count(), EventHistory::MAX_EVENTS_PER_NODE);
+        assert!(history.contains_node(&node) && !history.contains_node(&"b".parse().unwrap()));
     }
 }

@@ -8,56 +8,56 @@ use forest_core::id::NodeId;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
-use super::feed::{Feed, Heard, News, has_others};
-use super::{Ground, Nodes};
-use crate::commands::events::{as_json, line};
-use crate::commands::status::words;
-use crate::failure::Failure;
-use crate::forest::probe::{Event, Look};
+use super::feed::{LiveFeed, EventHistory, FeedUpdate, has_membership_changed};
+use super::{WatchSource, WatchedNodes};
+use crate::commands::events::{event_json, format_event};
+use crate::commands::status::node_health_summary;
+use crate::failure::CliError;
+use crate::forest::probe::{NodeEvent, NodeProbe};
 use crate::ui::Ui;
 
 /// Minimum number of probes between registry reads that look for added or removed nodes.
-const LOOKS: usize = 10;
+const PROBES_PER_LOCATE: usize = 10;
 
-pub(super) async fn tell(
-    ground: &impl Ground,
-    mut nodes: Nodes,
+pub(super) async fn print_changes(
+    source: &impl WatchSource,
+    mut nodes: WatchedNodes,
     ui: &Ui,
     interrupted: impl Future<Output = ()>,
-) -> Result<(), Failure> {
+) -> Result<(), CliError> {
     let mut interrupted = pin!(interrupted);
-    let mut feed = Feed::of(ground.http(), &nodes.targets);
-    let (mut heard, mut verdicts, mut looked) = (Heard::default(), Verdicts::default(), 0);
+    let mut feed = LiveFeed::spawn(source.http(), &nodes.targets);
+    let (mut history, mut health_tracker, mut probe_count) = (EventHistory::default(), HealthChangeTracker::default(), 0);
     loop {
-        let news = tokio::select! {
+        let update = tokio::select! {
             () = &mut interrupted => return Ok(()),
-            Some(news) = feed.next() => news,
+            Some(update) = feed.next() => update,
         };
-        let changes: Vec<(NodeId, Event)> = match news {
-            News::Looks(looks) => {
-                looked += 1;
-                if looked >= LOOKS && has_others(&looks, &nodes.absent) {
-                    looked = 0;
-                    if let Some(found) = ground.nodes().await.filter(|found| *found != nodes) {
-                        feed = Feed::of(ground.http(), &found.targets);
-                        nodes = found;
+        let changes: Vec<(NodeId, NodeEvent)> = match update {
+            FeedUpdate::Probes(probes) => {
+                probe_count += 1;
+                if probe_count >= PROBES_PER_LOCATE && has_membership_changed(&probes, &nodes.absent) {
+                    probe_count = 0;
+                    if let Some(located) = source.nodes().await.filter(|located| *located != nodes) {
+                        feed = LiveFeed::spawn(source.http(), &located.targets);
+                        nodes = located;
                     }
                 }
-                looks.iter().filter_map(|look| verdicts.new_one(look)).collect()
+                probes.iter().filter_map(|probe| health_tracker.detect_change(probe)).collect()
             }
-            News::Before(node, events) => {
+            FeedUpdate::History(node, events) => {
                 // Skip the history from before the watch began. `morpheus events` shows it.
-                let is_first = !heard.knows(&node);
-                let missed = heard.new_ones(&node, events);
+                let is_first = !history.contains_node(&node);
+                let missed = history.record(&node, events);
                 missed.into_iter().filter(|_| !is_first).map(|event| (node.clone(), event)).collect()
             }
-            News::Change(node, event) => {
-                heard.new_ones(&node, vec![event]).into_iter().map(|event| (node.clone(), event)).collect()
+            FeedUpdate::Event(node, event) => {
+                history.record(&node, vec![event]).into_iter().map(|event| (node.clone(), event)).collect()
             }
         };
         for (node, event) in changes {
-            let text = line(node.as_str(), &event);
-            if !ui.stream(&as_json(node.as_str(), event), &text)? {
+            let text = format_event(node.as_str(), &event);
+            if !ui.print_stream_item(&event_json(node.as_str(), event), &text)? {
                 return Ok(());
             }
         }
@@ -66,21 +66,21 @@ pub(super) async fn tell(
 
 /// The last printed health status and reason of each node.
 #[derive(Default)]
-struct Verdicts(BTreeMap<NodeId, (&'static str, String)>);
+struct HealthChangeTracker(BTreeMap<NodeId, (&'static str, String)>);
 
-impl Verdicts {
+impl HealthChangeTracker {
     /// Returns a health event if the probed status or reason of the node has changed.
-    fn new_one(&mut self, look: &Look) -> Option<(NodeId, Event)> {
-        let (node, now) = (look.target.node.clone(), words(look));
-        if self.0.insert(node.clone(), now.clone()) == Some(now.clone()) {
+    fn detect_change(&mut self, probe: &NodeProbe) -> Option<(NodeId, NodeEvent)> {
+        let (node, summary) = (probe.target.node.clone(), node_health_summary(probe));
+        if self.0.insert(node.clone(), summary.clone()) == Some(summary.clone()) {
             return None;
         }
-        let event = Event {
+        let event = NodeEvent {
             time: rfc3339(Timestamp::now()),
             step: "health".to_owned(),
-            status: now.0.to_owned(),
+            status: summary.0.to_owned(),
             reason: None,
-            message: now.1,
+            message: summary.1,
         };
         Some((node, event))
     }

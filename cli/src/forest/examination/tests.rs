@@ -3,10 +3,10 @@ use forest_core::id::NodeId;
 use serde_json::{Value, json};
 
 use super::*;
-use crate::forest::probe::{Health, Target, Varz};
+use crate::forest::probe::{HealthResponse, ProbeTarget, VarzResponse};
 
 use CheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
-use Status::{Fail, Warn};
+use HealthStatus::{Fail, Warn};
 
 const NOW: &str = "2026-11-22T20:16:55Z";
 
@@ -15,7 +15,7 @@ fn node(n: u8) -> NodeId {
 }
 
 /// Returns the probe result of a healthy node in a forest of three.
-fn look(n: u8) -> Look {
+fn healthy_probe(n: u8) -> NodeProbe {
     let check = |name: CheckName| {
         let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "ok"});
         (name.as_str().to_owned(), json!([check]))
@@ -30,76 +30,76 @@ fn look(n: u8) -> Look {
         "checks": checks,
     });
     let report = serde_json::from_value(body.clone()).unwrap();
-    let target = Target::at(node(n), [127, 1, 1, n].into());
-    Look { target, health: Ok(Health { report, body }), varz: Ok(Varz::default()) }
+    let target = ProbeTarget::with_default_ports(node(n), [127, 1, 1, n].into());
+    NodeProbe { target, health: Ok(HealthResponse { report, body }), varz: Ok(VarzResponse::default()) }
 }
 
-fn report(look: &mut Look) -> &mut HealthReport {
-    &mut look.health.as_mut().unwrap().report
+fn report_mut(probe: &mut NodeProbe) -> &mut HealthReport {
+    &mut probe.health.as_mut().unwrap().report
 }
 
-fn ails(look: &mut Look, name: CheckName, status: Status, reason: Reason) {
-    let check = &mut report(look).checks[name];
+fn set_check(probe: &mut NodeProbe, name: CheckName, status: HealthStatus, reason: Reason) {
+    let check = &mut report_mut(probe).checks[name];
     (check.status, check.reason) = (status, Some(reason.into()));
     check.output = format!("something is wrong; {}", reason.remedy());
 }
 
 /// Simulates the loss of a node's machine, which its peers notice.
-fn dies(looks: &mut [Look], n: usize) {
-    looks[n].health = Err("refused".to_owned());
-    looks[n].varz = Err("refused".to_owned());
-    is_missed(looks, n);
+fn kill_node(probes: &mut [NodeProbe], n: usize) {
+    probes[n].health = Err("refused".to_owned());
+    probes[n].varz = Err("refused".to_owned());
+    mark_unreachable_on_peers(probes, n);
 }
 
 /// Simulates an engine that is down for `reason`, which its peers notice.
-fn engine_fails(looks: &mut [Look], n: usize, reason: Reason) {
-    ails(&mut looks[n], EngineProcess, Fail, reason);
-    ails(&mut looks[n], NatsServer, Fail, Reason::NatsUnreachable);
-    ails(&mut looks[n], NatsJetstream, Warn, Reason::JetstreamNoAnswer);
-    is_missed(looks, n);
+fn fail_engine(probes: &mut [NodeProbe], n: usize, reason: Reason) {
+    set_check(&mut probes[n], EngineProcess, Fail, reason);
+    set_check(&mut probes[n], NatsServer, Fail, Reason::NatsUnreachable);
+    set_check(&mut probes[n], NatsJetstream, Warn, Reason::JetstreamApiUnreachable);
+    mark_unreachable_on_peers(probes, n);
 }
 
-fn is_missed(looks: &mut [Look], n: usize) {
-    let gone = looks[n].target.node.to_string();
-    let others = looks.iter_mut().filter(|look| look.target.node.as_str() != gone);
-    for look in others.filter(|look| look.health.is_ok()) {
-        ails(look, CheckName::PeersReachable, Warn, Reason::PeerUnreachable);
+fn mark_unreachable_on_peers(probes: &mut [NodeProbe], n: usize) {
+    let down_node = probes[n].target.node.to_string();
+    let others = probes.iter_mut().filter(|probe| probe.target.node.as_str() != down_node);
+    for probe in others.filter(|probe| probe.health.is_ok()) {
+        set_check(probe, CheckName::PeersReachable, Warn, Reason::PeerUnreachable);
         let peer =
-            json!({"node_id": gone, "address": null, "tcp": false, "route": false, "error": "refused"});
-        report(look).checks[CheckName::PeersReachable].peers = serde_json::from_value(json!([peer])).unwrap();
-        ails(look, NatsJetstream, Warn, Reason::MemberNotCurrent);
-        report(look).checks[NatsJetstream].not_current = vec![gone.clone()];
+            json!({"node_id": down_node, "address": null, "tcp": false, "route": false, "error": "refused"});
+        report_mut(probe).checks[CheckName::PeersReachable].peers = serde_json::from_value(json!([peer])).unwrap();
+        set_check(probe, NatsJetstream, Warn, Reason::MemberNotCurrent);
+        report_mut(probe).checks[NatsJetstream].not_current = vec![down_node.clone()];
     }
 }
 
-fn findings(looks: &[Look]) -> Vec<Finding> {
+fn findings(probes: &[NodeProbe]) -> Vec<DoctorFinding> {
     let now = NOW.parse().unwrap();
-    Seen { forest: "grove", looks, absent: &[], orphans: &[], unlocated: None, now }.findings()
+    ForestSnapshot { forest: "grove", probes, absent: &[], orphans: &[], provider_error: None, now }.findings()
 }
 
-type Fault = fn(&mut [Look]);
+type FaultInjector = fn(&mut [NodeProbe]);
 
 /// Test cases: a description, the fault, the expected number of findings, and the reason code of the first (empty for
 /// none).
-const FAULTS: &[(&str, Fault, usize, &str)] = &[
-    ("a machine is down", |all| dies(all, 1), 1, "agent_unreachable"),
+const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
+    ("a machine is down", |nodes| kill_node(nodes, 1), 1, "agent_unreachable"),
     (
         "two machines are down",
-        |all| {
-            dies(all, 1);
-            dies(all, 2);
-            ails(&mut all[0], NatsJetstream, Warn, Reason::JetstreamNoLeader);
+        |nodes| {
+            kill_node(nodes, 1);
+            kill_node(nodes, 2);
+            set_check(&mut nodes[0], NatsJetstream, Warn, Reason::JetstreamNoLeader);
         },
         1,
         "agent_unreachable",
     ),
-    ("an agent is down", |all| all[0].health = Err("refused".to_owned()), 1, "agent_unreachable"),
+    ("an agent is down", |nodes| nodes[0].health = Err("refused".to_owned()), 1, "agent_unreachable"),
     (
         "the share hangs on all nodes",
-        |all| {
-            for look in all {
-                ails(look, ShareMounted, Warn, Reason::ShareHung);
-                ails(look, RegistryEntry, Warn, Reason::RegistryHung);
+        |nodes| {
+            for probe in nodes {
+                set_check(probe, ShareMounted, Warn, Reason::ShareHung);
+                set_check(probe, RegistryEntry, Warn, Reason::RegistryHung);
             }
         },
         1,
@@ -107,37 +107,37 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
     ),
     (
         "an engine is in a crash loop",
-        |all| engine_fails(all, 2, Reason::EngineCrashLoop),
+        |nodes| fail_engine(nodes, 2, Reason::EngineCrashLoop),
         1,
         "engine_crash_loop",
     ),
     (
         "two engines crash, and the third node has no leader",
-        |all| {
-            engine_fails(all, 0, Reason::EngineCrashLoop);
-            engine_fails(all, 1, Reason::EngineCrashLoop);
-            ails(&mut all[2], NatsJetstream, Warn, Reason::QuorumLost);
+        |nodes| {
+            fail_engine(nodes, 0, Reason::EngineCrashLoop);
+            fail_engine(nodes, 1, Reason::EngineCrashLoop);
+            set_check(&mut nodes[2], NatsJetstream, Warn, Reason::QuorumLost);
         },
         1,
         "engine_crash_loop",
     ),
-    ("a volume is not mounted", |all| engine_fails(all, 0, Reason::StoreMissing), 1, "store_missing"),
+    ("a volume is not mounted", |nodes| fail_engine(nodes, 0, Reason::StoreMissing), 1, "store_missing"),
     (
         "another program holds the port",
-        |all| {
-            engine_fails(all, 0, Reason::EnginePortTaken);
-            ails(&mut all[0], NatsServer, Fail, Reason::NatsWrongServer);
+        |nodes| {
+            fail_engine(nodes, 0, Reason::EnginePortTaken);
+            set_check(&mut nodes[0], NatsServer, Fail, Reason::NatsWrongServer);
         },
         1,
         "engine_port_taken",
     ),
     (
         "a machine booted while the share was unreachable",
-        |all| {
-            engine_fails(all, 1, Reason::EngineWaitsForRegistry);
-            for look in all {
-                ails(look, ShareMounted, Fail, Reason::ShareUnreachable);
-                ails(look, RegistryEntry, Warn, Reason::ShareUnreachable);
+        |nodes| {
+            fail_engine(nodes, 1, Reason::EngineWaitsForRegistry);
+            for probe in nodes {
+                set_check(probe, ShareMounted, Fail, Reason::ShareUnreachable);
+                set_check(probe, RegistryEntry, Warn, Reason::ShareUnreachable);
             }
         },
         1,
@@ -145,41 +145,41 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
     ),
     (
         "one node's password for the share is wrong",
-        |all| {
-            ails(&mut all[0], ShareMounted, Warn, Reason::ShareWrongPassword);
-            ails(&mut all[0], RegistryEntry, Warn, Reason::ShareWrongPassword);
+        |nodes| {
+            set_check(&mut nodes[0], ShareMounted, Warn, Reason::ShareWrongPassword);
+            set_check(&mut nodes[0], RegistryEntry, Warn, Reason::ShareWrongPassword);
         },
         1,
         "share_wrong_password",
     ),
     (
         "another firewall blocks the peers",
-        |all| {
-            ails(&mut all[0], FirewallRules, Warn, Reason::FirewallBlockedByOther);
-            is_missed(all, 0);
-            report(&mut all[1]).checks[NatsJetstream].status = Status::Pass;
-            report(&mut all[2]).checks[NatsJetstream].status = Status::Pass;
+        |nodes| {
+            set_check(&mut nodes[0], FirewallRules, Warn, Reason::FirewallBlockedByOther);
+            mark_unreachable_on_peers(nodes, 0);
+            report_mut(&mut nodes[1]).checks[NatsJetstream].status = HealthStatus::Pass;
+            report_mut(&mut nodes[2]).checks[NatsJetstream].status = HealthStatus::Pass;
         },
         1,
         "firewall_blocked_by_other",
     ),
     (
         "two machines have the same node ID",
-        |all| ails(&mut all[1], RegistryEntry, Warn, Reason::IdConflict),
+        |nodes| set_check(&mut nodes[1], RegistryEntry, Warn, Reason::IdConflict),
         1,
         "id_conflict",
     ),
     (
         "a certificate is not renewed",
-        |all| ails(&mut all[1], EngineProcess, Warn, Reason::CertificateExpiring),
+        |nodes| set_check(&mut nodes[1], EngineProcess, Warn, Reason::CertificateExpiring),
         1,
         "certificate_expiring",
     ),
     (
         "a clock is an hour off",
-        |all| {
+        |nodes| {
             for name in CheckName::ALL {
-                report(&mut all[0]).checks[name].time = "2026-11-22T19:16:55Z".to_owned();
+                report_mut(&mut nodes[0]).checks[name].time = "2026-11-22T19:16:55Z".to_owned();
             }
         },
         1,
@@ -187,37 +187,37 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
     ),
     (
         "an upgrade was not finished",
-        |all| report(&mut all[2]).engine.version = Some("2.12.8".to_owned()),
+        |nodes| report_mut(&mut nodes[2]).engine.version = Some("2.12.8".to_owned()),
         1,
         "",
     ),
     (
         "a server hangs",
-        |all| {
-            ails(&mut all[2], NatsServer, Fail, Reason::NatsNoRoundTrip);
-            ails(&mut all[2], NatsJetstream, Warn, Reason::JetstreamNoAnswer);
+        |nodes| {
+            set_check(&mut nodes[2], NatsServer, Fail, Reason::NatsNoRoundTrip);
+            set_check(&mut nodes[2], NatsJetstream, Warn, Reason::JetstreamApiUnreachable);
         },
         1,
         "nats_no_round_trip",
     ),
     (
         "the registry is corrupt",
-        |all| ails(&mut all[0], RegistryEntry, Warn, Reason::RegistryCorrupt),
+        |nodes| set_check(&mut nodes[0], RegistryEntry, Warn, Reason::RegistryCorrupt),
         1,
         "registry_corrupt",
     ),
-    ("nft is missing", |all| ails(&mut all[0], FirewallRules, Warn, Reason::NftMissing), 1, "nft_missing"),
+    ("nft is missing", |nodes| set_check(&mut nodes[0], FirewallRules, Warn, Reason::NftMissing), 1, "nft_missing"),
     (
         "JetStream is off",
-        |all| ails(&mut all[0], NatsJetstream, Warn, Reason::JetstreamDisabled),
+        |nodes| set_check(&mut nodes[0], NatsJetstream, Warn, Reason::JetstreamDisabled),
         1,
         "jetstream_disabled",
     ),
     (
         "a failed engine is reported before a share warning",
-        |all| {
-            ails(&mut all[0], ShareMounted, Warn, Reason::ShareHung);
-            ails(&mut all[1], EngineProcess, Fail, Reason::EngineExited);
+        |nodes| {
+            set_check(&mut nodes[0], ShareMounted, Warn, Reason::ShareHung);
+            set_check(&mut nodes[1], EngineProcess, Fail, Reason::EngineExited);
         },
         2,
         "engine_exited",
@@ -226,80 +226,80 @@ const FAULTS: &[(&str, Fault, usize, &str)] = &[
 
 #[test]
 fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
-    for (what, fault, count, reason) in FAULTS {
-        let mut looks = [1, 2, 3].map(look);
-        fault(&mut looks);
-        let found = findings(&looks);
-        assert_eq!(found.len(), *count, "{what}: {found:#?}");
-        assert_eq!(found[0].reason.as_ref().map_or("", ReasonCode::as_str), *reason, "{what}");
-        assert!(!found[0].message.contains(found[0].next.as_str()), "{what}: the message repeats the remedy");
+    for (description, fault, count, reason) in FAULTS {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        fault(&mut probes);
+        let actual = findings(&probes);
+        assert_eq!(actual.len(), *count, "{description}: {actual:#?}");
+        assert_eq!(actual[0].reason.as_ref().map_or("", ReasonCode::as_str), *reason, "{description}");
+        assert!(!actual[0].message.contains(actual[0].next.as_str()), "{description}: the message repeats the remedy");
     }
 }
 
 #[test]
 fn leaderless_stream_is_reported_only_if_nothing_else_explains_it() {
-    let mut looks = vec![look(1), look(2), look(3)];
-    for look in &mut looks {
-        report(look).leader = Some("grove-node-1".to_owned());
+    let mut probes = vec![healthy_probe(1), healthy_probe(2), healthy_probe(3)];
+    for probe in &mut probes {
+        report_mut(probe).leader = Some("grove-node-1".to_owned());
     }
-    let lost = JetStreamReport { leaderless: 1, ..JetStreamReport::default() };
-    report(&mut looks[1]).jetstream = Some(lost);
-    let found = findings(&looks);
-    assert!(found[0].message.starts_with("1 stream has no leader"), "{found:?}");
-    assert_eq!(found[0].nodes, ["grove-node-2"]);
-    dies(&mut looks, 2);
+    let jetstream = JetStreamReport { leaderless: 1, ..JetStreamReport::default() };
+    report_mut(&mut probes[1]).jetstream = Some(jetstream);
+    let actual = findings(&probes);
+    assert!(actual[0].message.starts_with("1 stream has no leader"), "{actual:?}");
+    assert_eq!(actual[0].nodes, ["grove-node-2"]);
+    kill_node(&mut probes, 2);
     assert!(
-        findings(&looks).iter().all(|finding| !finding.message.contains("stream")),
+        findings(&probes).iter().all(|finding| !finding.message.contains("stream")),
         "the unreachable node explains the leaderless stream"
     );
 }
 
 #[test]
 fn nodes_with_the_same_problem_share_one_finding() {
-    let mut looks = [1, 2, 3].map(look);
-    looks.iter_mut().for_each(|look| ails(look, ShareMounted, Warn, Reason::ShareHung));
-    let found = findings(&looks);
-    assert_eq!((found.len(), found[0].nodes.len(), found[0].message.as_str()), (1, 3, "something is wrong"));
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    probes.iter_mut().for_each(|probe| set_check(probe, ShareMounted, Warn, Reason::ShareHung));
+    let actual = findings(&probes);
+    assert_eq!((actual.len(), actual[0].nodes.len(), actual[0].message.as_str()), (1, 3, "something is wrong"));
 }
 
 #[test]
 fn clock_skew_and_mixed_versions_are_reported() {
-    assert_eq!(findings(&[1, 2, 3].map(look)), []);
-    let mut looks = [1, 2].map(look);
-    report(&mut looks[1]).release_id = "0.2.0".to_owned();
+    assert_eq!(findings(&[1, 2, 3].map(healthy_probe)), []);
+    let mut probes = [1, 2].map(healthy_probe);
+    report_mut(&mut probes[1]).release_id = "0.2.0".to_owned();
     for name in CheckName::ALL {
-        report(&mut looks[0]).checks[name].time = "2026-11-22T21:16:55Z".to_owned();
+        report_mut(&mut probes[0]).checks[name].time = "2026-11-22T21:16:55Z".to_owned();
     }
-    let found: Vec<_> = findings(&looks).into_iter().map(|finding| finding.message).collect();
+    let actual: Vec<_> = findings(&probes).into_iter().map(|finding| finding.message).collect();
     assert_eq!(
-        found,
+        actual,
         [
             "the clock is 3600 s ahead of this machine's",
             "the nodes run different versions of forest-agent: 0.1.0, 0.2.0"
         ]
     );
-    let value: Value = serde_json::to_value(&findings(&looks)[0]).unwrap();
+    let value: Value = serde_json::to_value(&findings(&probes)[0]).unwrap();
     assert_eq!(value["reason"], Value::Null);
 }
 
 #[test]
 fn normal_startup_states_get_short_progress_messages() {
-    let said = |step: &str, ill: Option<(CheckName, Reason)>| {
-        let mut node = look(1);
-        if let Some((check, reason)) = ill {
-            ails(&mut node, check, Warn, reason);
+    let message_for = |step: &str, failing: Option<(CheckName, Reason)>| {
+        let mut node = healthy_probe(1);
+        if let Some((check, reason)) = failing {
+            set_check(&mut node, check, Warn, reason);
         }
-        report(&mut node).step = step.to_owned();
-        crate::forest::diagnosis::on_its_way(report(&mut node))
+        report_mut(&mut node).step = step.to_owned();
+        crate::forest::diagnosis::startup_progress_message(report_mut(&mut node))
     };
-    let enters = Some("adding itself to the registry");
-    assert_eq!(said("registry", Some((RegistryEntry, Reason::EntryMissing))), enters);
-    assert_eq!(said("secrets", Some((RegistryEntry, Reason::SecretsMissing))), enters);
+    let registering = Some("adding itself to the registry");
+    assert_eq!(message_for("registry", Some((RegistryEntry, Reason::EntryMissing))), registering);
+    assert_eq!(message_for("secrets", Some((RegistryEntry, Reason::SecretsMissing))), registering);
     assert_eq!(
-        said("engine", Some((NatsServer, Reason::NatsUnreachable))),
+        message_for("engine", Some((NatsServer, Reason::NatsUnreachable))),
         Some("the NATS server is starting")
     );
-    assert_eq!(said("witness", None), Some("finishing startup"));
-    assert_eq!(said("registry", Some((RegistryEntry, Reason::RegistryHung))), None);
-    assert_eq!(said("ready", None), None);
+    assert_eq!(message_for("witness", None), Some("finishing startup"));
+    assert_eq!(message_for("registry", Some((RegistryEntry, Reason::RegistryHung))), None);
+    assert_eq!(message_for("ready", None), None);
 }

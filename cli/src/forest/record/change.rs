@@ -3,52 +3,52 @@
 use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::registry::{Registry, bury as tombstone, edit_forest, remove_entry};
+use forest_core::registry::{Registry, add_tombstone as add_tombstone, edit_forest, remove_entry};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
-use super::{Gifts, Monitoring, Network, Plan, Programs, Status, Worker, size, taken};
-use crate::failure::Failure;
+use super::{LaunchOptions, MonitoringAccess, LoopbackNetwork, ForestRecord, RecordedBinaries, ForestStatus, RecordWriter, size_name, name_taken_error};
+use crate::failure::CliError;
 
 /// The result of a change: the new registry, the forest record, and the nodes to provision.
-pub type Change<P> = (Option<Registry>, Plan<P>, Vec<NodeId>);
+pub type ForestRecordChange<P> = (Option<Registry>, ForestRecord<P>, Vec<NodeId>);
 
 /// The settings of a new forest.
 #[derive(Debug, Clone)]
-pub struct Request<P> {
+pub struct PlantRequest<P> {
     pub provider: &'static str,
     pub location: String,
     /// The number of nodes, at least 1.
     pub count: u8,
     /// The unique ID of this forest instance. It is empty for a local forest.
-    pub planting: String,
+    pub provisioning_id: String,
     /// The loopback network of a local forest.
-    pub network: Option<Network>,
+    pub network: Option<LoopbackNetwork>,
     /// The binaries that the nodes will run.
-    pub programs: P,
+    pub binaries: P,
     /// The access policy for the engines' monitoring port.
-    pub monitoring: Monitoring,
+    pub monitoring: MonitoringAccess,
     /// The launch options of the engines.
-    pub gifts: Gifts,
+    pub launch_options: LaunchOptions,
 }
 
-impl<P: Programs> Request<P> {
+impl<P: RecordedBinaries> PlantRequest<P> {
     /// Returns the initial record, which has no members.
-    fn begun(&self, forest: &ForestId) -> Plan<P> {
-        Plan {
+    fn initial_record(&self, forest: &ForestId) -> ForestRecord<P> {
+        ForestRecord {
             id: forest.clone(),
             provider: self.provider.to_owned(),
-            status: Status::Planting,
-            planting: self.planting.clone(),
+            status: ForestStatus::Provisioning,
+            provisioning_id: self.provisioning_id.clone(),
             next_node: 1,
             network: self.network,
             members: Vec::new(),
             pending: Vec::new(),
-            programs: self.programs.clone(),
+            binaries: self.binaries.clone(),
             upgrading: None,
-            older: Vec::new(),
+            previous: Vec::new(),
             monitoring: self.monitoring,
-            gifts: self.gifts.clone(),
+            launch_options: self.launch_options.clone(),
             grown_at: None,
         }
     }
@@ -57,216 +57,216 @@ impl<P: Programs> Request<P> {
 /// Records a new forest, or resumes an interrupted plant with the same provider and size.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the name is taken.
-pub fn plant<P: Programs>(
+/// Returns a [`CliError`] if the name is taken.
+pub fn plant<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
-    request: &Request<P>,
-    worker: &Worker,
-) -> Result<Change<P>, Failure> {
-    let plan = match Plan::<P>::find(registry, forest) {
+    request: &PlantRequest<P>,
+    writer: &RecordWriter,
+) -> Result<ForestRecordChange<P>, CliError> {
+    let record = match ForestRecord::<P>::find(registry, forest) {
         None if registry.forest(forest).is_none() => {
-            let mut plan = request.begun(forest);
-            plan.add(usize::from(request.count), worker)?;
-            plan
+            let mut record = request.initial_record(forest);
+            record.add_members(usize::from(request.count), writer)?;
+            record
         }
-        Some(plan)
-            if plan.status == Status::Planting
-                && plan.provider == request.provider
-                && plan.members.len() == usize::from(request.count) =>
+        Some(record)
+            if record.status == ForestStatus::Provisioning
+                && record.provider == request.provider
+                && record.members.len() == usize::from(request.count) =>
         {
-            let gifts = if request.gifts.is_none() { plan.gifts } else { request.gifts.clone() };
-            Plan { programs: plan.programs.or(&request.programs), gifts, ..plan }
+            let launch_options = if request.launch_options.is_empty() { record.launch_options } else { request.launch_options.clone() };
+            ForestRecord { binaries: record.binaries.merge_on_resume(&request.binaries), launch_options, ..record }
         }
-        found => return Err(taken(forest, found.as_ref())),
+        existing => return Err(name_taken_error(forest, existing.as_ref())),
     };
-    let next = edit_forest(registry, forest, worker.now, |record| {
-        let texts =
-            [("provider", request.provider), ("location", &request.location), ("size", size(request.count))];
-        for (key, text) in texts {
-            record.entry(key).or_insert_with(|| text.into());
+    let next = edit_forest(registry, forest, writer.now, |stored| {
+        let defaults =
+            [("provider", request.provider), ("location", &request.location), ("size", size_name(request.count))];
+        for (key, text) in defaults {
+            stored.entry(key).or_insert_with(|| text.into());
         }
-        record.entry("created_at").or_insert_with(|| rfc3339(worker.now).into());
+        stored.entry("created_at").or_insert_with(|| rfc3339(writer.now).into());
         // If enough founders start together, they can bootstrap without a witness.
-        record.entry("founders").or_insert_with(|| plan.members.iter().map(NodeId::as_str).collect());
-        plan.write(record);
+        stored.entry("founders").or_insert_with(|| record.members.iter().map(NodeId::as_str).collect());
+        record.write_into(stored);
     });
-    let nodes = plan.members.clone();
-    Ok((next, plan, nodes))
+    let nodes = record.members.clone();
+    Ok((next, record, nodes))
 }
 
 /// Records `count` more nodes. Abandoned pending nodes are resumed, and count towards that number.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the forest does not exist, is partly torn down, or has run out of node names or addresses.
-pub fn grow<P: Programs>(
+/// Returns a [`CliError`] if the forest does not exist, is partly torn down, or has run out of node names or addresses.
+pub fn grow<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
     count: u8,
-    worker: &Worker,
-) -> Result<Change<P>, Failure> {
-    let mut plan = Plan::live(registry, forest)?;
-    let left = plan.pending.iter().filter(|pending| pending.is_left(worker));
-    let mut nodes: Vec<NodeId> = left.map(|pending| pending.id().clone()).collect();
-    take(&mut plan, &nodes, worker);
-    let more = usize::from(count).saturating_sub(nodes.len());
-    nodes.extend(plan.add(more, worker)?);
+    writer: &RecordWriter,
+) -> Result<ForestRecordChange<P>, CliError> {
+    let mut record = ForestRecord::require_live(registry, forest)?;
+    let abandoned = record.pending.iter().filter(|pending| pending.is_abandoned(writer));
+    let mut nodes: Vec<NodeId> = abandoned.map(|pending| pending.id().clone()).collect();
+    reassign_pending(&mut record, &nodes, writer);
+    let additional = usize::from(count).saturating_sub(nodes.len());
+    nodes.extend(record.add_members(additional, writer)?);
     if !nodes.is_empty() {
-        plan.grown_at = Some(worker.now);
+        record.grown_at = Some(writer.now);
     }
-    Ok((edit_forest(registry, forest, worker.now, |record| plan.write(record)), plan, nodes))
+    Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, nodes))
 }
 
 /// Marks `nodes` to be provisioned again, because their machines are gone.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the forest does not exist or is partly torn down.
-pub fn renew<P: Programs>(
+/// Returns a [`CliError`] if the forest does not exist or is partly torn down.
+pub fn mark_for_recreation<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
     nodes: &[NodeId],
-    worker: &Worker,
-) -> Result<Change<P>, Failure> {
-    let mut plan = Plan::live(registry, forest)?;
-    let lost: Vec<NodeId> = plan.members.iter().filter(|node| nodes.contains(node)).cloned().collect();
+    writer: &RecordWriter,
+) -> Result<ForestRecordChange<P>, CliError> {
+    let mut record = ForestRecord::require_live(registry, forest)?;
+    let missing: Vec<NodeId> = record.members.iter().filter(|node| nodes.contains(node)).cloned().collect();
     // Local nodes only need to be started, so they do not become pending.
-    if plan.network.is_none() {
-        plan.pending.retain(|pending| !lost.contains(pending.id()));
-        let taken: Vec<_> = lost.iter().map(|node| plan.takes(node.clone(), worker)).collect();
-        plan.pending.extend(taken);
+    if record.network.is_none() {
+        record.pending.retain(|pending| !missing.contains(pending.id()));
+        let reassigned: Vec<_> = missing.iter().map(|node| record.pending_entry(node.clone(), writer)).collect();
+        record.pending.extend(reassigned);
     }
-    Ok((edit_forest(registry, forest, worker.now, |record| plan.write(record)), plan, lost))
+    Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, missing))
 }
 
 /// Reassigns these pending nodes to `writer`.
-fn take<P: Programs>(plan: &mut Plan<P>, nodes: &[NodeId], worker: &Worker) {
-    let pending = std::mem::take(&mut plan.pending).into_iter();
-    plan.pending = pending
-        .map(|one| if nodes.contains(one.id()) { plan.takes(one.id().clone(), worker) } else { one })
+fn reassign_pending<P: RecordedBinaries>(record: &mut ForestRecord<P>, nodes: &[NodeId], writer: &RecordWriter) {
+    let pending = std::mem::take(&mut record.pending).into_iter();
+    record.pending = pending
+        .map(|entry| if nodes.contains(entry.id()) { record.pending_entry(entry.id().clone(), writer) } else { entry })
         .collect();
 }
 
 /// Marks the `healthy` nodes as ready. The forest becomes active when no node is pending.
-pub fn settle<P: Programs>(
+pub fn mark_ready<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
     healthy: &[NodeId],
     now: Timestamp,
 ) -> Option<Registry> {
-    let mut plan = Plan::<P>::live(registry, forest).ok()?;
-    plan.pending.retain(|pending| !healthy.contains(pending.id()));
-    if plan.pending.is_empty() {
-        plan.status = Status::Active;
+    let mut record = ForestRecord::<P>::require_live(registry, forest).ok()?;
+    record.pending.retain(|pending| !healthy.contains(pending.id()));
+    if record.pending.is_empty() {
+        record.status = ForestStatus::Active;
     }
-    edit_forest(registry, forest, now, |record| plan.write(record))
+    edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
 /// Removes `node` from the members.
-pub fn shrink<P: Programs>(
+pub fn remove_member<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
     node: &NodeId,
     now: Timestamp,
 ) -> Option<Registry> {
-    let mut plan = Plan::<P>::live(registry, forest).ok()?;
-    plan.members.retain(|member| member != node);
-    plan.pending.retain(|pending| pending.id() != node);
-    plan.upgrading.take_if(|upgrading| upgrading == node);
-    if plan.pending.is_empty() {
-        plan.status = Status::Active;
+    let mut record = ForestRecord::<P>::require_live(registry, forest).ok()?;
+    record.members.retain(|member| member != node);
+    record.pending.retain(|pending| pending.id() != node);
+    record.upgrading.take_if(|upgrading| upgrading == node);
+    if record.pending.is_empty() {
+        record.status = ForestStatus::Active;
     }
-    edit_forest(registry, forest, now, |record| plan.write(record))
+    edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
 /// Records the forest's binaries, and that `node` is being upgraded to them. `None` marks the upgrade as complete.
-pub fn equip<P: Programs>(
+pub fn set_binaries<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
-    programs: &P,
+    binaries: &P,
     node: Option<&NodeId>,
     now: Timestamp,
 ) -> Option<Registry> {
-    let before = Plan::live(registry, forest).ok()?;
-    let older = if node.is_some() { before.files() } else { Vec::new() };
-    run(registry, programs, Plan { upgrading: node.cloned(), older, ..before }, now)
+    let current = ForestRecord::require_live(registry, forest).ok()?;
+    let previous = if node.is_some() { current.artifacts() } else { Vec::new() };
+    write_binaries(registry, binaries, ForestRecord { upgrading: node.cloned(), previous, ..current }, now)
 }
 
 /// Records the binaries for new nodes. Existing nodes keep running their current ones.
-pub fn adopt<P: Programs>(
+pub fn set_binaries_for_new_nodes<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
-    programs: &P,
+    binaries: &P,
     now: Timestamp,
 ) -> Option<Registry> {
-    let before = Plan::live(registry, forest).ok()?;
-    let older = before.files();
-    run(registry, programs, Plan { older, ..before }, now)
+    let current = ForestRecord::require_live(registry, forest).ok()?;
+    let previous = current.artifacts();
+    write_binaries(registry, binaries, ForestRecord { previous, ..current }, now)
 }
 
-fn run<P: Programs>(
+fn write_binaries<P: RecordedBinaries>(
     registry: &Registry,
-    programs: &P,
-    mut plan: Plan<P>,
+    binaries: &P,
+    mut record: ForestRecord<P>,
     now: Timestamp,
 ) -> Option<Registry> {
-    let newer = programs.files();
-    plan.older.retain(|file| newer.iter().all(|newer| newer.file != file.file));
-    plan.programs = programs.clone();
-    edit_forest(registry, &plan.id, now, |record| plan.write(record))
+    let new_artifacts = binaries.artifacts();
+    record.previous.retain(|file| new_artifacts.iter().all(|new_artifacts| new_artifacts.file != file.file));
+    record.binaries = binaries.clone();
+    edit_forest(registry, &record.id, now, |stored| record.write_into(stored))
 }
 
 /// Records the launch options of the forest's engines.
-pub fn endow<P: Programs>(
+pub fn set_launch_options<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
-    gifts: &Gifts,
+    launch_options: &LaunchOptions,
     now: Timestamp,
 ) -> Option<Registry> {
-    let plan = Plan::<P> { gifts: gifts.clone(), ..Plan::live(registry, forest).ok()? };
-    edit_forest(registry, forest, now, |record| plan.write(record))
+    let record = ForestRecord::<P> { launch_options: launch_options.clone(), ..ForestRecord::require_live(registry, forest).ok()? };
+    edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
 /// Removes the entries of `nodes` and adds tombstones, so that they cannot register again.
-pub fn drop_entries(
+pub fn tombstone_and_remove_entries(
     registry: &Registry,
     forest: &ForestId,
     nodes: &[NodeId],
     now: Timestamp,
 ) -> Option<Registry> {
-    let buried =
-        fold(registry, None, nodes.iter().cloned(), |registry, node| tombstone(registry, forest, node, now));
-    fold(registry, buried, nodes.iter().cloned(), |registry, node| remove_entry(registry, forest, node, now))
+    let tombstoned =
+        apply_to_each_node(registry, None, nodes.iter().cloned(), |registry, node| add_tombstone(registry, forest, node, now));
+    apply_to_each_node(registry, tombstoned, nodes.iter().cloned(), |registry, node| remove_entry(registry, forest, node, now))
 }
 
 /// Marks the forest as being torn down, and adds a tombstone for every node so that none can register again.
-pub fn bury<P: Programs>(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
-    let mut plan = Plan::<P>::find(registry, forest)?;
-    plan.status = Status::Removing;
-    let buried: BTreeSet<NodeId> = plan.members.iter().cloned().chain(registered(registry, forest)).collect();
-    let removing = edit_forest(registry, forest, now, |record| plan.write(record));
-    fold(registry, removing, buried, |registry, node| tombstone(registry, forest, node, now))
+pub fn mark_removing<P: RecordedBinaries>(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
+    let mut record = ForestRecord::<P>::find(registry, forest)?;
+    record.status = ForestStatus::Removing;
+    let tombstoned: BTreeSet<NodeId> = record.members.iter().cloned().chain(registered_nodes(registry, forest)).collect();
+    let removing = edit_forest(registry, forest, now, |stored| record.write_into(stored));
+    apply_to_each_node(registry, removing, tombstoned, |registry, node| add_tombstone(registry, forest, node, now))
 }
 
 /// Removes all node entries of the forest, but keeps its record.
-pub fn clear(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
-    fold(registry, None, registered(registry, forest), |registry, node| {
+pub fn clear_entries(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
+    apply_to_each_node(registry, None, registered_nodes(registry, forest), |registry, node| {
         remove_entry(registry, forest, node, now)
     })
 }
 
 /// Returns the nodes that have a registry entry.
-fn registered(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
+fn registered_nodes(registry: &Registry, forest: &ForestId) -> Vec<NodeId> {
     registry.entries(forest).into_iter().filter_map(|entry| entry.id.parse().ok()).collect()
 }
 
 /// Applies `change` to each node in turn. Returns the last changed registry, or `initial` if nothing changed.
-fn fold(
+fn apply_to_each_node(
     registry: &Registry,
-    begun: Option<Registry>,
+    initial: Option<Registry>,
     nodes: impl IntoIterator<Item = NodeId>,
     change: impl Fn(&Registry, &NodeId) -> Option<Registry>,
 ) -> Option<Registry> {
-    nodes.into_iter().fold(begun, |changed, node| {
+    nodes.into_iter().fold(initial, |changed, node| {
         let next = change(changed.as_ref().unwrap_or(registry), &node);
         next.or(changed)
     })

@@ -1,11 +1,11 @@
-use forest_core::registry::Document as _;
-use forest_core::secrets::rotation::Stage;
+use forest_core::registry::SharedDocument as _;
+use forest_core::secrets::rotation::RotationStage;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
 use super::*;
 
-fn report(node: u8, others: u8, rotation: Option<Progress>) -> Value {
+fn report(node: u8, others: u8, rotation: Option<RotationProgress>) -> Value {
     let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
     let keys = [
         "engine:process",
@@ -30,8 +30,8 @@ fn report(node: u8, others: u8, rotation: Option<Progress>) -> Value {
     })
 }
 
-fn told(reports: &[Value]) -> Vec<Told> {
-    let read = |report: &Value| Told {
+fn parse_reports(reports: &[Value]) -> Vec<NodeHealth> {
+    let read = |report: &Value| NodeHealth {
         node: report["node_id"].as_str().unwrap().parse().unwrap(),
         health: serde_json::from_value(report.clone()).map_err(|err| err.to_string()),
     };
@@ -42,27 +42,27 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn founded() -> Secrets {
-    Secrets::empty().found(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped_secrets() -> ClusterDocument {
+    ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn three(rotation: Option<Progress>) -> [Value; 3] {
+fn three_reports(rotation: Option<RotationProgress>) -> [Value; 3] {
     [1, 2, 3].map(|n| report(n, 2, rotation))
 }
 
 #[test]
 fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
-    let none = Progress::NONE;
-    assert_eq!(unfit(&grove(), &told(&three(Some(none))), none), None);
+    let none = RotationProgress::NONE;
+    assert_eq!(start_blocker(&grove(), &parse_reports(&three_reports(Some(none))), none), None);
     let reason = |change: &dyn Fn(&mut Value)| {
-        let mut reports = three(Some(none));
+        let mut reports = three_reports(Some(none));
         change(&mut reports[1]);
-        let failure = unfit(&grove(), &told(&reports), none).unwrap();
+        let error = start_blocker(&grove(), &parse_reports(&reports), none).unwrap();
         assert!(
-            failure.message.contains("n2") && failure.message.contains("nothing was changed"),
-            "{failure}"
+            error.message.contains("n2") && error.message.contains("nothing was changed"),
+            "{error}"
         );
-        failure.reason
+        error.reason
     };
     assert_eq!(reason(&|report| report["engine"]["kind"] = "nimsforest".into()), Reason::NotSupported);
     assert_eq!(reason(&|report| report["rotation"] = Value::Null), Reason::NotHealthy);
@@ -80,11 +80,11 @@ fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
 
 #[test]
 fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
-    let secrets = founded().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
+    let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
-    let mut reports = three(Some(record.progress()));
-    let names = |reports: &[Value]| match next(record, &told(reports), true) {
-        Next::Wait(behind) => behind.into_iter().map(|(node, _)| node.to_string()).collect(),
+    let mut reports = three_reports(Some(record.rotation_progress()));
+    let names = |reports: &[Value]| match next_action(record, &parse_reports(reports), true) {
+        RotationAction::Wait(lagging) => lagging.into_iter().map(|(node, _)| node.to_string()).collect(),
         next => vec![format!("{next:?}")],
     };
     reports[0]["status"] = "warn".into();
@@ -98,53 +98,53 @@ fn next_stage_waits_for_cluster_health_and_blames_unreachable_nodes_first() {
 
 #[test]
 fn node_that_lags_behind_the_stage_is_named() {
-    let secrets = founded().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
+    let secrets = bootstrapped_secrets().begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
     let record = secrets.record().unwrap();
-    let mut reports = three(Some(record.progress()));
-    reports[2]["rotation"] = json!(Progress::NONE);
-    let Next::Wait(behind) = next(record, &told(&reports), true) else { panic!() };
-    assert_eq!(behind, [("n3".parse().unwrap(), "has not reached rotation stage offered yet".to_owned())]);
+    let mut reports = three_reports(Some(record.rotation_progress()));
+    reports[2]["rotation"] = json!(RotationProgress::NONE);
+    let RotationAction::Wait(lagging) = next_action(record, &parse_reports(&reports), true) else { panic!() };
+    assert_eq!(lagging, [("n3".parse().unwrap(), "has not reached rotation stage offered yet".to_owned())]);
 }
 
 proptest! {
     /// Nodes apply stages with any delay and in any order, and the command may be restarted at any time. Exactly one
     /// rotation must run to completion, and no stage may be recorded before every node has completed the previous one.
     #[test]
-    fn exactly_one_rotation_completes_despite_delays_and_restarts(follows in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
-        let mut secrets = founded();
-        let mut nodes = [Progress::NONE; 3];
-        let (mut begun, mut begins, mut done) = (false, 0, false);
-        let every = (0..3).cycle().map(|n| (n, false)).take(60);
-        for (node, killed) in follows.into_iter().chain(every) {
+    fn exactly_one_rotation_completes_despite_delays_and_restarts(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
+        let mut secrets = bootstrapped_secrets();
+        let mut nodes = [RotationProgress::NONE; 3];
+        let (mut has_started, mut start_count, mut done) = (false, 0, false);
+        let round_robin = (0..3).cycle().map(|n| (n, false)).take(60);
+        for (node, killed) in steps.into_iter().chain(round_robin) {
             let record = secrets.record().unwrap().clone();
             let reports: Vec<_> = [1, 2, 3].iter().zip(nodes).map(|(n, progress)| report(*n, 2, Some(progress))).collect();
-            let told = told(&reports);
+            let node_health = parse_reports(&reports);
             if killed {
-                begun = record.is_rotating;
+                has_started = record.is_rotating;
             }
             if done {
                 break;
             }
-            match next(&record, &told, begun) {
-                Next::Done => done = true,
-                Next::Begin if begins == 1 => {
+            match next_action(&record, &node_health, has_started) {
+                RotationAction::Done => done = true,
+                RotationAction::Begin if start_count == 1 => {
                     // The rotation had completed, so running the command again would start a new one.
-                    let over = Progress { epoch: 1, stage: Stage::Done };
-                    prop_assert_eq!(nodes, [over; 3]);
+                    let completed = RotationProgress { epoch: 1, stage: RotationStage::Done };
+                    prop_assert_eq!(nodes, [completed; 3]);
                     done = true;
                 }
-                Next::Begin => {
+                RotationAction::Begin => {
                     secrets = secrets.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
-                    (begun, begins) = (true, begins + 1);
+                    (has_started, start_count) = (true, start_count + 1);
                 }
-                Next::Advance(from) => {
+                RotationAction::Advance(from) => {
                     prop_assert!(nodes.iter().all(|progress| *progress == from));
                     secrets = secrets.advance_rotation(from).unwrap();
                 }
-                Next::Wait(behind) => prop_assert!(!behind.is_empty()),
+                RotationAction::Wait(lagging) => prop_assert!(!lagging.is_empty()),
             }
-            nodes[node] = secrets.record().unwrap().progress();
+            nodes[node] = secrets.record().unwrap().rotation_progress();
         }
-        prop_assert!(done && begins == 1);
+        prop_assert!(done && start_count == 1);
     }
 }

@@ -6,65 +6,65 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
-use super::api::Hetzner;
-use super::api::wire::Server;
-use super::labels::rules;
-use super::offers::Offer;
-use super::plan::{PublicKey, Wish};
-use super::raise::{Instruct, Raising};
-use super::record::{self, Plan};
-use crate::failure::Failure;
-use crate::forest::provider::Ledger;
-use crate::ui::progress::Progress;
+use super::api::HetznerClient;
+use super::api::wire::CloudServer;
+use super::labels::firewall_rules;
+use super::offers::ServerOffer;
+use super::plan::{SshPublicKey, DesiredServers};
+use super::raise::{UserDataSource, ServerCreation};
+use super::record::{self, HetznerForestPlan};
+use crate::failure::CliError;
+use crate::forest::provider::RegistryAccess;
+use crate::ui::progress::ProgressReporter;
 
 /// Template for new servers.
-pub struct Kit<'a> {
+pub struct ServerTemplate<'a> {
     /// Candidate server types and locations, best first.
-    pub offers: &'a [Offer],
+    pub offers: &'a [ServerOffer],
     /// SSH key that may log in.
-    pub key: Option<PublicKey>,
+    pub key: Option<SshPublicKey>,
     /// Source of each server's user data.
-    pub instructions: &'a dyn Instruct,
+    pub user_data_source: &'a dyn UserDataSource,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
 }
 
 /// Access to the Cloud API and the registry.
-pub struct Cloud<'a> {
-    pub api: &'a Hetzner,
-    pub ledger: &'a dyn Ledger,
+pub struct ServerProvisioner<'a> {
+    pub api: &'a HetznerClient,
+    pub registry_access: &'a dyn RegistryAccess,
 }
 
-impl Cloud<'_> {
+impl ServerProvisioner<'_> {
     /// Creates the missing servers of these nodes.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if creation fails. The resources created so far remain, and the next command resumes from
+    /// Returns a [`CliError`] if creation fails. The resources created so far remain, and the next command resumes from
     /// there. If another command tore the forest down in the meantime, they are deleted.
-    pub async fn raise(
+    pub async fn create_servers(
         &self,
-        plan: &Plan,
+        plan: &HetznerForestPlan,
         nodes: Vec<NodeId>,
-        kit: &Kit<'_>,
-        limit: Duration,
-        progress: &mut Progress,
-    ) -> Result<Vec<Server>, Failure> {
-        let wish = Wish { mark: plan.mark(), nodes, key: kit.key.clone(), rules: rules() };
-        let Kit { offers, instructions, ipv4, .. } = *kit;
-        let standing = || Ok(record::standing(&self.ledger.read()?, &wish.mark, &wish.nodes));
-        let raising = Raising { api: self.api, wish: &wish, offers, instructions, ipv4, standing: &standing };
-        let made = raising.run(limit, progress).await;
-        if made.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
-            self.sweep(plan)?;
+        template: &ServerTemplate<'_>,
+        timeout: Duration,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<CloudServer>, CliError> {
+        let desired = DesiredServers { forest_labels: plan.forest_labels(), nodes, key: template.key.clone(), rules: firewall_rules() };
+        let ServerTemplate { offers, user_data_source, ipv4, .. } = *template;
+        let check_membership = || Ok(record::membership_status(&self.registry_access.read()?, &desired.forest_labels, &desired.nodes));
+        let creation = ServerCreation { api: self.api, desired: &desired, offers, user_data_source, ipv4, check_membership: &check_membership };
+        let result = creation.run(timeout, progress).await;
+        if result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
+            self.remove_unused_artifacts(plan)?;
         }
-        made
+        result
     }
 
     /// Deletes this forest's binaries from the share, except those that a forest still uses.
-    fn sweep(&self, plan: &Plan) -> Result<(), Failure> {
-        let files = plan.files();
-        self.ledger.update(&mut |registry| {
-            self.ledger.sweep(registry, &plan.id, &files);
+    fn remove_unused_artifacts(&self, plan: &HetznerForestPlan) -> Result<(), CliError> {
+        let files = plan.artifacts();
+        self.registry_access.update(&mut |registry| {
+            self.registry_access.delete_unused_artifacts(registry, &plan.id, &files);
             Ok(None)
         })
     }

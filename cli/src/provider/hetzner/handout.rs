@@ -9,21 +9,21 @@ use std::path::PathBuf;
 
 use forest_core::reason::Reason;
 
-use super::labels::Mark;
+use super::labels::ForestLabels;
 use crate::args;
 use crate::config::EngineKind;
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::files;
-use crate::forest::gifts::Gifts;
-use crate::forest::shelf::{Programs, Shelved};
+use crate::forest::gifts::LaunchOptions;
+use crate::forest::shelf::{Binaries, Artifact};
 
 /// Directory of the records, relative to the user's state directory.
-const DIR: &str = "morpheus/binaries";
+const RECORDS_DIR: &str = "morpheus/binaries";
 
 /// Role of a binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Part {
+pub enum BinaryRole {
     /// The `forest-agent` binary.
     Agent,
     /// The binary that provides the NATS server.
@@ -32,7 +32,7 @@ pub enum Part {
     Witness,
 }
 
-impl Part {
+impl BinaryRole {
     /// Returns the role's key in the record.
     fn key(self) -> &'static str {
         match self {
@@ -44,7 +44,7 @@ impl Part {
     }
 
     /// Returns the command-line option that specifies this binary.
-    fn option(self) -> &'static str {
+    fn cli_option(self) -> &'static str {
         match self {
             Self::Agent => "--agent-binary FILE",
             Self::Engine(EngineKind::NatsServer) => "--engine-binary FILE",
@@ -52,7 +52,7 @@ impl Part {
         }
     }
 
-    fn is_named(self, args: &args::Programs) -> bool {
+    fn is_specified(self, args: &args::BinaryArgs) -> bool {
         match self {
             Self::Agent => args.agent_binary.is_some(),
             Self::Engine(EngineKind::NatsServer) => args.engine_binary.is_some(),
@@ -62,43 +62,43 @@ impl Part {
     }
 }
 
-impl Programs {
+impl Binaries {
     /// Returns each binary with its role.
-    pub fn parts(&self) -> impl Iterator<Item = (Part, &Shelved)> {
-        let witness = self.witness.iter().map(|program| (Part::Witness, program));
-        [(Part::Agent, &self.agent), (Part::Engine(self.engine_kind), &self.engine)]
+    pub fn with_roles(&self) -> impl Iterator<Item = (BinaryRole, &Artifact)> {
+        let witness = self.witness.iter().map(|binary| (BinaryRole::Witness, binary));
+        [(BinaryRole::Agent, &self.agent), (BinaryRole::Engine(self.engine_kind), &self.engine)]
             .into_iter()
             .chain(witness)
     }
 
-    fn part_mut(&mut self, part: Part) -> Option<&mut Shelved> {
-        match part {
-            Part::Agent => Some(&mut self.agent),
-            Part::Engine(_) => Some(&mut self.engine),
-            Part::Witness => self.witness.as_mut(),
+    fn by_role_mut(&mut self, role: BinaryRole) -> Option<&mut Artifact> {
+        match role {
+            BinaryRole::Agent => Some(&mut self.agent),
+            BinaryRole::Engine(_) => Some(&mut self.engine),
+            BinaryRole::Witness => self.witness.as_mut(),
         }
     }
 
-    fn part(&self, part: Part) -> Option<&Shelved> {
-        self.parts().find(|(other, _)| *other == part).map(|(_, program)| program)
+    fn by_role(&self, role: BinaryRole) -> Option<&Artifact> {
+        self.with_roles().find(|(other, _)| *other == role).map(|(_, binary)| binary)
     }
 }
 
 /// The binaries that this CLI host last deployed to a forest instance, by role.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Given(BTreeMap<String, Shelved>);
+pub struct DeployedBinaries(BTreeMap<String, Artifact>);
 
-impl Given {
+impl DeployedBinaries {
     /// Returns whether this binary was deployed in this role.
     #[must_use]
-    pub fn has(&self, part: Part, program: &Shelved) -> bool {
-        self.0.get(part.key()) == Some(program)
+    pub fn contains(&self, role: BinaryRole, binary: &Artifact) -> bool {
+        self.0.get(role.key()) == Some(binary)
     }
 
     /// Returns whether all of these binaries were deployed in their roles.
     #[must_use]
-    pub fn has_all(&self, programs: &Programs) -> bool {
-        programs.parts().all(|(part, program)| self.has(part, program))
+    pub fn contains_all(&self, binaries: &Binaries) -> bool {
+        binaries.with_roles().all(|(role, binary)| self.contains(role, binary))
     }
 }
 
@@ -106,29 +106,29 @@ impl Given {
 /// is the local deployment record, and `local` holds the binaries found locally. The function is pure.
 ///
 /// # Errors
-/// Returns a [`Failure`] if only the registry vouches for a binary. The message lists the options that specify a
+/// Returns a [`CliError`] if only the registry vouches for a binary. The message lists the options that specify a
 /// replacement.
-pub fn agreed(
-    said: &Programs,
-    given: &Given,
-    here: Option<&Programs>,
-    args: &args::Programs,
-) -> Result<Programs, Failure> {
-    let (mut agreed, mut unknown) = (said.clone(), Vec::new());
-    for (part, program) in said.parts() {
-        let own = here.and_then(|here| here.part(part));
-        if given.has(part, program) || own == Some(program) {
+pub fn select_trusted_binaries(
+    recorded: &Binaries,
+    deployed: &DeployedBinaries,
+    local: Option<&Binaries>,
+    args: &args::BinaryArgs,
+) -> Result<Binaries, CliError> {
+    let (mut trusted, mut untrusted) = (recorded.clone(), Vec::new());
+    for (role, binary) in recorded.with_roles() {
+        let local_binary = local.and_then(|local| local.by_role(role));
+        if deployed.contains(role, binary) || local_binary == Some(binary) {
             continue;
         }
-        match (own.filter(|_| part.is_named(args)), agreed.part_mut(part)) {
-            (Some(own), Some(program)) => *program = own.clone(),
-            _ => unknown.push((part.option(), program.file.as_str())),
+        match (local_binary.filter(|_| role.is_specified(args)), trusted.by_role_mut(role)) {
+            (Some(local_binary), Some(binary)) => *binary = local_binary.clone(),
+            _ => untrusted.push((role.cli_option(), binary.file.as_str())),
         }
     }
-    if unknown.is_empty() {
-        return Ok(agreed);
+    if untrusted.is_empty() {
+        return Ok(trusted);
     }
-    let (mut options, files): (Vec<_>, Vec<_>) = unknown.into_iter().unzip();
+    let (mut options, files): (Vec<_>, Vec<_>) = untrusted.into_iter().unzip();
     options.dedup();
     let message = format!(
         "cannot verify {}: this machine neither deployed nor has a copy of what the registry lists, and any \
@@ -136,80 +136,80 @@ pub fn agreed(
         files.join(" and "),
         options.join(" ")
     );
-    Err(Failure::new(Reason::ProgramMissing, message))
+    Err(CliError::new(Reason::BinaryMissing, message))
 }
 
 /// Local records of what this CLI host has deployed.
 #[derive(Debug, Clone)]
-pub struct Records(Option<PathBuf>);
+pub struct DeploymentRecords(Option<PathBuf>);
 
-impl Records {
+impl DeploymentRecords {
     /// Uses the user's state directory. If there is none, nothing is recorded.
     #[must_use]
     pub fn new(env: &Environment) -> Self {
-        Self(env.xdg("XDG_STATE_HOME", ".local/state").map(|state| state.join(DIR)))
+        Self(env.xdg_dir("XDG_STATE_HOME", ".local/state").map(|state| state.join(RECORDS_DIR)))
     }
 
-    fn path(&self, mark: &Mark) -> Option<PathBuf> {
-        Some(self.0.as_ref()?.join(format!("{}-{}.json", mark.forest, mark.planting)))
+    fn path(&self, forest_labels: &ForestLabels) -> Option<PathBuf> {
+        Some(self.0.as_ref()?.join(format!("{}-{}.json", forest_labels.forest, forest_labels.instance_id)))
     }
 
     /// Returns the binaries deployed to this forest instance. A corrupt record is treated as empty.
     #[must_use]
-    pub fn of(&self, mark: &Mark) -> Given {
-        let text = self.path(mark).and_then(|path| std::fs::read(path).ok());
-        Given(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
+    pub fn deployed_binaries(&self, forest_labels: &ForestLabels) -> DeployedBinaries {
+        let text = self.path(forest_labels).and_then(|path| std::fs::read(path).ok());
+        DeployedBinaries(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
     }
 
     /// Records the binaries that are being deployed.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the record cannot be written.
-    pub fn note<'a>(
+    /// Returns a [`CliError`] if the record cannot be written.
+    pub fn record_binaries<'a>(
         &self,
-        mark: &Mark,
-        programs: impl IntoIterator<Item = (Part, &'a Shelved)>,
-    ) -> Result<(), Failure> {
-        let (Some(dir), Some(path)) = (&self.0, self.path(mark)) else { return Ok(()) };
-        let before = self.of(mark);
-        let mut given = before.clone();
-        given.0.extend(programs.into_iter().map(|(part, program)| (part.key().to_owned(), program.clone())));
-        if given == before {
+        forest_labels: &ForestLabels,
+        binaries: impl IntoIterator<Item = (BinaryRole, &'a Artifact)>,
+    ) -> Result<(), CliError> {
+        let (Some(dir), Some(path)) = (&self.0, self.path(forest_labels)) else { return Ok(()) };
+        let previous = self.deployed_binaries(forest_labels);
+        let mut deployed = previous.clone();
+        deployed.0.extend(binaries.into_iter().map(|(role, binary)| (role.key().to_owned(), binary.clone())));
+        if deployed == previous {
             return Ok(());
         }
-        files::make_dir(dir)?;
-        let text = serde_json::to_string_pretty(&given.0).unwrap_or_default();
+        files::create_private_dir(dir)?;
+        let text = serde_json::to_string_pretty(&deployed.0).unwrap_or_default();
         files::replace(&path, &format!("{text}\n"))
     }
 
-    fn gifts_path(&self, mark: &Mark) -> Option<PathBuf> {
-        Some(self.path(mark)?.with_extension("launch-options.json"))
+    fn launch_options_path(&self, forest_labels: &ForestLabels) -> Option<PathBuf> {
+        Some(self.path(forest_labels)?.with_extension("launch-options.json"))
     }
 
     /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance.
     #[must_use]
-    pub fn gifts(&self, mark: &Mark) -> Gifts {
-        let text = self.gifts_path(mark).and_then(|path| std::fs::read(path).ok());
+    pub fn launch_options(&self, forest_labels: &ForestLabels) -> LaunchOptions {
+        let text = self.launch_options_path(forest_labels).and_then(|path| std::fs::read(path).ok());
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
     /// Records the engine launch options.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if the record cannot be written.
-    pub fn note_gifts(&self, mark: &Mark, gifts: &Gifts) -> Result<(), Failure> {
-        let (Some(dir), Some(path)) = (&self.0, self.gifts_path(mark)) else { return Ok(()) };
-        files::make_dir(dir)?;
-        files::replace(&path, &serde_json::to_string_pretty(gifts).unwrap_or_default())
+    /// Returns a [`CliError`] if the record cannot be written.
+    pub fn record_launch_options(&self, forest_labels: &ForestLabels, launch_options: &LaunchOptions) -> Result<(), CliError> {
+        let (Some(dir), Some(path)) = (&self.0, self.launch_options_path(forest_labels)) else { return Ok(()) };
+        files::create_private_dir(dir)?;
+        files::replace(&path, &serde_json::to_string_pretty(launch_options).unwrap_or_default())
     }
 
     /// Deletes the records of a forest instance that no longer exists.
-    pub fn forget(&self, mark: &Mark) {
-        if let Some(path) = self.gifts_path(mark) {
+    pub fn delete(&self, forest_labels: &ForestLabels) {
+        if let Some(path) = self.launch_options_path(forest_labels) {
             // The file may not exist.
             let _ = std::fs::remove_file(path);
         }
-        if let Some(path) = self.path(mark) {
+        if let Some(path) = self.path(forest_labels) {
             // The file may not exist.
             let _ = std::fs::remove_file(path);
         }
@@ -220,67 +220,67 @@ impl Records {
 mod tests {
     use super::*;
 
-    fn program(name: &str, digit: char) -> Shelved {
-        Shelved { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
+    fn artifact(name: &str, digit: char) -> Artifact {
+        Artifact { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
     }
 
-    fn programs(agent: char, engine: char) -> Programs {
-        Programs {
+    fn binaries(agent: char, engine: char) -> Binaries {
+        Binaries {
             architecture: "x86_64".to_owned(),
-            agent: program("forest-agent", agent),
+            agent: artifact("forest-agent", agent),
             engine_kind: EngineKind::NatsServer,
-            engine: program("nats-server", engine),
+            engine: artifact("nats-server", engine),
             witness: None,
         }
     }
 
-    fn given(programs: &Programs) -> Given {
-        Given(programs.parts().map(|(part, program)| (part.key().to_owned(), program.clone())).collect())
+    fn deployed_record(binaries: &Binaries) -> DeployedBinaries {
+        DeployedBinaries(binaries.with_roles().map(|(role, binary)| (role.key().to_owned(), binary.clone())).collect())
     }
 
-    fn named(agent: bool, engine: bool) -> args::Programs {
-        let file = |is_named: bool| is_named.then(|| PathBuf::from("/file"));
-        args::Programs { agent_binary: file(agent), engine_binary: file(engine), ..args::Programs::default() }
+    fn binary_args(agent: bool, engine: bool) -> args::BinaryArgs {
+        let file = |is_specified: bool| is_specified.then(|| PathBuf::from("/file"));
+        args::BinaryArgs { agent_binary: file(agent), engine_binary: file(engine), ..args::BinaryArgs::default() }
     }
 
     #[test]
     fn binary_known_only_from_the_registry_is_not_deployed() {
-        let (said, own) = (programs('e', '1'), programs('1', '1'));
-        let nobody = named(false, false);
-        let refused = |given: &Given, here: Option<&Programs>, args: &args::Programs| {
-            agreed(&said, given, here, args).unwrap_err().message
+        let (recorded, local_binary) = (binaries('e', '1'), binaries('1', '1'));
+        let no_args = binary_args(false, false);
+        let rejection = |deployed: &DeployedBinaries, local: Option<&Binaries>, args: &args::BinaryArgs| {
+            select_trusted_binaries(&recorded, deployed, local, args).unwrap_err().message
         };
-        let message = refused(&Given::default(), None, &nobody);
+        let message = rejection(&DeployedBinaries::default(), None, &no_args);
         assert!(message.ends_with("--agent-binary FILE --engine-binary FILE"), "{message}");
         // A binary that was merely found locally is no replacement unless the operator specified it.
-        let message = refused(&given(&own), Some(&own), &nobody);
+        let message = rejection(&deployed_record(&local_binary), Some(&local_binary), &no_args);
         assert!(
             message.contains("cannot verify forest-agent-e:") && message.ends_with(": --agent-binary FILE"),
             "{message}"
         );
-        assert_eq!(agreed(&said, &given(&own), Some(&own), &named(true, false)), Ok(own.clone()));
+        assert_eq!(select_trusted_binaries(&recorded, &deployed_record(&local_binary), Some(&local_binary), &binary_args(true, false)), Ok(local_binary.clone()));
         // A digest that matches the local record or a local file is trusted.
-        assert_eq!(agreed(&said, &given(&said), None, &nobody), Ok(said.clone()));
-        assert_eq!(agreed(&said, &Given::default(), Some(&said), &nobody), Ok(said.clone()));
+        assert_eq!(select_trusted_binaries(&recorded, &deployed_record(&recorded), None, &no_args), Ok(recorded.clone()));
+        assert_eq!(select_trusted_binaries(&recorded, &DeployedBinaries::default(), Some(&recorded), &no_args), Ok(recorded.clone()));
         // An engine of a different kind cannot replace the forest's engine.
-        let other = Programs { engine_kind: EngineKind::Nimsforest, ..said.clone() };
-        assert!(agreed(&other, &Given::default(), Some(&said), &named(true, true)).is_err());
+        let other = Binaries { engine_kind: EngineKind::Nimsforest, ..recorded.clone() };
+        assert!(select_trusted_binaries(&other, &DeployedBinaries::default(), Some(&recorded), &binary_args(true, true)).is_err());
     }
 
     #[test]
     fn deployment_record_is_private_and_deleted_with_the_forest() {
         use std::os::unix::fs::PermissionsExt as _;
         let home = tempfile::tempdir().unwrap();
-        let records = Records::new(&Environment::from([("XDG_STATE_HOME", home.path().to_str().unwrap())]));
-        let mark = Mark { forest: "grove".parse().unwrap(), planting: "p1".to_owned() };
-        assert_eq!(records.of(&mark), Given::default());
-        records.note(&mark, programs('1', '1').parts()).unwrap();
-        records.note(&mark, [(Part::Agent, &program("forest-agent", '2'))]).unwrap();
-        assert!(records.of(&mark).has_all(&programs('2', '1')));
-        assert_eq!(records.of(&Mark { planting: "p2".to_owned(), ..mark.clone() }), Given::default());
+        let records = DeploymentRecords::new(&Environment::from([("XDG_STATE_HOME", home.path().to_str().unwrap())]));
+        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
+        assert_eq!(records.deployed_binaries(&forest_labels), DeployedBinaries::default());
+        records.record_binaries(&forest_labels, binaries('1', '1').with_roles()).unwrap();
+        records.record_binaries(&forest_labels, [(BinaryRole::Agent, &artifact("forest-agent", '2'))]).unwrap();
+        assert!(records.deployed_binaries(&forest_labels).contains_all(&binaries('2', '1')));
+        assert_eq!(records.deployed_binaries(&ForestLabels { instance_id: "p2".to_owned(), ..forest_labels.clone() }), DeployedBinaries::default());
         let path = home.path().join("morpheus/binaries/grove-p1.json");
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        records.forget(&mark);
+        records.delete(&forest_labels);
         assert!(!path.exists());
     }
 }

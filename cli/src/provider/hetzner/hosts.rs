@@ -1,24 +1,24 @@
 //! Maps nodes to the server addresses that the API reports.
 
-use super::api::wire::{Server, ServerStatus};
-use super::labels::Mark;
-use crate::forest::hosts::{Host, Hosts};
+use super::api::wire::{CloudServer, ServerStatus};
+use super::labels::ForestLabels;
+use crate::forest::hosts::{TrustedHost, TrustedHosts};
 
 /// Returns the address at which to reach a server. Prefers IPv4 if `has_ipv6` is false, meaning that this host has no
 /// IPv6.
-pub fn host(server: &Server, v6: bool) -> Option<Host> {
-    let ip = match v6 {
+pub fn server_host(server: &CloudServer, has_ipv6: bool) -> Option<TrustedHost> {
+    let ip = match has_ipv6 {
         true => server.address(),
         false => server.address_v4().or(server.address_v6()),
     };
-    ip.map(Host::told)
+    ip.map(TrustedHost::from_provider)
 }
 
 /// Returns the addresses of the servers that have this forest instance's labels and are not being deleted.
-pub fn hosts(servers: &[Server], mark: &Mark, v6: bool) -> Hosts {
-    let stays = |server: &&Server| server.status != ServerStatus::Deleting;
-    let ours = servers.iter().filter(|server| mark.is_on(&server.labels)).filter(stays);
-    ours.filter_map(|server| Some((server.name.parse().ok()?, host(server, v6)?))).collect()
+pub fn node_hosts(servers: &[CloudServer], forest_labels: &ForestLabels, has_ipv6: bool) -> TrustedHosts {
+    let is_not_deleting = |server: &&CloudServer| server.status != ServerStatus::Deleting;
+    let owned = servers.iter().filter(|server| forest_labels.matches(&server.labels)).filter(is_not_deleting);
+    owned.filter_map(|server| Some((server.name.parse().ok()?, server_host(server, has_ipv6)?))).collect()
 }
 
 #[cfg(test)]
@@ -30,21 +30,21 @@ mod tests {
 
     #[test]
     fn servers_are_matched_to_nodes_by_name_and_labels() {
-        let server = |name: &str, planting: &str| -> Server {
+        let server = |name: &str, instance_id: &str| -> CloudServer {
             let labels =
-                json!({"managed-by": "morpheus", "forest": "grove", "instance": planting, "node": name});
+                json!({"managed-by": "morpheus", "forest": "grove", "instance": instance_id, "node": name});
             let net = json!({"ipv6": {"ip": "2001:db8:1::/64"}, "ipv4": {"ip": "192.0.2.1"}});
             serde_json::from_value(
                 json!({"id": 1, "name": name, "status": "running", "labels": labels, "public_net": net}),
             )
             .unwrap()
         };
-        let mark = Mark { forest: "grove".parse().unwrap(), planting: "p1".to_owned() };
+        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
         let servers = [server("grove-node-1", "p1"), server("grove-node-2", "p0")];
         let node = |n: u8| -> NodeId { format!("grove-node-{n}").parse().unwrap() };
-        let ip = |v6| hosts(&servers, &mark, v6).get(&node(1)).unwrap().ip().to_string();
+        let ip = |has_ipv6| node_hosts(&servers, &forest_labels, has_ipv6).get(&node(1)).unwrap().ip().to_string();
         assert_eq!((ip(true).as_str(), ip(false).as_str()), ("2001:db8:1::1", "192.0.2.1"));
-        assert_eq!(hosts(&servers, &mark, true).get(&node(2)), None,
+        assert_eq!(node_hosts(&servers, &forest_labels, true).get(&node(2)), None,
             "a server of another forest instance must be ignored");
     }
 }

@@ -9,66 +9,66 @@ use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use serde_json::json;
 
-use super::accounts::{Account, Accounts, LABEL, is_settled};
+use super::accounts::{ShareAccount, SubaccountManager, ACCOUNT_LABEL, is_past_assignment_window};
 use super::api::subaccounts::Subaccount;
-use super::api::wire::Server;
-use super::fell::fell_all;
-use super::labels::Mark;
-use super::provider::DELETING;
-use super::raise::{Instruct, Told};
-use super::record::Plan;
-use super::site::Site;
-use super::told::Telling;
-use crate::failure::Failure;
-use crate::forest::provider::Forest;
-use crate::forest::teardown::Fate;
+use super::api::wire::CloudServer;
+use super::fell::destroy_forest;
+use super::labels::ForestLabels;
+use super::provider::SERVER_DELETE_TIMEOUT;
+use super::raise::{UserDataSource, NodeUserData};
+use super::record::HetznerForestPlan;
+use super::site::HetznerProvider;
+use super::told::UserDataInputs;
+use crate::failure::CliError;
+use crate::forest::provider::LocatedForest;
+use crate::forest::teardown::NodeOutcome;
 use crate::plain;
-use crate::ui::progress::Progress;
+use crate::ui::progress::ProgressReporter;
 
 /// Builds the user data for each new machine.
-pub(super) struct Instructions<'a> {
-    pub(super) site: &'a Site,
-    pub(super) telling: Telling<'a>,
-    pub(super) accounts: Option<&'a Accounts>,
-    pub(super) mark: Mark,
+pub(super) struct UserDataBuilder<'a> {
+    pub(super) provider: &'a HetznerProvider,
+    pub(super) inputs: UserDataInputs<'a>,
+    pub(super) accounts: Option<&'a SubaccountManager>,
+    pub(super) forest_labels: ForestLabels,
 }
 
-impl Instruct for Instructions<'_> {
-    fn instruct<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<Told, Failure>> {
-        let told = async move {
+impl UserDataSource for UserDataBuilder<'_> {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
+        let future = async move {
             let Some(accounts) = self.accounts else {
-                let user_data = self.telling.user_data(node, &self.site.share, &self.site.place)?;
-                return Ok(Told { user_data, account: None });
+                let user_data = self.inputs.render(node, &self.provider.share, &self.provider.location)?;
+                return Ok(NodeUserData { user_data, account: None });
             };
-            let account = accounts.open(&self.mark, node).await?;
-            let user_data = self.telling.user_data(node, &account.share, &account.place)?;
-            Ok(Told { user_data, account: Some(account.id) })
+            let account = accounts.ensure_node_account(&self.forest_labels, node).await?;
+            let user_data = self.inputs.render(node, &account.share, &account.location)?;
+            Ok(NodeUserData { user_data, account: Some(account.id) })
         };
-        told.boxed_local()
+        future.boxed_local()
     }
 }
 
-impl Site {
+impl HetznerProvider {
     /// Deletes the accounts that this command left unused. A failure is only logged, because the account is deleted
     /// with its node later.
-    pub(super) async fn tidy(&self, accounts: &Accounts, mark: &Mark, before: &[Subaccount]) {
-        let tidied = async {
-            let servers = self.api()?.servers(&mark.forest_selector()).await?;
-            Ok::<_, Failure>(accounts.tidy(&servers, before).await?)
+    pub(super) async fn clean_up_unused_accounts(&self, accounts: &SubaccountManager, forest_labels: &ForestLabels, previous: &[Subaccount]) {
+        let cleanup = async {
+            let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+            Ok::<_, CliError>(accounts.delete_unused(&servers, previous).await?)
         };
-        if let Err(err) = tidied.await {
+        if let Err(err) = cleanup.await {
             tracing::warn!("failed to delete unused Storage Box subaccounts: {}", err.message);
         }
     }
 
     /// Deletes the accounts of the nodes for which `is_gone` returns true. A failure to list Storage Boxes is only
     /// logged if the servers' labels show that no node has an account.
-    pub(super) async fn end_accounts(
+    pub(super) async fn delete_node_accounts(
         &self,
-        mark: &Mark,
-        servers: &[Server],
+        forest_labels: &ForestLabels,
+        servers: &[CloudServer],
         is_gone: impl Fn(&str) -> bool,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), CliError> {
         let accounts = match self.accounts().await {
             Err(err) if !may_have_accounts(servers) => {
                 tracing::warn!(
@@ -80,78 +80,78 @@ impl Site {
             accounts => accounts?,
         };
         let Some(accounts) = accounts else { return Ok(()) };
-        let gone = accounts.of_nodes(mark).await?.into_iter().filter(|account| is_gone(account.node()));
-        Ok(accounts.end(gone.map(|account| account.id).collect()).await?)
+        let obsolete = accounts.list_node_accounts(forest_labels).await?.into_iter().filter(|account| is_gone(account.node()));
+        Ok(accounts.delete_accounts(obsolete.map(|account| account.id).collect()).await?)
     }
 
     /// Moves a node to a new account on the share. The node remounts with the new account before the old one is
     /// deleted.
-    pub(super) async fn new_account(
+    pub(super) async fn rotate_node_account(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         node: &NodeId,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        let mark = forest.plan.mark();
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let forest_labels = forest.record.forest_labels();
         let accounts = self.accounts().await?.ok_or_else(|| {
             let message = format!(
                 "cannot create node subaccounts: the API token's project has no Storage Box with the \
                  account {}",
                 self.share.username
             );
-            Failure::new(Reason::NotSupported, message)
+            CliError::new(Reason::NotSupported, message)
         })?;
         // Create no account for a node that is unreachable or would refuse `remount`.
         forest.exec(node, &["check-state"], node, progress).await?;
-        progress.at(node.as_str(), "creating a Storage Box subaccount");
-        let before = accounts.of_nodes(&mark).await?;
-        let Account { id, share, .. } = accounts.open(&mark, node).await?;
-        let told = json!({
+        progress.set_status(node.as_str(), "creating a Storage Box subaccount");
+        let previous = accounts.list_node_accounts(&forest_labels).await?;
+        let ShareAccount { id, share, .. } = accounts.ensure_node_account(&forest_labels, node).await?;
+        let payload = json!({
             "source": share.source, "username": share.username, "password": share.password.expose(),
         });
         // If this fails, the remount may still have happened, so the new account is kept.
-        let told = forest.tell(node, &["remount"], &Secret::from(told.to_string()), progress).await?;
-        self.name_account(&mark, node, id).await?;
-        let replaced = told["replaced"].as_str().unwrap_or_default();
+        let payload = forest.exec_with_secret(node, &["remount"], &Secret::from(payload.to_string()), progress).await?;
+        self.label_server_with_account(&forest_labels, node, id).await?;
+        let replaced = payload["replaced"].as_str().unwrap_or_default();
         let is_old = |account: &Subaccount| {
             account.node() == node.as_str()
-                && (account.username.as_deref() == Some(replaced) || is_settled(account))
+                && (account.username.as_deref() == Some(replaced) || is_past_assignment_window(account))
         };
         accounts
-            .end(before.iter().filter(|account| is_old(account)).map(|account| account.id).collect())
+            .delete_accounts(previous.iter().filter(|account| is_old(account)).map(|account| account.id).collect())
             .await?;
-        let had_its_own = before.iter().any(|account| account.username.as_deref() == Some(replaced));
-        let knows = match had_its_own || replaced.is_empty() || replaced == share.username {
+        let had_own_account = previous.iter().any(|account| account.username.as_deref() == Some(replaced));
+        let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
             true => String::new(),
             false => format!("; the node also knew the password of {}, so change that password", plain::line(replaced)),
         };
-        progress.end(node.as_str(), &format!("share mounted as {}{knows}", share.username));
+        progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));
         Ok(())
     }
 
     /// Records the account's ID in a label on the node's server.
-    async fn name_account(&self, mark: &Mark, node: &NodeId, account: u64) -> Result<(), Failure> {
+    async fn label_server_with_account(&self, forest_labels: &ForestLabels, node: &NodeId, account: u64) -> Result<(), CliError> {
         let api = self.api()?;
-        let servers = api.servers(&mark.forest_selector()).await?;
-        let is_its = |server: &&Server| server.name == node.as_str() && mark.is_on(&server.labels);
-        let Some(server) = servers.iter().find(is_its) else { return Ok(()) };
+        let servers = api.servers(&forest_labels.forest_selector()).await?;
+        let is_node_server = |server: &&CloudServer| server.name == node.as_str() && forest_labels.matches(&server.labels);
+        let Some(server) = servers.iter().find(is_node_server) else { return Ok(()) };
         let mut labels = server.labels.clone();
-        labels.insert(LABEL.to_owned(), account.to_string());
+        labels.insert(ACCOUNT_LABEL.to_owned(), account.to_string());
         Ok(api.set_labels(server.id, &labels).await?)
     }
 
     /// Destroys all of a forest's cloud resources: servers, supporting resources and Storage Box accounts.
-    pub(super) async fn fell_whole(&self, registry: &Registry, plan: &Plan) -> Result<Vec<Fate>, Failure> {
-        let (api, mark) = (self.api()?, plan.mark());
-        let servers = api.servers(&mark.forest_selector()).await?;
-        let fates = fell_all(api, registry, plan, DELETING).await?;
-        self.end_accounts(&mark, &servers, |_| true).await?;
-        Ok(fates)
+    pub(super) async fn destroy_servers_and_accounts(&self, registry: &Registry, plan: &HetznerForestPlan) -> Result<Vec<NodeOutcome>, CliError> {
+        let (api, forest_labels) = (self.api()?, plan.forest_labels());
+        let servers = api.servers(&forest_labels.forest_selector()).await?;
+        let outcomes = destroy_forest(api, registry, plan, SERVER_DELETE_TIMEOUT).await?;
+        self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
+        Ok(outcomes)
     }
 }
 
 /// Returns whether nodes may have Storage Box subaccounts. Machines that use the shared account carry no account label.
 /// Without any machine the answer is unknown, so this returns `true`.
-pub(super) fn may_have_accounts(servers: &[Server]) -> bool {
-    servers.is_empty() || servers.iter().any(|server| server.labels.contains_key(LABEL))
+pub(super) fn may_have_accounts(servers: &[CloudServer]) -> bool {
+    servers.is_empty() || servers.iter().any(|server| server.labels.contains_key(ACCOUNT_LABEL))
 }

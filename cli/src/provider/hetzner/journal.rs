@@ -12,73 +12,73 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::failure::Failure;
-use crate::forest::logs::Line;
-use crate::forest::provider::Span;
+use crate::failure::CliError;
+use crate::forest::logs::LogLine;
+use crate::forest::provider::LogQuery;
 use crate::plain;
 
 /// Default number of lines per node without `--since`.
-const LINES: &str = "1000";
+const DEFAULT_TAIL_LINES: &str = "1000";
 /// Maximum number of bytes of ssh's stderr to report.
-const COMPLAINT: u64 = 2000;
+const MAX_STDERR_BYTES: u64 = 2000;
 
 /// A line of a node's journal, or the exit result of its ssh process.
-enum Heard {
+enum JournalEvent {
     Line(NodeId, String),
-    End(NodeId, Result<(), String>),
+    Exited(NodeId, Result<(), String>),
 }
 
 /// Passes the nodes' journal lines to the callback until it returns `false`. `command` returns a node's address and a
 /// command that runs the given arguments there.
-pub(crate) async fn read(
-    command: impl Fn(&NodeId, &[&str]) -> Result<(IpAddr, Command), Failure>,
+pub(crate) async fn stream_journals(
+    command: impl Fn(&NodeId, &[&str]) -> Result<(IpAddr, Command), CliError>,
     nodes: Vec<NodeId>,
-    span: Span,
-    tell: &mut dyn FnMut(Line) -> Result<bool, Failure>,
-) -> Result<(), Failure> {
-    let words = journalctl(span);
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let (hear, mut heard) = mpsc::channel(256);
+    range: LogQuery,
+    on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+) -> Result<(), CliError> {
+    let remote_args = journalctl_args(range);
+    let remote_args: Vec<&str> = remote_args.iter().map(String::as_str).collect();
+    let (sender, mut event) = mpsc::channel(256);
     // Dropping the set on an early return aborts all readers.
-    let mut following = JoinSet::new();
+    let mut readers = JoinSet::new();
     for node in nodes {
-        let (ip, command) = command(&node, &words)?;
-        following.spawn(follow(command, node, ip, hear.clone()));
+        let (ip, command) = command(&node, &remote_args)?;
+        readers.spawn(stream_node_journal(command, node, ip, sender.clone()));
     }
-    drop(hear);
+    drop(sender);
     let mut failures = Vec::new();
-    while let Some(heard) = heard.recv().await {
-        match heard {
-            Heard::Line(node, text) => {
-                let Some((time, text)) = entry(&text) else { continue };
-                if !tell(Line { node, source: "agent".to_owned(), time, text })? {
+    while let Some(event) = event.recv().await {
+        match event {
+            JournalEvent::Line(node, text) => {
+                let Some((time, text)) = parse_entry(&text) else { continue };
+                if !on_line(LogLine { node, source: "agent".to_owned(), time, text })? {
                     return Ok(());
                 }
             }
-            Heard::End(_, Ok(())) => {}
-            Heard::End(node, Err(why)) => failures.push(format!("{node}: {why}")),
+            JournalEvent::Exited(_, Ok(())) => {}
+            JournalEvent::Exited(node, Err(cause)) => failures.push(format!("{node}: {cause}")),
         }
     }
     if failures.is_empty() {
         return Ok(());
     }
     let message = format!("{}; {}", failures.join("; "), Reason::SshFailed.remedy());
-    Err(Failure::new(Reason::SshFailed, message))
+    Err(CliError::new(Reason::SshFailed, message))
 }
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
-fn journalctl(span: Span) -> Vec<String> {
-    let since = span.from.map(|from| format!("--since=@{}", from.as_second()));
-    let tail = span.tail.map(|tail| tail.to_string());
-    let usual = since.is_none().then(|| LINES.to_owned());
-    let lines = tail.or(usual).map(|lines| format!("--lines={lines}"));
+fn journalctl_args(range: LogQuery) -> Vec<String> {
+    let since = range.from.map(|from| format!("--since=@{}", from.as_second()));
+    let tail = range.tail.map(|tail| tail.to_string());
+    let default_lines = since.is_none().then(|| DEFAULT_TAIL_LINES.to_owned());
+    let lines = tail.or(default_lines).map(|lines| format!("--lines={lines}"));
     let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager", "--quiet"];
-    let follow = span.follow.then_some("--follow");
+    let follow = range.follow.then_some("--follow");
     fixed.into_iter().chain(follow).map(str::to_owned).chain(since).chain(lines).collect()
 }
 
 /// Parses the timestamp and the message from a line of `journalctl --output=json`.
-fn entry(text: &str) -> Option<(Option<Timestamp>, String)> {
+fn parse_entry(text: &str) -> Option<(Option<Timestamp>, String)> {
     let value: Value = serde_json::from_str(text).ok()?;
     let micros = value.get("__REALTIME_TIMESTAMP").and_then(Value::as_str).and_then(|text| text.parse().ok());
     let time = micros.and_then(|micros| Timestamp::from_microsecond(micros).ok());
@@ -94,36 +94,36 @@ fn entry(text: &str) -> Option<(Option<Timestamp>, String)> {
     Some((time, message))
 }
 
-async fn follow(mut command: Command, node: NodeId, ip: IpAddr, hear: mpsc::Sender<Heard>) {
-    let end = async {
+async fn stream_node_journal(mut command: Command, node: NodeId, ip: IpAddr, sender: mpsc::Sender<JournalEvent>) {
+    let result = async {
         let mut child =
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|err| err.to_string())?;
-        let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
+        let (Some(stdout), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
             return Err("failed to capture the output of ssh".to_owned());
         };
-        let mut complaint = String::new();
-        let complain = async {
+        let mut stderr_text = String::new();
+        let read_stderr = async {
             // Stderr only adds detail to the error, so a read failure is ignored.
-            let _ = err.take(COMPLAINT).read_to_string(&mut complaint).await;
+            let _ = err.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
         };
-        let mut lines = BufReader::new(out).lines();
-        let read = async {
+        let mut lines = BufReader::new(stdout).lines();
+        let read_stdout = async {
             while let Ok(Some(line)) = lines.next_line().await {
-                if hear.send(Heard::Line(node.clone(), line)).await.is_err() {
+                if sender.send(JournalEvent::Line(node.clone(), line)).await.is_err() {
                     return;
                 }
             }
         };
-        futures::join!(read, complain);
+        futures::join!(read_stdout, read_stderr);
         let status = child.wait().await.map_err(|err| err.to_string())?;
         match status.success() {
             true => Ok(()),
-            false => Err(format!("ssh root@{ip} failed with {status}: {}", plain::line(complaint.trim()))),
+            false => Err(format!("ssh root@{ip} failed with {status}: {}", plain::line(stderr_text.trim()))),
         }
     }
     .await;
     // The receiver is gone if the command has already finished.
-    let _ = hear.send(Heard::End(node, end)).await;
+    let _ = sender.send(JournalEvent::Exited(node, result)).await;
 }
 
 #[cfg(test)]
@@ -132,19 +132,19 @@ mod tests {
 
     #[test]
     fn journalctl_arguments_follow_since_and_tail() {
-        let words = |from: Option<Timestamp>, tail| journalctl(Span { from, follow: false, tail }).join(" ");
-        assert!(words(None, None).ends_with("--quiet --lines=1000"));
-        assert!(words(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
-        assert!(words(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--quiet --since=@0 --lines=5"));
+        let remote_args = |from: Option<Timestamp>, tail| journalctl_args(LogQuery { from, follow: false, tail }).join(" ");
+        assert!(remote_args(None, None).ends_with("--quiet --lines=1000"));
+        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
+        assert!(remote_args(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--quiet --since=@0 --lines=5"));
     }
 
     #[test]
     fn journal_lines_are_parsed_with_their_timestamp() {
         let line =
             r#"{"__REALTIME_TIMESTAMP":"1795377600000000","MESSAGE":"step share: mounted","_PID":"7"}"#;
-        let (time, text) = entry(line).unwrap();
+        let (time, text) = parse_entry(line).unwrap();
         assert_eq!((time, text.as_str()), ("2026-11-22T20:00:00Z".parse().ok(), "step share: mounted"));
-        assert_eq!(entry(r#"{"MESSAGE":[104,255]}"#).unwrap().1, "h\u{fffd}");
-        assert_eq!((entry("-- No entries --"), entry("{}")), (None, None));
+        assert_eq!(parse_entry(r#"{"MESSAGE":[104,255]}"#).unwrap().1, "h\u{fffd}");
+        assert_eq!((parse_entry("-- No entries --"), parse_entry("{}")), (None, None));
     }
 }

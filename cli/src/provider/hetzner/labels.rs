@@ -3,15 +3,15 @@
 
 use forest_core::id::{ForestId, NodeId};
 
-use super::api::wire::{Labels, Rule};
-use crate::forest::record::number;
+use super::api::wire::{ResourceLabels, FirewallRule};
+use crate::forest::record::node_number;
 
 /// Label on every resource that morpheus manages.
-pub const MANAGED: (&str, &str) = ("managed-by", "morpheus");
+pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");
 /// Maximum number of servers in a placement group.
-const GROUP: u64 = 10;
+const MAX_PLACEMENT_GROUP_SIZE: u64 = 10;
 /// TCP ports that the cloud firewall opens to all sources. Restricting the sources is left to each node.
-const PORTS: [(&str, &str); 7] = [
+const OPEN_TCP_PORTS: [(&str, &str); 7] = [
     ("22", "ssh"),
     ("6222", "NATS cluster routes"),
     ("6223", "NATS witness routes"),
@@ -23,66 +23,66 @@ const PORTS: [(&str, &str); 7] = [
 
 /// Identifies one instance of a forest in resource labels.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mark {
+pub struct ForestLabels {
     pub forest: ForestId,
     /// Random instance ID, generated when the forest was added to the registry.
-    pub planting: String,
+    pub instance_id: String,
 }
 
-impl Mark {
+impl ForestLabels {
     /// Returns the labels for forest-wide resources.
-    pub fn labels(&self) -> Labels {
-        let pairs = [MANAGED, ("forest", self.forest.as_str()), ("instance", &self.planting)];
+    pub fn labels(&self) -> ResourceLabels {
+        let pairs = [MANAGED_BY_LABEL, ("forest", self.forest.as_str()), ("instance", &self.instance_id)];
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
     /// Returns the labels for a node's server.
-    pub fn node_labels(&self, node: &NodeId) -> Labels {
+    pub fn node_labels(&self, node: &NodeId) -> ResourceLabels {
         let mut labels = self.labels();
         labels.insert("node".to_owned(), node.to_string());
         labels
     }
 
     /// Returns whether a resource with these labels belongs to this forest instance.
-    pub fn is_on(&self, labels: &Labels) -> bool {
+    pub fn matches(&self, labels: &ResourceLabels) -> bool {
         self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
     /// Returns a selector for the resources of every forest with this name, including other instances.
     pub fn forest_selector(&self) -> String {
-        crate::provider::hetzner::api::calls::selector(&[MANAGED, ("forest", self.forest.as_str())])
+        crate::provider::hetzner::api::calls::label_selector(&[MANAGED_BY_LABEL, ("forest", self.forest.as_str())])
     }
 
     /// Returns the selector for the current and future servers that the firewall applies to.
     pub fn firewall_selector(&self) -> String {
-        crate::provider::hetzner::api::calls::selector(&[
+        crate::provider::hetzner::api::calls::label_selector(&[
             ("forest", self.forest.as_str()),
-            ("instance", &self.planting),
+            ("instance", &self.instance_id),
         ])
     }
 
-    pub fn firewall(&self) -> String {
+    pub fn firewall_name(&self) -> String {
         format!("morpheus-{}", self.forest)
     }
 
     /// Returns the name of a node's placement group. Node numbers are never reused, so a group cannot overflow.
-    pub fn group(&self, node: &NodeId) -> String {
-        let number = number(node.as_str()).unwrap_or(1);
-        format!("morpheus-{}-{}", self.forest, number.saturating_sub(1) / GROUP + 1)
+    pub fn placement_group_name(&self, node: &NodeId) -> String {
+        let number = node_number(node.as_str()).unwrap_or(1);
+        format!("morpheus-{}-{}", self.forest, number.saturating_sub(1) / MAX_PLACEMENT_GROUP_SIZE + 1)
     }
 }
 
 /// Returns the rules of a forest's firewall.
-pub fn rules() -> Vec<Rule> {
-    let open = |protocol: &str, port: Option<&str>, what: &str| Rule {
+pub fn firewall_rules() -> Vec<FirewallRule> {
+    let allow = |protocol: &str, port: Option<&str>, description: &str| FirewallRule {
         direction: "in".to_owned(),
         protocol: protocol.to_owned(),
         port: port.map(str::to_owned),
         source_ips: vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()],
-        description: Some(what.to_owned()),
+        description: Some(description.to_owned()),
     };
-    let ports = PORTS.iter().map(|(port, what)| open("tcp", Some(port), what));
-    ports.chain([open("icmp", None, "ICMP errors and ping")]).collect()
+    let ports = OPEN_TCP_PORTS.iter().map(|(port, description)| allow("tcp", Some(port), description));
+    ports.chain([allow("icmp", None, "ICMP errors and ping")]).collect()
 }
 
 #[cfg(test)]
@@ -91,8 +91,8 @@ mod tests {
 
     #[test]
     fn ten_consecutive_nodes_share_a_placement_group() {
-        let mark = Mark { forest: "grove".parse().unwrap(), planting: "p".to_owned() };
-        let group = |n: u64| mark.group(&format!("grove-node-{n}").parse().unwrap());
+        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p".to_owned() };
+        let group = |n: u64| forest_labels.placement_group_name(&format!("grove-node-{n}").parse().unwrap());
         assert_eq!((group(1), group(10)), ("morpheus-grove-1".to_owned(), "morpheus-grove-1".to_owned()));
         assert_eq!(group(11), "morpheus-grove-2");
     }

@@ -5,50 +5,50 @@
 //! order follows the configuration: every type in the preferred location, then in the neighbouring locations.
 
 use forest_core::reason::Reason;
-use forest_core::suggest::nearest;
+use forest_core::suggest::closest_match;
 use futures::try_join;
 use jiff::Timestamp;
 
-use super::api::wire::{Deprecation, Image, Location, Price, ServerType};
-use super::api::{ApiError, Hetzner};
-use crate::config::Machine;
-use crate::failure::Failure;
+use super::api::wire::{DeprecationNotice, OsImage, DatacenterLocation, PriceAmount, ServerType};
+use super::api::{ApiError, HetznerClient};
+use crate::config::MachineConfig;
+use crate::failure::CliError;
 
 /// Minimum cores and GB of memory if no type is configured. The cheapest type that meets them is preferred.
-const MODEST: (u32, f64) = (2, 4.0);
+const MIN_CORES_AND_MEMORY_GB: (u32, f64) = (2, 4.0);
 /// Number of the cheapest types to try.
-const CHOICES: usize = 3;
+const MAX_DEFAULT_TYPES: usize = 3;
 
 /// A server type in a location where it can be ordered.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Offer {
+pub struct ServerOffer {
     pub server_type: String,
     pub location: String,
     /// `x86` or `arm`.
     pub architecture: String,
-    pub image: u64,
+    pub image_id: u64,
     /// Price per hour.
-    pub hourly: Price,
+    pub hourly: PriceAmount,
     /// Maximum price per month.
-    pub monthly: Price,
+    pub monthly: PriceAmount,
     /// Availability as reported by the API, if known.
-    pub hinted: Option<bool>,
+    pub reported_available: Option<bool>,
 }
 
 /// The API's catalogue of server types, locations and images.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Catalogue {
+pub struct ServerCatalogue {
     pub types: Vec<ServerType>,
-    pub locations: Vec<Location>,
+    pub locations: Vec<DatacenterLocation>,
     /// The images with the configured name.
-    pub images: Vec<Image>,
+    pub images: Vec<OsImage>,
     /// Currency of the prices.
     pub currency: String,
 }
 
-impl Catalogue {
+impl ServerCatalogue {
     /// Fetches the catalogue.
-    pub async fn fetch(api: &Hetzner, image: &str) -> Result<Self, ApiError> {
+    pub async fn fetch(api: &HetznerClient, image: &str) -> Result<Self, ApiError> {
         let (types, locations, images, currency) =
             try_join!(api.server_types(), api.locations(), api.images(image), api.currency())?;
         Ok(Self { types, locations, images, currency })
@@ -58,149 +58,149 @@ impl Catalogue {
 /// Returns the offers for `config`, best first. The list is never empty.
 ///
 /// # Errors
-/// Returns a [`Failure`] that names the configuration value that matches nothing, and suggests alternatives.
-pub fn offers(wanted: &Machine, catalogue: &Catalogue, now: Timestamp) -> Result<Vec<Offer>, Failure> {
-    let places = places(wanted, catalogue)?;
-    let types = types(wanted, catalogue, now)?;
+/// Returns a [`CliError`] that names the configuration value that matches nothing, and suggests alternatives.
+pub fn rank_offers(config: &MachineConfig, catalogue: &ServerCatalogue, now: Timestamp) -> Result<Vec<ServerOffer>, CliError> {
+    let locations = candidate_locations(config, catalogue)?;
+    let types = candidate_types(config, catalogue, now)?;
     let architecture = &types[0].architecture;
-    let image = image(wanted, catalogue, architecture)?;
+    let image = find_image_id(config, catalogue, architecture)?;
     let mut offers = Vec::new();
-    for place in places {
-        for kind in types.iter().filter(|kind| kind.architecture == *architecture) {
-            offers.extend(offer(kind, place, image, now));
+    for location_name in locations {
+        for server_type in types.iter().filter(|server_type| server_type.architecture == *architecture) {
+            offers.extend(offer_in_location(server_type, location_name, image, now));
         }
     }
     if offers.is_empty() {
-        let names: Vec<&str> = types.iter().map(|kind| kind.name.as_str()).collect();
-        return Err(wrong(format!(
+        let names: Vec<&str> = types.iter().map(|server_type| server_type.name.as_str()).collect();
+        return Err(invalid_config_error(format!(
             "machine.hetzner.server_type: {} is not available in {} or nearby locations; choose another \
              type or location",
             names.join(" or "),
-            wanted.location
+            config.location
         )));
     }
     Ok(offers)
 }
 
 /// Returns the preferred location, followed by the others in its network zone.
-fn places<'a>(wanted: &Machine, catalogue: &'a Catalogue) -> Result<Vec<&'a str>, Failure> {
-    let all = || catalogue.locations.iter().map(|location| location.name.as_str());
-    let Some(home) = catalogue.locations.iter().find(|location| location.name == wanted.location) else {
-        return Err(unknown("location", &wanted.location, all()));
+fn candidate_locations<'a>(config: &MachineConfig, catalogue: &'a ServerCatalogue) -> Result<Vec<&'a str>, CliError> {
+    let location_names = || catalogue.locations.iter().map(|location| location.name.as_str());
+    let Some(preferred) = catalogue.locations.iter().find(|location| location.name == config.location) else {
+        return Err(unknown_value_error("location", &config.location, location_names()));
     };
-    let near = |location: &&Location| {
-        location.name != home.name
-            && location.network_zone == home.network_zone
-            && !home.network_zone.is_empty()
+    let is_nearby = |location: &&DatacenterLocation| {
+        location.name != preferred.name
+            && location.network_zone == preferred.network_zone
+            && !preferred.network_zone.is_empty()
     };
-    let others = catalogue.locations.iter().filter(near).map(|location| location.name.as_str());
-    Ok(std::iter::once(home.name.as_str()).chain(others).collect())
+    let others = catalogue.locations.iter().filter(is_nearby).map(|location| location.name.as_str());
+    Ok(std::iter::once(preferred.name.as_str()).chain(others).collect())
 }
 
 /// Returns the preferred type followed by the fallback types, omitting retired ones. The list is never empty.
-fn types<'a>(
-    wanted: &Machine,
-    catalogue: &'a Catalogue,
+fn candidate_types<'a>(
+    config: &MachineConfig,
+    catalogue: &'a ServerCatalogue,
     now: Timestamp,
-) -> Result<Vec<&'a ServerType>, Failure> {
-    let Some(first) = &wanted.server_type else {
-        return cheapest(wanted, catalogue, now);
+) -> Result<Vec<&'a ServerType>, CliError> {
+    let Some(preferred) = &config.server_type else {
+        return cheapest_types(config, catalogue, now);
     };
-    let mut found = Vec::new();
-    for name in std::iter::once(first).chain(&wanted.fallback) {
-        let kind = catalogue.types.iter().find(|kind| kind.name == *name);
-        match kind {
-            Some(kind) if is_over(kind.deprecation.as_ref(), now) => {}
-            Some(kind) => found.push(kind),
+    let mut candidates = Vec::new();
+    for name in std::iter::once(preferred).chain(&config.fallback_types) {
+        let server_type = catalogue.types.iter().find(|server_type| server_type.name == *name);
+        match server_type {
+            Some(server_type) if is_retired(server_type.deprecation.as_ref(), now) => {}
+            Some(server_type) => candidates.push(server_type),
             None => {
-                let all = catalogue.types.iter().map(|kind| kind.name.as_str());
-                return Err(unknown("server_type", name, all));
+                let type_names = catalogue.types.iter().map(|server_type| server_type.name.as_str());
+                return Err(unknown_value_error("server_type", name, type_names));
             }
         }
     }
-    if found.is_empty() {
-        return Err(wrong(format!("machine.hetzner.server_type: {first} has been retired; choose another type")));
+    if candidates.is_empty() {
+        return Err(invalid_config_error(format!("machine.hetzner.server_type: {preferred} has been retired; choose another type")));
     }
-    Ok(found)
+    Ok(candidates)
 }
 
 /// Returns the cheapest x86 types that are large enough.
-fn cheapest<'a>(
-    wanted: &Machine,
-    catalogue: &'a Catalogue,
+fn cheapest_types<'a>(
+    config: &MachineConfig,
+    catalogue: &'a ServerCatalogue,
     now: Timestamp,
-) -> Result<Vec<&'a ServerType>, Failure> {
-    let fits = |kind: &&ServerType| {
-        kind.architecture == "x86"
-            && kind.cores >= MODEST.0
-            && kind.memory >= MODEST.1
-            && !is_over(kind.deprecation.as_ref(), now)
+) -> Result<Vec<&'a ServerType>, CliError> {
+    let is_large_enough = |server_type: &&ServerType| {
+        server_type.architecture == "x86"
+            && server_type.cores >= MIN_CORES_AND_MEMORY_GB.0
+            && server_type.memory >= MIN_CORES_AND_MEMORY_GB.1
+            && !is_retired(server_type.deprecation.as_ref(), now)
     };
-    let price = |kind: &ServerType| -> Option<f64> {
-        let here = kind.prices.iter().find(|price| price.location == wanted.location)?;
-        here.price_monthly.net.parse().ok()
+    let price = |server_type: &ServerType| -> Option<f64> {
+        let local_price = server_type.prices.iter().find(|price| price.location == config.location)?;
+        local_price.price_monthly.net.parse().ok()
     };
-    let offered = |kind: &ServerType| offer(kind, &wanted.location, 0, now).is_some();
-    let all = catalogue.types.iter().filter(fits).filter(|kind| offered(kind));
-    let mut all: Vec<(f64, &ServerType)> = all.filter_map(|kind| Some((price(kind)?, kind))).collect();
-    all.sort_by(|(one, _), (other, _)| one.total_cmp(other));
-    if all.is_empty() {
-        return Err(wrong(format!(
+    let is_offered = |server_type: &ServerType| offer_in_location(server_type, &config.location, 0, now).is_some();
+    let candidates = catalogue.types.iter().filter(is_large_enough).filter(|server_type| is_offered(server_type));
+    let mut candidates: Vec<(f64, &ServerType)> = candidates.filter_map(|server_type| Some((price(server_type)?, server_type))).collect();
+    candidates.sort_by(|(one, _), (other, _)| one.total_cmp(other));
+    if candidates.is_empty() {
+        return Err(invalid_config_error(format!(
             "no server type with at least {} cores and {} GB is available in {}; set \
              machine.hetzner.server_type",
-            MODEST.0, MODEST.1, wanted.location
+            MIN_CORES_AND_MEMORY_GB.0, MIN_CORES_AND_MEMORY_GB.1, config.location
         )));
     }
-    Ok(all.into_iter().take(CHOICES).map(|(_, kind)| kind).collect())
+    Ok(candidates.into_iter().take(MAX_DEFAULT_TYPES).map(|(_, server_type)| server_type).collect())
 }
 
 /// Returns the offer for a type in a location, if the type is offered there.
-fn offer(kind: &ServerType, place: &str, image: u64, now: Timestamp) -> Option<Offer> {
-    let price = kind.prices.iter().find(|price| price.location == place)?;
+fn offer_in_location(server_type: &ServerType, location_name: &str, image_id: u64, now: Timestamp) -> Option<ServerOffer> {
+    let price = server_type.prices.iter().find(|price| price.location == location_name)?;
     // If the API lists no locations for the type, its prices imply them.
-    let here = kind.locations.iter().find(|location| location.name == place);
-    let open = match here {
-        Some(here) => !is_over(here.deprecation.as_ref(), now),
-        None => kind.locations.is_empty(),
+    let availability = server_type.locations.iter().find(|location| location.name == location_name);
+    let is_orderable = match availability {
+        Some(availability) => !is_retired(availability.deprecation.as_ref(), now),
+        None => server_type.locations.is_empty(),
     };
-    open.then(|| Offer {
-        server_type: kind.name.clone(),
-        location: place.to_owned(),
-        architecture: kind.architecture.clone(),
-        image,
+    is_orderable.then(|| ServerOffer {
+        server_type: server_type.name.clone(),
+        location: location_name.to_owned(),
+        architecture: server_type.architecture.clone(),
+        image_id,
         hourly: price.price_hourly.clone(),
         monthly: price.price_monthly.clone(),
-        hinted: here.and_then(|here| here.available),
+        reported_available: availability.and_then(|availability| availability.available),
     })
 }
 
-fn image(wanted: &Machine, catalogue: &Catalogue, architecture: &str) -> Result<u64, Failure> {
-    let found = catalogue.images.iter().find(|image| image.architecture == architecture);
-    found.map(|image| image.id).ok_or_else(|| {
-        let name = &wanted.image;
-        wrong(format!("machine.hetzner.image: no image {name} exists for {architecture}; use debian-12"))
+fn find_image_id(config: &MachineConfig, catalogue: &ServerCatalogue, architecture: &str) -> Result<u64, CliError> {
+    let matching_image = catalogue.images.iter().find(|image| image.architecture == architecture);
+    matching_image.map(|image| image.id).ok_or_else(|| {
+        let name = &config.image;
+        invalid_config_error(format!("machine.hetzner.image: no image {name} exists for {architecture}; use debian-12"))
     })
 }
 
 /// Returns whether a deprecated type can no longer be ordered at `now`.
-pub fn is_over(deprecation: Option<&Deprecation>, now: Timestamp) -> bool {
-    let end = deprecation.and_then(|gone| gone.unavailable_after.parse::<Timestamp>().ok());
+pub fn is_retired(deprecation: Option<&DeprecationNotice>, now: Timestamp) -> bool {
+    let end = deprecation.and_then(|notice| notice.unavailable_after.parse::<Timestamp>().ok());
     end.is_some_and(|end| end <= now)
 }
 
-fn unknown<'a>(key: &str, name: &str, known: impl Iterator<Item = &'a str>) -> Failure {
+fn unknown_value_error<'a>(key: &str, name: &str, known: impl Iterator<Item = &'a str>) -> CliError {
     let known: Vec<&str> = known.collect();
-    let near = nearest(name, known.iter().copied()).map(|near| format!(" (did you mean {near}?)"));
-    wrong(format!(
+    let suggestion = closest_match(name, known.iter().copied()).map(|suggestion| format!(" (did you mean {suggestion}?)"));
+    invalid_config_error(format!(
         "machine.hetzner.{key}: unknown value `{}`{}; valid values: {}",
         name.escape_default(),
-        near.unwrap_or_default(),
+        suggestion.unwrap_or_default(),
         known.join(", ")
     ))
 }
 
-fn wrong(message: String) -> Failure {
-    Failure::new(Reason::ConfigInvalid, message)
+fn invalid_config_error(message: String) -> CliError {
+    CliError::new(Reason::ConfigInvalid, message)
 }
 
 #[cfg(test)]

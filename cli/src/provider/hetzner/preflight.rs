@@ -6,100 +6,100 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
-use super::accounts::Accounts;
-use super::api::wire::Server;
-use super::handout::agreed;
+use super::accounts::SubaccountManager;
+use super::api::wire::CloudServer;
+use super::handout::select_trusted_binaries;
 use super::key;
-use super::labels::Mark;
-use super::offers::{Catalogue, Offer, offers};
-use super::plan::PublicKey;
-use super::programs::{BIN, Supplies, Wanted};
-use super::record::Plan;
-use super::site::{CONNECTIONS, Site};
+use super::labels::ForestLabels;
+use super::offers::{ServerCatalogue, ServerOffer, rank_offers};
+use super::plan::SshPublicKey;
+use super::programs::{SHARE_BIN_DIR, BinarySet, TargetPlatform};
+use super::record::HetznerForestPlan;
+use super::site::{MAX_SHARE_CONNECTIONS, HetznerProvider};
 use crate::args;
 use crate::config::EngineKind;
-use crate::elf::Architecture;
-use crate::failure::Failure;
+use crate::elf::CpuArchitecture;
+use crate::failure::CliError;
 use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::{self, Programs};
+use crate::forest::shelf::{self, Binaries};
 use crate::plain;
-use crate::ui::counted;
+use crate::ui::pluralize;
 
 /// Results of the preflight checks.
-pub struct Prepared {
+pub struct HetznerPreflight {
     /// Candidate server types and locations, best first.
-    pub offers: Vec<Offer>,
+    pub offers: Vec<ServerOffer>,
     /// Currency of their prices.
     pub currency: String,
     /// SSH key that may log in.
-    pub key: PublicKey,
+    pub key: SshPublicKey,
     /// Binaries for the new nodes. None of them is trusted on the basis of the registry alone.
-    pub programs: Programs,
+    pub binaries: Binaries,
     /// Binaries that the existing nodes run, according to the registry.
-    pub said: Option<Programs>,
+    pub recorded_binaries: Option<Binaries>,
     /// Sources of the binaries to upload, or `None` if all are already on the share.
-    pub supplies: Option<Supplies>,
+    pub binary_set: Option<BinarySet>,
     /// Manager of the per-node Storage Box accounts, or `None` if the nodes use the configured account.
-    pub accounts: Option<Accounts>,
+    pub accounts: Option<SubaccountManager>,
     /// Notes for the operator.
     pub notes: Vec<String>,
 }
 
-impl Site {
+impl HetznerProvider {
     /// Checks that `count` nodes can be created. For an existing forest, takes into account the binaries that it
     /// already runs.
     ///
     /// # Errors
-    /// Returns a [`Failure`] with the first problem found and its remedy.
-    pub(super) async fn look_ahead(
+    /// Returns a [`CliError`] with the first problem found and its remedy.
+    pub(super) async fn run_preflight(
         &self,
         registry: &Registry,
-        plan: Option<&Plan>,
+        plan: Option<&HetznerForestPlan>,
         count: usize,
-        args: &args::Programs,
+        args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
-    ) -> Result<Prepared, Failure> {
-        let catalogue = Catalogue::fetch(self.api()?, &self.machine.image).await?;
-        let mut offers = offers(&self.machine, &catalogue, Timestamp::now())?;
+    ) -> Result<HetznerPreflight, CliError> {
+        let catalogue = ServerCatalogue::fetch(self.api()?, &self.machine.image).await?;
+        let mut offers = rank_offers(&self.machine, &catalogue, Timestamp::now())?;
         if !has_ipv6() && !self.machine.ipv4 {
             let message = format!(
                 "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
                 Reason::NoIpv6.remedy()
             );
-            return Err(Failure::new(Reason::NoIpv6, message));
+            return Err(CliError::new(Reason::NoIpv6, message));
         }
-        let Some(key) = key::find(&self.machine, &self.env)? else {
+        let Some(key) = key::find_public_key(&self.machine, &self.env)? else {
             let message =
                 format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
-            return Err(Failure::new(Reason::SshNoKey, message));
+            return Err(CliError::new(Reason::SshNoKey, message));
         };
-        let said = plan.and_then(|plan| plan.programs.clone());
-        if let Some(programs) = &said {
-            offers.retain(|offer| is_of(offer, &programs.architecture));
+        let recorded = plan.and_then(|plan| plan.binaries.clone());
+        if let Some(binaries) = &recorded {
+            offers.retain(|offer| has_architecture(offer, &binaries.architecture));
             if offers.is_empty() {
                 let message = format!(
                     "machine.hetzner.server_type: the nodes of this forest are {} machines; choose a type \
                      with that architecture",
-                    plain::line(&programs.architecture)
+                    plain::line(&binaries.architecture)
                 );
-                return Err(Failure::new(Reason::ConfigInvalid, message));
+                return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         }
-        let mark = plan.map(Plan::mark);
-        let known = said.as_ref().zip(mark.as_ref());
-        let (programs, supplies) = self.supplies(known, &offers[0], args, downloader).await?;
-        let all = count + plan.map_or(0, |plan| plan.members.len());
+        let forest_labels = plan.map(HetznerForestPlan::forest_labels);
+        let existing = recorded.as_ref().zip(forest_labels.as_ref());
+        let (binaries, binary_set) = self.resolve_binaries(existing, &offers[0], args, downloader).await?;
+        let total_nodes = count + plan.map_or(0, |plan| plan.members.len());
         let accounts = self.accounts().await?;
-        let shared = accounts.is_none().then(|| self.shared());
-        let notes = connections(registry, count).into_iter().chain(roles(programs.engine_kind, all));
-        let notes = notes.chain(shared).collect();
+        let account_warning = accounts.is_none().then(|| self.shared_account_warning());
+        let notes = connection_limit_warning(registry, count).into_iter().chain(nimsforest_note(binaries.engine_kind, total_nodes));
+        let notes = notes.chain(account_warning).collect();
         let currency = catalogue.currency;
-        Ok(Prepared { offers, currency, key, programs, said, supplies, accounts, notes })
+        Ok(HetznerPreflight { offers, currency, key, binaries, recorded_binaries: recorded, binary_set, accounts, notes })
     }
 
     /// Returns the warning that all nodes will share the configured account.
-    fn shared(&self) -> String {
+    fn shared_account_warning(&self) -> String {
         let username = &self.share.username;
         format!(
             "every node receives the password of {username} and can access everything that {username} can; \
@@ -110,47 +110,47 @@ impl Site {
 
     /// Returns the binaries for new nodes, and their sources unless they are already on the share. `existing` holds the
     /// binaries that the existing nodes run, according to the registry.
-    async fn supplies(
+    async fn resolve_binaries(
         &self,
-        known: Option<(&Programs, &Mark)>,
-        offer: &Offer,
-        args: &args::Programs,
+        existing: Option<(&Binaries, &ForestLabels)>,
+        offer: &ServerOffer,
+        args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
-    ) -> Result<(Programs, Option<Supplies>), Failure> {
-        let known = known.map(|(said, mark)| (said, self.records.of(mark)));
-        if let Some((said, given)) = &known
-            && given.has_all(said)
-            && self.shelf_has(said).await?
+    ) -> Result<(Binaries, Option<BinarySet>), CliError> {
+        let existing = existing.map(|(recorded, forest_labels)| (recorded, self.deployment_records.deployed_binaries(forest_labels)));
+        if let Some((recorded, deployed)) = &existing
+            && deployed.contains_all(recorded)
+            && self.share_has_binaries(recorded).await?
         {
-            return Ok(((*said).clone(), None));
+            return Ok(((*recorded).clone(), None));
         }
-        let architecture = Architecture::of_api(&offer.architecture).ok_or_else(|| {
+        let architecture = CpuArchitecture::from_api_name(&offer.architecture).ok_or_else(|| {
             let message = format!(
                 "server type {} has an unsupported architecture: {}",
                 offer.server_type, offer.architecture
             );
-            Failure::new(Reason::ConfigInvalid, message)
+            CliError::new(Reason::ConfigInvalid, message)
         })?;
-        let wanted = Wanted { architecture, image: self.machine.image.clone() };
-        let found = Supplies::find(args, &self.engine, wanted, &self.env, downloader).await;
-        let Some((said, given)) = known else {
-            let supplies = found?;
-            return Ok((supplies.record(), Some(supplies)));
+        let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
+        let search_result = BinarySet::find(args, &self.engine, platform, &self.env, downloader).await;
+        let Some((recorded, deployed)) = existing else {
+            let binary_set = search_result?;
+            return Ok((binary_set.to_record(), Some(binary_set)));
         };
-        let here = found.as_ref().ok().map(Supplies::record);
-        match (agreed(said, &given, here.as_ref(), args), found) {
+        let local = search_result.as_ref().ok().map(BinarySet::to_record);
+        match (select_trusted_binaries(recorded, &deployed, local.as_ref(), args), search_result) {
             // If a specified file is invalid, that error is more useful than one about a missing binary.
-            (Err(_), Err(found)) if args.is_any() => Err(found),
+            (Err(_), Err(search_result)) if args.has_binary_path() => Err(search_result),
             // A checksum mismatch must be reported. A download that merely failed must not hide an untrusted binary.
-            (Err(_), Err(found)) if found.reason == Reason::DownloadSha256 => Err(found),
-            (Err(unknown), _) => Err(unknown),
-            (Ok(programs), found) => Ok((programs, Some(found?))),
+            (Err(_), Err(search_result)) if search_result.reason == Reason::DownloadSha256 => Err(search_result),
+            (Err(untrusted), _) => Err(untrusted),
+            (Ok(binaries), search_result) => Ok((binaries, Some(search_result?))),
         }
     }
 
-    async fn shelf_has(&self, programs: &Programs) -> Result<bool, Failure> {
-        for program in programs.all() {
-            if self.shelf.size(&format!("{BIN}/{}", program.file)).await?.is_none() {
+    async fn share_has_binaries(&self, binaries: &Binaries) -> Result<bool, CliError> {
+        for binary in binaries.all() {
+            if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", binary.file)).await?.is_none() {
                 return Ok(false);
             }
         }
@@ -160,50 +160,50 @@ impl Site {
     /// Checks that no unrelated server in the project has the name of one of these nodes.
     ///
     /// # Errors
-    /// Returns a [`Failure`] that names the conflicting server.
-    pub async fn names_are_free(&self, mark: &Mark, nodes: &[NodeId]) -> Result<(), Failure> {
+    /// Returns a [`CliError`] that names the conflicting server.
+    pub async fn check_names_available(&self, forest_labels: &ForestLabels, nodes: &[NodeId]) -> Result<(), CliError> {
         let servers = self.api()?.servers("").await?;
-        let ours = |server: &Server| mark.is_on(&server.labels);
-        let taken = servers
+        let is_owned = |server: &CloudServer| forest_labels.matches(&server.labels);
+        let conflict = servers
             .iter()
-            .find(|server| nodes.iter().any(|node| node.as_str() == server.name) && !ours(server));
-        taken.map_or(Ok(()), |server| {
+            .find(|server| nodes.iter().any(|node| node.as_str() == server.name) && !is_owned(server));
+        conflict.map_or(Ok(()), |server| {
             let reason = Reason::HetznerNameTaken;
             let message = format!(
                 "Hetzner Cloud: the project already has an unrelated server named {}; {}",
                 server.name,
                 reason.remedy()
             );
-            Err(Failure::new(reason, message))
+            Err(CliError::new(reason, message))
         })
     }
 }
 
 /// Returns whether the offer has this architecture, given as a target name such as `x86_64`.
-fn is_of(offer: &Offer, architecture: &str) -> bool {
-    Architecture::of_api(&offer.architecture).is_some_and(|of| of.name() == architecture)
+fn has_architecture(offer: &ServerOffer, architecture: &str) -> bool {
+    CpuArchitecture::from_api_name(&offer.architecture).is_some_and(|offered| offered.name() == architecture)
 }
 
 /// Returns a note on how NimsForest behaves in a forest of `total_nodes` nodes, if there is more than one.
-fn roles(kind: EngineKind, all: usize) -> Option<String> {
-    (kind == EngineKind::Nimsforest && all > 1).then(|| {
+fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
+    (kind == EngineKind::Nimsforest && total_nodes > 1).then(|| {
         format!(
-            "NimsForest runs on one of the {all} nodes at a time, and the others run a standby nats-server. \
+            "NimsForest runs on one of the {total_nodes} nodes at a time, and the others run a standby nats-server. \
              NimsForest supports neither passwords nor TLS on routes, so traffic between nodes is \
              unencrypted and protected only by the firewall"
         )
     })
 }
 
-fn connections(registry: &Registry, more: usize) -> Option<String> {
-    let planned = shelf::connections(registry) + more;
+fn connection_limit_warning(registry: &Registry, new_nodes: usize) -> Option<String> {
+    let planned = shelf::share_connection_count(registry) + new_nodes;
     // The CLI needs one connection too.
-    (planned + 1 > CONNECTIONS).then(|| {
+    (planned + 1 > MAX_SHARE_CONNECTIONS).then(|| {
         format!(
             "{} will each hold a connection to the share, but a Storage Box accepts only about \
-             {CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
+             {MAX_SHARE_CONNECTIONS} concurrent connections per account, including the CLI's; ask Hetzner for a \
              higher limit, or spread forests over several accounts",
-            counted(planned, "node")
+            pluralize(planned, "node")
         )
     })
 }

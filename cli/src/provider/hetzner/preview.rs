@@ -3,129 +3,129 @@
 use forest_core::id::NodeId;
 use serde_json::{Value, json};
 
-use super::api::wire::Price;
-use super::offers::Offer;
-use super::preflight::Prepared;
-use super::programs::BIN;
-use super::record::Plan;
-use super::site::Site;
-use super::told::{MASK, Telling};
-use crate::config::registry::Share;
-use crate::failure::Failure;
-use crate::ui::counted;
-use crate::ui::table::table;
+use super::api::wire::PriceAmount;
+use super::offers::ServerOffer;
+use super::preflight::HetznerPreflight;
+use super::programs::SHARE_BIN_DIR;
+use super::record::HetznerForestPlan;
+use super::site::HetznerProvider;
+use super::told::{MASK, UserDataInputs};
+use crate::config::registry::SmbShare;
+use crate::failure::CliError;
+use crate::ui::pluralize;
+use crate::ui::table::render_table;
 
 /// Returns the preview as JSON and as text.
-pub(super) fn of(site: &Site, plan: &Plan, prepared: &Prepared) -> Result<(Value, String), Failure> {
-    let programs = &prepared.programs;
-    let (gifts, monitoring) = (&plan.gifts, plan.monitoring);
-    let telling = Telling { forest: &plan.id, programs, gifts, monitoring };
-    let example = prepared.accounts.as_ref().and_then(|accounts| accounts.example(MASK.into()));
-    let own = || (Share { password: MASK.into(), ..site.share.clone() }, site.place.clone());
-    let (share, place) = example.unwrap_or_else(own);
-    let mut told = Vec::new();
+pub(super) fn render(provider: &HetznerProvider, plan: &HetznerForestPlan, preflight: &HetznerPreflight) -> Result<(Value, String), CliError> {
+    let binaries = &preflight.binaries;
+    let (launch_options, monitoring) = (&plan.launch_options, plan.monitoring);
+    let inputs = UserDataInputs { forest: &plan.id, binaries, launch_options, monitoring };
+    let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
+    let configured_account = || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
+    let (share, location) = example.unwrap_or_else(configured_account);
+    let mut node_user_data = Vec::new();
     for node in &plan.members {
-        told.push((node, telling.user_data(node, &share, &place)?.expose().to_owned()));
+        node_user_data.push((node, inputs.render(node, &share, &location)?.expose().to_owned()));
     }
-    let offer = &prepared.offers[0];
+    let offer = &preflight.offers[0];
     let json = json!({
-        "currency": prepared.currency,
-        "servers": told.iter().map(|(node, text)| {
-            let mut server = priced(offer);
+        "currency": preflight.currency,
+        "servers": node_user_data.iter().map(|(node, text)| {
+            let mut server = offer_json(offer);
             server["node_id"] = node.as_str().into();
             server["user_data"] = text.as_str().into();
             server
         }).collect::<Vec<_>>(),
-        "total": { "hourly": price(&total(&offer.hourly, told.len())), "monthly": price(&total(&offer.monthly, told.len())) },
-        "alternatives": prepared.offers[1..].iter().map(priced).collect::<Vec<_>>(),
-        "ssh_key": prepared.key.name,
-        "image": site.machine.image,
-        "ipv4": site.machine.ipv4,
-        "binaries": programs.all().map(|program| format!("{BIN}/{}", program.file)).collect::<Vec<_>>(),
-        "notes": prepared.notes,
+        "total": { "hourly": price_json(&multiply_price(&offer.hourly, node_user_data.len())), "monthly": price_json(&multiply_price(&offer.monthly, node_user_data.len())) },
+        "alternatives": preflight.offers[1..].iter().map(offer_json).collect::<Vec<_>>(),
+        "ssh_key": preflight.key.name,
+        "image": provider.machine.image,
+        "ipv4": provider.machine.ipv4,
+        "binaries": binaries.all().map(|binary| format!("{SHARE_BIN_DIR}/{}", binary.file)).collect::<Vec<_>>(),
+        "notes": preflight.notes,
     });
-    Ok((json, text(site, plan, prepared, &told)))
+    Ok((json, render_text(provider, plan, preflight, &node_user_data)))
 }
 
-fn text(site: &Site, plan: &Plan, prepared: &Prepared, told: &[(&NodeId, String)]) -> String {
-    let offer = &prepared.offers[0];
-    let currency = &prepared.currency;
+fn render_text(provider: &HetznerProvider, plan: &HetznerForestPlan, preflight: &HetznerPreflight, node_user_data: &[(&NodeId, String)]) -> String {
+    let offer = &preflight.offers[0];
+    let currency = &preflight.currency;
     let rows = plan.members.iter().map(|node| {
         vec![
             node.to_string(),
             offer.server_type.clone(),
             offer.location.clone(),
-            site.machine.image.clone(),
-            four(&offer.hourly.net),
-            four(&offer.monthly.net),
+            provider.machine.image.clone(),
+            round_price(&offer.hourly.net),
+            round_price(&offer.monthly.net),
         ]
     });
-    let head =
+    let header =
         ["node", "type", "location", "image", &format!("{currency}/hour"), &format!("{currency}/month")];
     let (net, gross) = {
-        let all = total(&offer.monthly, told.len());
-        (all.net, all.gross)
+        let monthly_total = multiply_price(&offer.monthly, node_user_data.len());
+        (monthly_total.net, monthly_total.gross)
     };
     let mut text = format!(
         "dry run: {} would be planted on Hetzner Cloud with {}\n{}\n\ntotal until teardown: at most {net} \
          {currency} per month excluding VAT ({gross} including VAT)",
         plan.id,
-        counted(told.len(), "server"),
-        table(&head, rows),
+        pluralize(node_user_data.len(), "server"),
+        render_table(&header, rows),
     );
-    if site.machine.ipv4 {
+    if provider.machine.ipv4 {
         text.push_str(", plus the cost of the IPv4 addresses");
     }
-    let elsewhere: Vec<String> = prepared.offers[1..]
+    let alternatives: Vec<String> = preflight.offers[1..]
         .iter()
-        .map(|offer| format!("{} in {} ({})", offer.server_type, offer.location, four(&offer.monthly.net)))
+        .map(|offer| format!("{} in {} ({})", offer.server_type, offer.location, round_price(&offer.monthly.net)))
         .collect();
-    if !elsewhere.is_empty() {
-        text.push_str(&format!("\nalternatives if sold out: {}", elsewhere.join(", ")));
+    if !alternatives.is_empty() {
+        text.push_str(&format!("\nalternatives if sold out: {}", alternatives.join(", ")));
     }
-    if let Some(supplies) = &prepared.supplies {
-        for program in supplies.all() {
-            text.push_str(&format!("\nbinary: {BIN}/{} from {}", program.shelved.file, program.from()));
+    if let Some(binary_set) = &preflight.binary_set {
+        for binary in binary_set.all() {
+            text.push_str(&format!("\nbinary: {SHARE_BIN_DIR}/{} from {}", binary.artifact.file, binary.describe_source()));
         }
     }
-    text.push_str(&format!("\nSSH key: {}", prepared.key.name));
-    for note in &prepared.notes {
+    text.push_str(&format!("\nSSH key: {}", preflight.key.name));
+    for note in &preflight.notes {
         text.push_str(&format!("\nnote: {note}"));
     }
-    if let Some((node, user_data)) = told.first() {
+    if let Some((node, user_data)) = node_user_data.first() {
         text.push_str(&format!("\n\nuser data of {node} (secrets masked):\n{}", user_data.trim_end()));
     }
-    if told.len() > 1 {
+    if node_user_data.len() > 1 {
         text.push_str("\n\nthe other nodes get the same user data except for node_id; use --json to see \
                        each one");
     }
     text
 }
 
-fn priced(offer: &Offer) -> Value {
+fn offer_json(offer: &ServerOffer) -> Value {
     json!({
         "server_type": offer.server_type,
         "location": offer.location,
-        "hourly": price(&offer.hourly),
-        "monthly": price(&offer.monthly),
-        "reported_available": offer.hinted,
+        "hourly": price_json(&offer.hourly),
+        "monthly": price_json(&offer.monthly),
+        "reported_available": offer.reported_available,
     })
 }
 
-fn price(price: &Price) -> Value {
+fn price_json(price: &PriceAmount) -> Value {
     json!({"net": price.net, "gross": price.gross})
 }
 
 /// Multiplies a price by `count`.
-fn total(price: &Price, count: usize) -> Price {
+fn multiply_price(price: &PriceAmount, count: usize) -> PriceAmount {
     #[expect(clippy::cast_precision_loss, reason = "a server count fits in an f64")]
-    let times = |text: &str| {
+    let multiply = |text: &str| {
         text.parse::<f64>().map_or_else(|_| "?".to_owned(), |price| format!("{:.4}", price * count as f64))
     };
-    Price { net: times(&price.net), gross: times(&price.gross) }
+    PriceAmount { net: multiply(&price.net), gross: multiply(&price.gross) }
 }
 
 /// Rounds a price to four decimals. The API returns ten.
-fn four(text: &str) -> String {
+fn round_price(text: &str) -> String {
     text.parse::<f64>().map_or_else(|_| text.to_owned(), |price| format!("{price:.4}"))
 }

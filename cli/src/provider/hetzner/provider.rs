@@ -10,381 +10,381 @@ use forest_core::secret::Secret;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::api::wire::Server;
-use super::fell::discard;
-use super::forest::{Cloud, Kit};
-use super::hosts::{host, hosts};
-use super::instruct::Instructions;
-use super::preflight::Prepared;
-use super::record::{PROVIDER, Plan};
-use super::repair::Misfits;
-use super::seen::Seen;
-use super::site::Site;
-use super::ssh::{self, AGENT, Ssh};
-use super::supply::Newer;
-use super::told::Telling;
+use super::api::wire::CloudServer;
+use super::fell::delete_servers;
+use super::forest::{ServerProvisioner, ServerTemplate};
+use super::hosts::{server_host, node_hosts};
+use super::instruct::UserDataBuilder;
+use super::preflight::HetznerPreflight;
+use super::record::{PROVIDER_NAME, HetznerForestPlan};
+use super::repair::ForestDrift;
+use super::seen::CloudInventory;
+use super::site::HetznerProvider;
+use super::ssh::{self, REMOTE_AGENT_PATH, CloudSshClient};
+use super::supply::HetznerUpgrade;
+use super::told::UserDataInputs;
 use super::{journal, preview};
-use crate::args::{self, Monitoring};
-use crate::failure::Failure;
-use crate::forest::bill::Bill;
+use crate::args::{self, MonitoringAccess};
+use crate::failure::CliError;
+use crate::forest::bill::MonthlyCost;
 use crate::forest::engines;
-use crate::forest::gifts::{Brought, Gifts, taken_over};
-use crate::forest::hosts::Host;
-use crate::forest::logs::Line;
-use crate::forest::probe::{Http, Target, has_ipv6};
-use crate::forest::provider::{Files, Forest, Ledger as _, Located, Provider, Restart, Span, Taking};
-use crate::forest::ready::Awaited;
-use crate::forest::record::{Request, Worker};
-use crate::forest::report::{Absent, Orphan};
+use crate::forest::gifts::{LaunchInputs, LaunchOptions, restart_instructions};
+use crate::forest::hosts::TrustedHost;
+use crate::forest::logs::LogLine;
+use crate::forest::probe::{ProbeClient, ProbeTarget, has_ipv6};
+use crate::forest::provider::{UpgradePaths, LocatedForest, RegistryAccess as _, LocatedNodes, Provider, RestartOptions, LogQuery, DestroyOptions};
+use crate::forest::ready::AwaitedNode;
+use crate::forest::record::{PlantRequest, RecordWriter};
+use crate::forest::report::{AbsentNode, OrphanedResource};
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::Programs;
-use crate::forest::teardown::Fate;
-use crate::store::Store;
+use crate::forest::shelf::Binaries;
+use crate::forest::teardown::NodeOutcome;
+use crate::store::RegistryClient;
 use crate::ui::Ui;
-use crate::ui::progress::Progress;
+use crate::ui::progress::ProgressReporter;
 
 /// Timeout for creating servers. `--timeout` applies only to the phases after that.
-const MAKING: Duration = Duration::from_secs(900);
+const SERVER_CREATE_TIMEOUT: Duration = Duration::from_secs(900);
 /// Timeout for the cost query.
-const PATIENCE: Duration = Duration::from_secs(10);
+const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for deleting servers.
-pub(super) const DELETING: Duration = Duration::from_secs(600);
+pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
 
-impl Provider for Site {
-    type Programs = Option<Programs>;
-    type Prepared = Prepared;
-    type Newer = Newer;
+impl Provider for HetznerProvider {
+    type Binaries = Option<Binaries>;
+    type Preflight = HetznerPreflight;
+    type UpgradeBinaries = HetznerUpgrade;
 
     /// Allows time for new machines to boot, download their binaries and join one at a time.
-    const PLANTING: Duration = Duration::from_secs(900);
+    const PROVISION_TIMEOUT: Duration = Duration::from_secs(900);
     /// Allows time to download binaries, drain clients and restart a server.
-    const RESTART: Duration = Duration::from_secs(300);
+    const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
-    fn http(&self) -> &Http {
+    fn http(&self) -> &ProbeClient {
         &self.http
     }
 
-    fn store(&self) -> &Store {
+    fn registry_client(&self) -> &RegistryClient {
         &self.store
     }
 
-    fn hint(ip: IpAddr) -> String {
+    fn unreachable_hint(ip: IpAddr) -> String {
         format!(
             "; check the server's console in the Hetzner Cloud Console, or run: ssh root@{ip} cloud-init \
              status --long"
         )
     }
 
-    fn rest(forest: &ForestId) -> String {
+    fn interrupt_notice(forest: &ForestId) -> String {
         format!("the servers already created for {forest} keep running and are billed")
     }
 
     /// Returns a resume command without the binary options, because the binaries are stored on the share.
-    fn resume(_: String, words: &str) -> String {
-        format!("morpheus plant cloud {words}")
+    fn resume_command(_: String, cli_args: &str) -> String {
+        format!("morpheus plant cloud {cli_args}")
     }
 
     /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
-    fn hold(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure> {
+    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
         if is_new {
-            self.make_directories()?;
+            self.create_share_directories()?;
         }
         Ok(None)
     }
 
     /// Locates nodes from the registry and, if it is available, the API's server list. Addresses from the API take
     /// precedence over those that nodes report.
-    async fn locate(&self, registry: &Registry, plan: &Plan) -> Located {
-        let (servers, mark) = (self.servers(plan).await, plan.mark());
-        let hosts = servers.as_deref().map(|servers| hosts(servers, &mark, has_ipv6()));
+    async fn locate(&self, registry: &Registry, plan: &HetznerForestPlan) -> LocatedNodes {
+        let (servers, forest_labels) = (self.list_servers(plan).await, plan.forest_labels());
+        let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
         let (mut targets, mut absent) = (Vec::new(), Vec::new());
         let entries = registry.entries(&plan.id);
         for node in &plan.members {
-            let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(Target::of);
+            let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
-                (Some(target), Ok(Some(host))) => targets.push(Target { ip: host.ip(), ..target }),
+                (Some(target), Ok(Some(host))) => targets.push(ProbeTarget { ip: host.ip(), ..target }),
                 // The self-reported address is used only for health queries.
                 (Some(target), Err(_)) => targets.push(target),
-                (_, host) => absent.push(missing(node, host.ok())),
+                (_, host) => absent.push(absent_node(node, host.ok())),
             }
         }
-        let listed = servers.as_deref().unwrap_or_default();
-        let misfits = Misfits::find(registry, plan, listed, listed, &Worker::current());
-        let machines = misfits.machines.into_iter().map(|(_, id)| Orphan { kind: "server", id });
-        let strays = misfits.entries.into_iter().map(|node| Orphan { kind: "entry", id: node.to_string() });
-        let orphans = machines.chain(strays).collect();
-        Located { targets, absent, orphans, hosts: hosts.map_err(Clone::clone) }
+        let listed_servers = servers.as_deref().unwrap_or_default();
+        let drift = ForestDrift::detect(registry, plan, listed_servers, listed_servers, &RecordWriter::current());
+        let orphan_servers = drift.orphan_servers.into_iter().map(|(_, id)| OrphanedResource { kind: "server", id });
+        let orphan_entries = drift.orphan_entries.into_iter().map(|node| OrphanedResource { kind: "entry", id: node.to_string() });
+        let orphans = orphan_servers.chain(orphan_entries).collect();
+        LocatedNodes { targets, absent, orphans, hosts: hosts.map_err(Clone::clone) }
     }
 
-    fn agent(&self, plan: &Plan, _: &NodeId, host: Host, words: &[&str]) -> Result<Command, Failure> {
-        Ok(self.ssh(plan)?.command(host, &[], &[&[AGENT], words, &["--json"]].concat()))
+    fn agent_command(&self, plan: &HetznerForestPlan, _: &NodeId, host: TrustedHost, cli_args: &[&str]) -> Result<Command, CliError> {
+        Ok(self.ssh_client(plan)?.command(host, &[], &[&[REMOTE_AGENT_PATH], cli_args, &["--json"]].concat()))
     }
 
-    fn tunnel(&self, plan: &Plan, host: Host, forward: &str) -> Result<Option<Command>, Failure> {
+    fn tunnel_command(&self, plan: &HetznerForestPlan, host: TrustedHost, forward: &str) -> Result<Option<Command>, CliError> {
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
-        Ok(Some(self.ssh(plan)?.command(host, &options, &[])))
+        Ok(Some(self.ssh_client(plan)?.command(host, &options, &[])))
     }
 
-    async fn logs(
+    async fn stream_logs(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        span: Span,
-        tell: &mut dyn FnMut(Line) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        let ssh = self.ssh(&forest.plan)?;
-        let command = |node: &NodeId, words: &[&str]| {
+        range: LogQuery,
+        on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let ssh = self.ssh_client(&forest.record)?;
+        let command = |node: &NodeId, cli_args: &[&str]| {
             let host = forest.host(node)?;
-            Ok((host.ip(), ssh.command(host, &[], words)))
+            Ok((host.ip(), ssh.command(host, &[], cli_args)))
         };
-        journal::read(command, nodes, span, tell).await
+        journal::stream_journals(command, nodes, range, on_line).await
     }
 
     async fn prepare(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&Plan>,
-        more: usize,
-        named: &args::Programs,
+        plan: Option<&HetznerForestPlan>,
+        new_nodes: usize,
+        binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
-    ) -> Result<Prepared, Failure> {
+    ) -> Result<HetznerPreflight, CliError> {
         // An interrupted `plant` resumes from its existing record.
-        let begun = if plan.is_none() { Plan::find(registry, forest) } else { None };
-        let more = if begun.is_some() { 0 } else { more };
-        let prepared = self.look_ahead(registry, plan.or(begun.as_ref()), more, named, downloader).await?;
-        let is_others = prepared.said.as_ref().is_some_and(|said| said.engine == prepared.programs.engine);
-        if let Some(server) = named.engine_binary.as_ref().filter(|_| plan.is_some() && !is_others) {
-            engines::may_join(registry, forest, server).await?;
+        let interrupted_plan = if plan.is_none() { HetznerForestPlan::find(registry, forest) } else { None };
+        let new_nodes = if interrupted_plan.is_some() { 0 } else { new_nodes };
+        let preflight = self.run_preflight(registry, plan.or(interrupted_plan.as_ref()), new_nodes, binary_args, downloader).await?;
+        let is_same_engine = preflight.recorded_binaries.as_ref().is_some_and(|recorded| recorded.engine == preflight.binaries.engine);
+        if let Some(server) = binary_args.engine_binary.as_ref().filter(|_| plan.is_some() && !is_same_engine) {
+            engines::check_join_version(registry, forest, server).await?;
         }
-        Ok(prepared)
+        Ok(preflight)
     }
 
-    fn notes<'a>(&self, prepared: &'a Prepared) -> &'a [String] {
-        &prepared.notes
+    fn notes<'a>(&self, preflight: &'a HetznerPreflight) -> &'a [String] {
+        &preflight.notes
     }
 
-    fn request(
+    fn plant_request(
         &self,
         _: &Registry,
         _: &ForestId,
-        prepared: &Prepared,
-    ) -> Result<Request<Option<Programs>>, Failure> {
-        Ok(Request {
-            provider: PROVIDER,
-            location: prepared.offers[0].location.clone(),
+        preflight: &HetznerPreflight,
+    ) -> Result<PlantRequest<Option<Binaries>>, CliError> {
+        Ok(PlantRequest {
+            provider: PROVIDER_NAME,
+            location: preflight.offers[0].location.clone(),
             count: 1,
-            planting: format!("{:016x}", rand::random::<u64>()),
+            provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
-            programs: Some(prepared.programs.clone()),
-            monitoring: Monitoring::Open,
-            gifts: Gifts::default(),
+            binaries: Some(preflight.binaries.clone()),
+            monitoring: MonitoringAccess::Open,
+            launch_options: LaunchOptions::default(),
         })
     }
 
-    async fn is_free(&self, plan: &Plan, nodes: &[NodeId]) -> Result<(), Failure> {
-        self.names_are_free(&plan.mark(), nodes).await
+    async fn check_available(&self, plan: &HetznerForestPlan, nodes: &[NodeId]) -> Result<(), CliError> {
+        self.check_names_available(&plan.forest_labels(), nodes).await
     }
 
-    fn preview(&self, plan: &Plan, prepared: &Prepared) -> Result<Option<(Value, String)>, Failure> {
-        preview::of(self, plan, prepared).map(Some)
+    fn preview(&self, plan: &HetznerForestPlan, preflight: &HetznerPreflight) -> Result<Option<(Value, String)>, CliError> {
+        preview::render(self, plan, preflight).map(Some)
     }
 
     async fn provision(
         &self,
-        plan: &mut Plan,
+        plan: &mut HetznerForestPlan,
         nodes: &[NodeId],
-        prepared: &Prepared,
-        brought: &Brought,
-        progress: &mut Progress,
-    ) -> Result<Vec<Awaited>, Failure> {
-        self.hand_out(plan, prepared)?;
-        let programs = &prepared.programs;
-        self.upload(programs.all(), prepared.supplies.as_ref(), progress).await?;
-        let gifts = self.give(plan, brought).await?;
-        let telling = Telling { forest: &plan.id, programs, gifts: &gifts, monitoring: plan.monitoring };
+        preflight: &HetznerPreflight,
+        launch_inputs: &LaunchInputs,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<AwaitedNode>, CliError> {
+        self.record_deployment(plan, preflight)?;
+        let binaries = &preflight.binaries;
+        self.upload_missing_binaries(binaries.all(), preflight.binary_set.as_ref(), progress).await?;
+        let launch_options = self.upload_launch_options(plan, launch_inputs).await?;
+        let inputs = UserDataInputs { forest: &plan.id, binaries, launch_options: &launch_options, monitoring: plan.monitoring };
         // Detect invalid user data before any server is created.
         for node in nodes {
-            telling.user_data(node, &self.share, &self.place)?;
+            inputs.render(node, &self.share, &self.location)?;
         }
-        let accounts = prepared.accounts.as_ref();
-        let before = match accounts {
-            Some(accounts) => accounts.of_nodes(&plan.mark()).await?,
+        let accounts = preflight.accounts.as_ref();
+        let previous_accounts = match accounts {
+            Some(accounts) => accounts.list_node_accounts(&plan.forest_labels()).await?,
             None => Vec::new(),
         };
-        let kit = Kit {
-            offers: &prepared.offers,
-            key: Some(prepared.key.clone()),
-            instructions: &Instructions { site: self, telling, accounts, mark: plan.mark() },
+        let template = ServerTemplate {
+            offers: &preflight.offers,
+            key: Some(preflight.key.clone()),
+            user_data_source: &UserDataBuilder { provider: self, inputs, accounts, forest_labels: plan.forest_labels() },
             ipv4: self.machine.ipv4,
         };
-        let cloud = Cloud { api: self.api()?, ledger: self };
-        let made = cloud.raise(plan, nodes.to_vec(), &kit, MAKING, progress).await;
+        let provisioner = ServerProvisioner { api: self.api()?, registry_access: self };
+        let result = provisioner.create_servers(plan, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress).await;
         if let Some(accounts) = accounts {
-            self.tidy(accounts, &plan.mark(), &before).await;
+            self.clean_up_unused_accounts(accounts, &plan.forest_labels(), &previous_accounts).await;
         }
-        let servers = made?;
-        let awaited = |server: &Server| {
-            let target = Target::at(server.name.parse().ok()?, host(server, has_ipv6())?.ip());
-            Some(Awaited { target, agent: None })
+        let servers = result?;
+        let awaited = |server: &CloudServer| {
+            let target = ProbeTarget::with_default_ports(server.name.parse().ok()?, server_host(server, has_ipv6())?.ip());
+            Some(AwaitedNode { target, agent: None })
         };
         Ok(servers.iter().filter_map(awaited).collect())
     }
 
-    async fn repair(&self, forest: &ForestId, _: &args::Programs, ui: &Ui) -> Result<Vec<NodeId>, Failure> {
-        self.bring_together(forest, DELETING, ui).await
+    async fn repair(&self, forest: &ForestId, _: &args::BinaryArgs, ui: &Ui) -> Result<Vec<NodeId>, CliError> {
+        self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
     }
 
-    async fn destroy(&self, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
-        let (api, mark) = (self.api()?, plan.mark());
-        let again = |err: Failure| {
-            let next = format!(
+    async fn destroy_node(&self, plan: &HetznerForestPlan, node: &NodeId) -> Result<(), CliError> {
+        let (api, forest_labels) = (self.api()?, plan.forest_labels());
+        let with_retry_hint = |err: CliError| {
+            let context = format!(
                 "{node} has left the forest, but its server was not deleted (rerun the command to retry)");
-            Failure::new(err.reason, format!("{next}: {}", err.message))
+            CliError::new(err.reason, format!("{context}: {}", err.message))
         };
-        let seen = Seen::look(api, &mark).await?.of(&mark);
-        let servers = seen.servers.iter().filter(|server| server.name == node.as_str());
+        let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
+        let servers = inventory.servers.iter().filter(|server| server.name == node.as_str());
         // Delete the server even if deleting its account fails, because the server costs money.
-        let ended = self.end_accounts(&mark, &seen.servers, |other| other == node.as_str()).await;
+        let account_result = self.delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str()).await;
         let ids: Vec<u64> = servers.clone().map(|server| server.id).collect();
-        discard(api, &ids, DELETING).await.map_err(|err| again(err.into()))?;
-        let ssh = self.ssh(plan)?;
-        servers.filter_map(|server| host(server, has_ipv6())).for_each(|host| ssh.forget(host.ip()));
-        ended.map_err(|err| {
-            let next = format!(
+        delete_servers(api, &ids, SERVER_DELETE_TIMEOUT).await.map_err(|err| with_retry_hint(err.into()))?;
+        let ssh = self.ssh_client(plan)?;
+        servers.filter_map(|server| server_host(server, has_ipv6())).for_each(|host| ssh.remove_host_key(host.ip()));
+        account_result.map_err(|err| {
+            let context = format!(
                 "{node} was removed, but its Storage Box subaccount was not deleted (run `morpheus repair \
                  {}` to retry)",
                 plan.id
             );
-            Failure::new(err.reason, format!("{next}: {}", err.message))
+            CliError::new(err.reason, format!("{context}: {}", err.message))
         })
     }
 
-    async fn fell(
+    async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &Plan,
-        _: Taking,
-        progress: &mut Progress,
-    ) -> Result<Vec<Fate>, Failure> {
+        plan: &HetznerForestPlan,
+        _: DestroyOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
         let name = plan.id.as_str();
-        progress.at(name, "deleting servers, firewall, registry entries and secrets");
-        let fates = self.fell_whole(registry, plan).await;
-        progress.end(name, if fates.is_ok() { "removed" } else { "not fully removed" });
-        fates
+        progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
+        let outcomes = self.destroy_servers_and_accounts(registry, plan).await;
+        progress.finish(name, if outcomes.is_ok() { "removed" } else { "not fully removed" });
+        outcomes
     }
 
-    async fn forget(&self, plan: &Plan) -> Result<(), Failure> {
-        let mark = plan.mark();
-        ssh::forget(&mark, &self.env);
-        self.records.forget(&mark);
+    async fn clean_up_after_teardown(&self, plan: &HetznerForestPlan) -> Result<(), CliError> {
+        let forest_labels = plan.forest_labels();
+        ssh::delete_known_hosts(&forest_labels, &self.env);
+        self.deployment_records.delete(&forest_labels);
         // Resources that still have the forest's label belong to another instance. Report them and leave them to the
         // operator.
-        let seen = Seen::look(self.api()?, &mark).await?;
-        if seen.is_empty() {
+        let inventory = CloudInventory::fetch(self.api()?, &forest_labels).await?;
+        if inventory.is_empty() {
             return Ok(());
         }
         let message = format!(
             "{} was torn down, but the project still has resources of another forest with that name, which \
              is not in this registry: {}; if they are unused, delete them in the Hetzner Cloud Console",
             plan.id,
-            seen.names().join(", ")
+            inventory.names().join(", ")
         );
-        Err(Failure::new(Reason::HetznerNameTaken, message))
+        Err(CliError::new(Reason::HetznerNameTaken, message))
     }
 
-    async fn endow(
+    async fn set_env(
         &self,
-        plan: &Plan,
+        plan: &HetznerForestPlan,
         values: &[(String, Secret)],
-        _: &mut Progress,
-    ) -> Result<String, Failure> {
-        Ok(taken_over(&plan.gifts, values))
+        _: &mut ProgressReporter,
+    ) -> Result<String, CliError> {
+        Ok(restart_instructions(&plan.launch_options, values))
     }
 
-    async fn newer(&self, plan: &Plan, files: Files<'_>) -> Result<Newer, Failure> {
-        self.newer_programs(plan, files)
+    async fn inspect_upgrade(&self, plan: &HetznerForestPlan, files: UpgradePaths<'_>) -> Result<HetznerUpgrade, CliError> {
+        self.inspect_upgrade_binaries(plan, files)
     }
 
-    async fn supply(
+    async fn upload(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: &[&NodeId],
-        newer: &Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<Option<Programs>, Failure> {
-        let ordered = newer.orders.iter().map(|(part, program)| (*part, program));
-        let files: Vec<_> = ordered.clone().map(|(_, program)| program.clone()).collect();
-        self.upload(&files, Some(&newer.supplies), progress).await?;
-        let downloads = newer.downloads()?;
+        upgrade: &HetznerUpgrade,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Option<Binaries>, CliError> {
+        let changed = upgrade.changed_binaries.iter().map(|(role, binary)| (*role, binary));
+        let files: Vec<_> = changed.clone().map(|(_, binary)| binary.clone()).collect();
+        self.upload_missing_binaries(&files, Some(&upgrade.binary_set), progress).await?;
+        let downloads = upgrade.downloads()?;
         for node in nodes {
             if let Err(refusal) = forest.check_upgrade(node, &downloads, restart, progress).await {
-                let removed = self.update(&mut |registry| {
-                    self.sweep(registry, &forest.plan.id, &files);
+                let cleanup = self.update(&mut |registry| {
+                    self.delete_unused_artifacts(registry, &forest.record.id, &files);
                     Ok(None)
                 });
-                if let Err(err) = removed {
+                if let Err(err) = cleanup {
                     tracing::warn!(%err, "failed to remove the refused binaries from the share");
                 }
                 return Err(refusal);
             }
         }
-        self.records.note(&forest.plan.mark(), ordered)?;
-        Ok(Some(newer.supplies.record()))
+        self.deployment_records.record_binaries(&forest.record.forest_labels(), changed)?;
+        Ok(Some(upgrade.binary_set.to_record()))
     }
 
-    async fn go_over(
+    async fn upgrade_node(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         node: &NodeId,
-        newer: &Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        forest.go_over(node, &newer.downloads()?, restart, progress).await
+        upgrade: &HetznerUpgrade,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        forest.run_agent_upgrade(node, &upgrade.downloads()?, restart, progress).await
     }
 
-    async fn bill(&self) -> Option<Bill> {
+    async fn cost(&self) -> Option<MonthlyCost> {
         // The cost is optional, so do not wait long for an unresponsive API.
-        let costs = tokio::time::timeout(PATIENCE, self.costs()).await.ok()?;
-        costs.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
+        let cost = tokio::time::timeout(COST_QUERY_TIMEOUT, self.fetch_cost()).await.ok()?;
+        cost.inspect_err(|err| tracing::info!(%err, "failed to fetch the project's cost")).ok()
     }
 
-    async fn renew_account(
+    async fn rotate_share_account(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         node: &NodeId,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        self.new_account(forest, node, progress).await
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        self.rotate_node_account(forest, node, progress).await
     }
 }
 
-impl Site {
-    fn ssh(&self, plan: &Plan) -> Result<Ssh, Failure> {
-        Ssh::new(&self.machine, &plan.mark(), &self.env)
+impl HetznerProvider {
+    fn ssh_client(&self, plan: &HetznerForestPlan) -> Result<CloudSshClient, CliError> {
+        CloudSshClient::new(&self.machine, &plan.forest_labels(), &self.env)
     }
 
     /// Lists the forest's servers. A failure is logged at info level, because it only makes a status report less
     /// detailed.
-    async fn servers(&self, plan: &Plan) -> Result<Vec<Server>, Failure> {
-        let listed = match self.api() {
-            Ok(api) => api.servers(&plan.mark().forest_selector()).await.map_err(Failure::from),
+    async fn list_servers(&self, plan: &HetznerForestPlan) -> Result<Vec<CloudServer>, CliError> {
+        let listed_servers = match self.api() {
+            Ok(api) => api.servers(&plan.forest_labels().forest_selector()).await.map_err(CliError::from),
             Err(err) => Err(err),
         };
-        listed.inspect_err(|err| tracing::info!(%err,
+        listed_servers.inspect_err(|err| tracing::info!(%err,
             "failed to list the forest's servers from the Hetzner API"))
     }
 }
 
 /// Explains why a node cannot be queried. `host` is `None` if the API was unavailable, and `Some(None)` if the node has
 /// no server.
-fn missing(node: &NodeId, host: Option<Option<Host>>) -> Absent {
+fn absent_node(node: &NodeId, host: Option<Option<TrustedHost>>) -> AbsentNode {
     let error = match host {
         Some(None) => "the node has no server; run `morpheus repair FOREST` to create one".to_owned(),
         Some(Some(host)) => format!("the node's server at {} has not registered itself yet", host.ip()),
         None => "the node has not registered itself yet".to_owned(),
     };
-    Absent { node_id: node.to_string(), error }
+    AbsentNode { node_id: node.to_string(), error }
 }

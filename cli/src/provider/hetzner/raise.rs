@@ -12,23 +12,23 @@ use futures::future::{LocalBoxFuture, join_all, ready};
 use tokio::time::Instant;
 
 use super::accounts;
-use super::api::wire::{Action, FirewallRef, NewPublicNet, NewServer, Server};
-use super::api::{ApiError, Code, Hetzner};
-use super::fell::{discard, drop_keys, fell};
-use super::labels::Mark;
-use super::offers::Offer;
-use super::plan::{self, Learnt, Step, Wish};
-use super::record::Standing;
-use super::seen::Seen;
-use crate::failure::Failure;
-use crate::ui::counted;
-use crate::ui::progress::Progress;
+use super::api::wire::{ApiAction, FirewallRef, NewPublicNet, NewServer, CloudServer};
+use super::api::{ApiError, ApiErrorCode, HetznerClient};
+use super::fell::{delete_servers, delete_unused_ssh_keys, destroy_resources};
+use super::labels::ForestLabels;
+use super::offers::ServerOffer;
+use super::plan::{self, FailedAttempts, CreateStep, DesiredServers};
+use super::record::MembershipStatus;
+use super::seen::CloudInventory;
+use crate::failure::CliError;
+use crate::ui::pluralize;
+use crate::ui::progress::ProgressReporter;
 
 /// Poll interval while waiting for a server to be deleted.
-const PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Per-node inputs for a new server.
-pub struct Told {
+pub struct NodeUserData {
     /// User data for cloud-init.
     pub user_data: Secret,
     /// ID of the node's own Storage Box account, if it has one.
@@ -36,32 +36,32 @@ pub struct Told {
 }
 
 /// Source of the user data for new servers. It is called immediately before each attempt to create a server.
-pub trait Instruct {
-    fn instruct<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<Told, Failure>>;
+pub trait UserDataSource {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>>;
 }
 
-impl<F: Fn(&NodeId) -> Secret> Instruct for F {
-    fn instruct<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<Told, Failure>> {
-        ready(Ok(Told { user_data: self(node), account: None })).boxed_local()
+impl<F: Fn(&NodeId) -> Secret> UserDataSource for F {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
+        ready(Ok(NodeUserData { user_data: self(node), account: None })).boxed_local()
     }
 }
 
 /// An operation that creates the servers for a set of nodes.
-pub struct Raising<'a> {
-    pub api: &'a Hetzner,
+pub struct ServerCreation<'a> {
+    pub api: &'a HetznerClient,
     /// The desired resources.
-    pub wish: &'a Wish,
+    pub desired: &'a DesiredServers,
     /// Candidate server types and locations, best first.
-    pub offers: &'a [Offer],
+    pub offers: &'a [ServerOffer],
     /// Source of each server's user data.
-    pub instructions: &'a dyn Instruct,
+    pub user_data_source: &'a dyn UserDataSource,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
     /// Reads from the registry whether the nodes are still wanted.
-    pub standing: &'a dyn Fn() -> Result<Standing, Failure>,
+    pub check_membership: &'a dyn Fn() -> Result<MembershipStatus, CliError>,
 }
 
-impl Raising<'_> {
+impl ServerCreation<'_> {
     /// Creates the missing resources and returns the nodes' servers, in node order.
     ///
     /// The API cannot distinguish a resource that another command deleted from one that never existed, but the registry
@@ -69,113 +69,113 @@ impl Raising<'_> {
     /// record after that sees every created resource.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if creation fails. The resources created so far remain, and the next command resumes from
+    /// Returns a [`CliError`] if creation fails. The resources created so far remain, and the next command resumes from
     /// there. If the nodes are no longer wanted, their resources are deleted.
-    pub async fn run(&self, limit: Duration, progress: &mut Progress) -> Result<Vec<Server>, Failure> {
-        let made = self.make(limit, progress).await;
-        match (self.standing)() {
-            Ok(Standing::Wanted) => made,
-            Ok(standing) => Err(self.take_back(&standing, limit).await),
-            Err(unread) => made.and(Err(unread)),
+    pub async fn run(&self, timeout: Duration, progress: &mut ProgressReporter) -> Result<Vec<CloudServer>, CliError> {
+        let result = self.create_missing(timeout, progress).await;
+        match (self.check_membership)() {
+            Ok(MembershipStatus::AllMembers) => result,
+            Ok(membership) => Err(self.roll_back(&membership, timeout).await),
+            Err(read_error) => result.and(Err(read_error)),
         }
     }
 
-    async fn make(&self, limit: Duration, progress: &mut Progress) -> Result<Vec<Server>, Failure> {
-        let (mut learnt, until) = (Learnt::default(), Instant::now() + limit);
+    async fn create_missing(&self, timeout: Duration, progress: &mut ProgressReporter) -> Result<Vec<CloudServer>, CliError> {
+        let (mut failed_attempts, deadline) = (FailedAttempts::default(), Instant::now() + timeout);
         loop {
-            let seen = Seen::look(self.api, &self.wish.mark).await?;
-            let steps = plan::steps(self.wish, self.offers.len(), &seen, &learnt)?;
+            let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
+            let steps = plan::next_steps(self.desired, self.offers.len(), &inventory, &failed_attempts)?;
             if steps.is_empty() {
-                let of = |node: &NodeId| seen.servers.iter().find(|server| server.name == node.as_str());
-                return Ok(self.wish.nodes.iter().filter_map(of).cloned().collect());
+                let server_for = |node: &NodeId| inventory.servers.iter().find(|server| server.name == node.as_str());
+                return Ok(self.desired.nodes.iter().filter_map(server_for).cloned().collect());
             }
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(late(&self.wish.mark, limit));
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(timeout_error(&self.desired.forest_labels, timeout));
             }
-            let standing = (self.standing)()?;
-            if standing != Standing::Wanted {
-                return Err(unwanted(&self.wish.mark, &standing));
+            let membership = (self.check_membership)()?;
+            if membership != MembershipStatus::AllMembers {
+                return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
             }
             for step in &steps {
-                self.say(step, progress);
+                self.report_progress(step, progress);
             }
-            let told = self.tell(&steps).await?;
-            self.round(&steps, &told, &mut learnt, left).await?;
+            let user_data = self.build_user_data(&steps).await?;
+            self.run_round(&steps, &user_data, &mut failed_attempts, remaining).await?;
         }
     }
 
     /// Builds the user data for the servers that these steps create.
-    async fn tell(&self, steps: &[Step]) -> Result<BTreeMap<NodeId, Told>, Failure> {
+    async fn build_user_data(&self, steps: &[CreateStep]) -> Result<BTreeMap<NodeId, NodeUserData>, CliError> {
         let nodes = steps.iter().filter_map(|step| match step {
-            Step::Server { node, .. } => Some(node),
+            CreateStep::CreateServer { node, .. } => Some(node),
             _ => None,
         });
-        let mut told = BTreeMap::new();
+        let mut user_data = BTreeMap::new();
         // This is sequential because a Storage Box creates one account at a time.
         for node in nodes {
-            told.insert(node.clone(), self.instructions.instruct(node).await?);
+            user_data.insert(node.clone(), self.user_data_source.user_data_for(node).await?);
         }
-        Ok(told)
+        Ok(user_data)
     }
 
     /// Deletes the resources that are no longer wanted, and returns the error to report.
-    async fn take_back(&self, standing: &Standing, limit: Duration) -> Failure {
-        let mark = &self.wish.mark;
-        let failure = unwanted(mark, standing);
-        let deleted = match standing {
-            Standing::Wanted => Ok(()),
-            Standing::Gone => self.take_all_back(limit).await,
-            Standing::Without(nodes) => self.take_servers_back(nodes, limit).await.map_err(Failure::from),
+    async fn roll_back(&self, membership: &MembershipStatus, timeout: Duration) -> CliError {
+        let forest_labels = &self.desired.forest_labels;
+        let failure = removed_concurrently_error(forest_labels, membership);
+        let delete_result = match membership {
+            MembershipStatus::AllMembers => Ok(()),
+            MembershipStatus::ForestRemoved => self.roll_back_forest(timeout).await,
+            MembershipStatus::NodesRemoved(nodes) => self.roll_back_servers(nodes, timeout).await.map_err(CliError::from),
         };
-        let Err(err) = deleted else { return failure };
+        let Err(err) = delete_result else { return failure };
         let message = format!(
             "{}; failed to delete the resources created for it: {}; delete the resources labelled \
              instance={} in the Hetzner console",
-            failure.message, err.message, mark.planting
+            failure.message, err.message, forest_labels.instance_id
         );
-        Failure::new(failure.reason, message)
+        CliError::new(failure.reason, message)
     }
 
-    async fn take_all_back(&self, limit: Duration) -> Result<(), Failure> {
-        fell(self.api, &self.wish.mark, limit).await?;
-        Ok(drop_keys(self.api).await?)
+    async fn roll_back_forest(&self, timeout: Duration) -> Result<(), CliError> {
+        destroy_resources(self.api, &self.desired.forest_labels, timeout).await?;
+        Ok(delete_unused_ssh_keys(self.api).await?)
     }
 
-    async fn take_servers_back(&self, nodes: &[NodeId], limit: Duration) -> Result<(), ApiError> {
-        let seen = Seen::look(self.api, &self.wish.mark).await?.of(&self.wish.mark);
-        let is_out = |server: &&Server| nodes.iter().any(|node| node.as_str() == server.name);
-        let servers: Vec<u64> = seen.servers.iter().filter(is_out).map(|server| server.id).collect();
-        discard(self.api, &servers, limit).await
+    async fn roll_back_servers(&self, nodes: &[NodeId], timeout: Duration) -> Result<(), ApiError> {
+        let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?.owned_by(&self.desired.forest_labels);
+        let is_removed = |server: &&CloudServer| nodes.iter().any(|node| node.as_str() == server.name);
+        let servers: Vec<u64> = inventory.servers.iter().filter(is_removed).map(|server| server.id).collect();
+        delete_servers(self.api, &servers, timeout).await
     }
 
     /// Runs the steps concurrently and waits for their actions. Recoverable failures are recorded for the next plan.
     /// The first unrecoverable failure is returned after all steps have finished.
-    async fn round(
+    async fn run_round(
         &self,
-        steps: &[Step],
-        told: &BTreeMap<NodeId, Told>,
-        learnt: &mut Learnt,
-        left: Duration,
+        steps: &[CreateStep],
+        user_data: &BTreeMap<NodeId, NodeUserData>,
+        failed_attempts: &mut FailedAttempts,
+        remaining: Duration,
     ) -> Result<(), ApiError> {
-        let results = join_all(steps.iter().map(|step| self.step(step, told))).await;
+        let results = join_all(steps.iter().map(|step| self.run_step(step, user_data))).await;
         let (mut actions, mut failure) = (Vec::new(), None);
         for (step, result) in steps.iter().zip(results) {
             match result {
-                Ok(begun) => actions.extend(begun.actions.into_iter().map(|action| (action, begun.server))),
-                Err(err) if learnt.note(self.wish, step, &err) => {}
+                Ok(started) => actions.extend(started.actions.into_iter().map(|action| (action, started.server))),
+                Err(err) if failed_attempts.record_failure(self.desired, step, &err) => {}
                 Err(err) => failure = failure.or(Some(err)),
             }
         }
-        let ended = self.api.ended(actions.iter().map(|(action, _)| action.clone()), left).await?;
+        let finished = self.api.wait_for_actions(actions.iter().map(|(action, _)| action.clone()), remaining).await?;
         for (action, server) in actions {
-            let Some(err) = ended.get(&action.id).and_then(Action::failure) else { continue };
+            let Some(err) = finished.get(&action.id).and_then(ApiAction::failure) else { continue };
             match server {
                 Some((server, offer)) => {
-                    learnt.failed.insert(server);
-                    if err.is(&Code::Unavailable) {
-                        learnt.sold_out.insert(offer);
-                    } else if learnt.failed.len() > self.wish.nodes.len() {
+                    failed_attempts.failed_servers.insert(server);
+                    if err.has_code(&ApiErrorCode::Unavailable) {
+                        failed_attempts.sold_out_offers.insert(offer);
+                    } else if failed_attempts.failed_servers.len() > self.desired.nodes.len() {
                         failure = failure.or(Some(err));
                     }
                 }
@@ -185,46 +185,46 @@ impl Raising<'_> {
         failure.map_or(Ok(()), Err)
     }
 
-    async fn step(&self, step: &Step, told: &BTreeMap<NodeId, Told>) -> Result<Begun, ApiError> {
-        let mark = &self.wish.mark;
+    async fn run_step(&self, step: &CreateStep, user_data: &BTreeMap<NodeId, NodeUserData>) -> Result<StartedStep, ApiError> {
+        let forest_labels = &self.desired.forest_labels;
         let actions = match step {
-            Step::Key => {
-                if let Some(key) = &self.wish.key {
-                    let ours = [super::labels::MANAGED].map(|(k, v)| (k.to_owned(), v.to_owned()));
-                    self.api.create_ssh_key(&key.name, &key.text, &ours.into()).await?;
+            CreateStep::UploadSshKey => {
+                if let Some(key) = &self.desired.key {
+                    let managed_labels = [super::labels::MANAGED_BY_LABEL].map(|(k, v)| (k.to_owned(), v.to_owned()));
+                    self.api.create_ssh_key(&key.name, &key.text, &managed_labels.into()).await?;
                 }
                 Vec::new()
             }
-            Step::Firewall => {
-                let before = mark.firewall_selector();
-                self.api.create_firewall(&mark.firewall(), &mark.labels(), &self.wish.rules, &before).await?;
+            CreateStep::CreateFirewall => {
+                let server_selector = forest_labels.firewall_selector();
+                self.api.create_firewall(&forest_labels.firewall_name(), &forest_labels.labels(), &self.desired.rules, &server_selector).await?;
                 Vec::new()
             }
-            Step::Rules(firewall) => self.api.set_rules(*firewall, &self.wish.rules).await?,
-            Step::Group(name) => {
-                self.api.create_placement_group(name, &mark.labels()).await?;
+            CreateStep::SetFirewallRules(firewall) => self.api.set_rules(*firewall, &self.desired.rules).await?,
+            CreateStep::CreatePlacementGroup(name) => {
+                self.api.create_placement_group(name, &forest_labels.labels()).await?;
                 Vec::new()
             }
-            Step::Server { node, offer, .. } => {
-                let created = self.api.create_server(&self.server(step, node, *offer, &told[node])).await?;
+            CreateStep::CreateServer { node, offer, .. } => {
+                let created = self.api.create_server(&self.server_params(step, node, *offer, &user_data[node])).await?;
                 let server = Some((created.server.id, *offer));
-                return Ok(Begun { actions: created.actions().cloned().collect(), server });
+                return Ok(StartedStep { actions: created.actions().cloned().collect(), server });
             }
-            Step::PowerOn(server) => vec![self.api.power_on(*server).await?],
-            Step::Discard(server) => self.api.delete_server(*server).await?.into_iter().collect(),
-            Step::Wait => {
-                tokio::time::sleep(PAUSE).await;
+            CreateStep::PowerOn(server) => vec![self.api.power_on(*server).await?],
+            CreateStep::DeleteFailedServer(server) => self.api.delete_server(*server).await?.into_iter().collect(),
+            CreateStep::Wait => {
+                tokio::time::sleep(POLL_INTERVAL).await;
                 Vec::new()
             }
         };
-        Ok(Begun { actions, server: None })
+        Ok(StartedStep { actions, server: None })
     }
 
-    fn server(&self, step: &Step, node: &NodeId, offer: usize, told: &Told) -> NewServer {
-        let mut labels = self.wish.mark.node_labels(node);
-        labels.extend(told.account.map(|account| (accounts::LABEL.to_owned(), account.to_string())));
+    fn server_params(&self, step: &CreateStep, node: &NodeId, offer: usize, user_data: &NodeUserData) -> NewServer {
+        let mut labels = self.desired.forest_labels.node_labels(node);
+        labels.extend(user_data.account.map(|account| (accounts::ACCOUNT_LABEL.to_owned(), account.to_string())));
         let (firewalls, group, keys) = match step {
-            Step::Server { firewall, group, key, .. } => {
+            CreateStep::CreateServer { firewall, group, key, .. } => {
                 (vec![FirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())
             }
             _ => (Vec::new(), None, Vec::new()),
@@ -234,9 +234,9 @@ impl Raising<'_> {
             name: node.to_string(),
             server_type: offer.server_type.clone(),
             location: offer.location.clone(),
-            image: offer.image,
+            image: offer.image_id,
             ssh_keys: keys,
-            user_data: told.user_data.clone(),
+            user_data: user_data.user_data.clone(),
             labels,
             firewalls,
             placement_group: group,
@@ -245,37 +245,37 @@ impl Raising<'_> {
         }
     }
 
-    fn say(&self, step: &Step, progress: &mut Progress) {
-        if let Step::Server { node, offer, .. } = step {
-            let Offer { server_type, location, .. } = &self.offers[*offer];
-            progress.at(node.as_str(), &format!("creating a {server_type} server in {location}"));
+    fn report_progress(&self, step: &CreateStep, progress: &mut ProgressReporter) {
+        if let CreateStep::CreateServer { node, offer, .. } = step {
+            let ServerOffer { server_type, location, .. } = &self.offers[*offer];
+            progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
         }
     }
 }
 
 /// The actions that a step started, and the ID and offer index of the server that it created, if any.
-struct Begun {
-    actions: Vec<Action>,
+struct StartedStep {
+    actions: Vec<ApiAction>,
     server: Option<(u64, usize)>,
 }
 
-fn unwanted(mark: &Mark, standing: &Standing) -> Failure {
-    let (forest, reason) = (&mark.forest, Reason::TornDown);
-    let what = match standing {
-        Standing::Without(nodes) => {
+fn removed_concurrently_error(forest_labels: &ForestLabels, membership: &MembershipStatus) -> CliError {
+    let (forest, reason) = (&forest_labels.forest, Reason::TornDown);
+    let event = match membership {
+        MembershipStatus::NodesRemoved(nodes) => {
             let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
             format!("another command removed {} from forest {forest}", names.join(", "))
         }
         _ => format!("another command tore down forest {forest}"),
     };
     let message =
-        format!("{what} while servers were being created; {}", reason.remedy());
-    Failure::new(reason, message)
+        format!("{event} while servers were being created; {}", reason.remedy());
+    CliError::new(reason, message)
 }
 
-pub(super) fn late(mark: &Mark, limit: Duration) -> Failure {
-    let seconds = counted(usize::try_from(limit.as_secs()).unwrap_or(usize::MAX), "second");
+pub(super) fn timeout_error(forest_labels: &ForestLabels, timeout: Duration) -> CliError {
+    let seconds = pluralize(usize::try_from(timeout.as_secs()).unwrap_or(usize::MAX), "second");
     let message =
-        format!("Hetzner operations for forest {} timed out after {seconds}; {}", mark.forest, Reason::HetznerSlow.remedy());
-    Failure::new(Reason::HetznerSlow, message)
+        format!("Hetzner operations for forest {} timed out after {seconds}; {}", forest_labels.forest, Reason::HetznerSlow.remedy());
+    CliError::new(Reason::HetznerSlow, message)
 }

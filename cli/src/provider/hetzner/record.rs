@@ -3,43 +3,43 @@
 use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 
-use super::labels::Mark;
+use super::labels::ForestLabels;
 use crate::forest::{record, shelf};
 
 /// Provider name in the records of Hetzner forests.
-pub const PROVIDER: &str = "hetzner";
+pub const PROVIDER_NAME: &str = "hetzner";
 
 /// Desired state of a cloud forest.
-pub type Plan = record::Plan<Option<shelf::Programs>>;
+pub type HetznerForestPlan = record::ForestRecord<Option<shelf::Binaries>>;
 
 /// Returns a forest's desired state if it is a Hetzner forest.
-pub fn find(registry: &Registry, forest: &ForestId) -> Option<Plan> {
-    Plan::find(registry, forest).filter(|plan| plan.provider == PROVIDER)
+pub fn find_plan(registry: &Registry, forest: &ForestId) -> Option<HetznerForestPlan> {
+    HetznerForestPlan::find(registry, forest).filter(|plan| plan.provider == PROVIDER_NAME)
 }
 
-impl Plan {
+impl HetznerForestPlan {
     /// Returns the identity that labels all of the forest's resources.
-    pub fn mark(&self) -> Mark {
-        Mark { forest: self.id.clone(), planting: self.planting.clone() }
+    pub fn forest_labels(&self) -> ForestLabels {
+        ForestLabels { forest: self.id.clone(), instance_id: self.provisioning_id.clone() }
     }
 }
 
 /// Whether the registry record still includes the nodes that are being created.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
-    Wanted,
+pub enum MembershipStatus {
+    AllMembers,
     /// These nodes are no longer members.
-    Without(Vec<NodeId>),
+    NodesRemoved(Vec<NodeId>),
     /// The forest instance is gone or is being torn down.
-    Gone,
+    ForestRemoved,
 }
 
 /// Checks whether these nodes are still members of the forest instance.
-pub fn standing(registry: &Registry, mark: &Mark, nodes: &[NodeId]) -> Standing {
-    let Ok(plan) = Plan::live(registry, &mark.forest) else { return Standing::Gone };
-    if plan.planting != mark.planting {
-        return Standing::Gone;
+pub fn membership_status(registry: &Registry, forest_labels: &ForestLabels, nodes: &[NodeId]) -> MembershipStatus {
+    let Ok(plan) = HetznerForestPlan::require_live(registry, &forest_labels.forest) else { return MembershipStatus::ForestRemoved };
+    if plan.provisioning_id != forest_labels.instance_id {
+        return MembershipStatus::ForestRemoved;
     }
-    let out: Vec<NodeId> = nodes.iter().filter(|node| !plan.members.contains(node)).cloned().collect();
-    if out.is_empty() { Standing::Wanted } else { Standing::Without(out) }
+    let removed: Vec<NodeId> = nodes.iter().filter(|node| !plan.members.contains(node)).cloned().collect();
+    if removed.is_empty() { MembershipStatus::AllMembers } else { MembershipStatus::NodesRemoved(removed) }
 }

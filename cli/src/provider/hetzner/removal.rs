@@ -2,39 +2,39 @@
 //! everything is gone.
 
 use super::api::wire::{ServerStatus, SshKey};
-use super::labels::{MANAGED, Mark};
-use super::seen::Seen;
+use super::labels::{MANAGED_BY_LABEL, ForestLabels};
+use super::seen::CloudInventory;
 
 /// One deletion step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Removal {
-    Server(u64),
+pub enum DestroyStep {
+    DeleteServer(u64),
     /// Detach the firewall from its label selector.
-    Detach(u64),
-    Firewall(u64),
-    Group(u64),
+    DetachFirewall(u64),
+    DeleteFirewall(u64),
+    DeletePlacementGroup(u64),
     /// Wait and plan again, because a server is being deleted.
     Wait,
 }
 
 /// Returns the next steps, which can run concurrently. Servers are deleted first because the firewall and placement
 /// groups are in use until then.
-pub fn steps(mark: &Mark, seen: &Seen) -> Vec<Removal> {
-    let ours = seen.of(mark);
-    if !ours.servers.is_empty() {
+pub fn next_steps(forest_labels: &ForestLabels, inventory: &CloudInventory) -> Vec<DestroyStep> {
+    let owned = inventory.owned_by(forest_labels);
+    if !owned.servers.is_empty() {
         let step =
-            |status, id| if status == ServerStatus::Deleting { Removal::Wait } else { Removal::Server(id) };
-        return ours.servers.iter().map(|server| step(server.status, server.id)).collect();
+            |status, id| if status == ServerStatus::Deleting { DestroyStep::Wait } else { DestroyStep::DeleteServer(id) };
+        return owned.servers.iter().map(|server| step(server.status, server.id)).collect();
     }
-    let firewalls = ours.firewalls.iter().map(|firewall| match firewall.applied_to.is_empty() {
-        true => Removal::Firewall(firewall.id),
-        false => Removal::Detach(firewall.id),
+    let firewalls = owned.firewalls.iter().map(|firewall| match firewall.applied_to.is_empty() {
+        true => DestroyStep::DeleteFirewall(firewall.id),
+        false => DestroyStep::DetachFirewall(firewall.id),
     });
-    firewalls.chain(ours.groups.iter().map(|group| Removal::Group(group.id))).collect()
+    firewalls.chain(owned.placement_groups.iter().map(|group| DestroyStep::DeletePlacementGroup(group.id))).collect()
 }
 
 /// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with its last server.
-pub fn our_keys(keys: &[SshKey]) -> Vec<u64> {
-    let ours = |key: &&SshKey| key.labels.get(MANAGED.0).map(String::as_str) == Some(MANAGED.1);
-    keys.iter().filter(ours).map(|key| key.id).collect()
+pub fn managed_key_ids(keys: &[SshKey]) -> Vec<u64> {
+    let is_managed = |key: &&SshKey| key.labels.get(MANAGED_BY_LABEL.0).map(String::as_str) == Some(MANAGED_BY_LABEL.1);
+    keys.iter().filter(is_managed).map(|key| key.id).collect()
 }

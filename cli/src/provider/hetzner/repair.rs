@@ -7,132 +7,132 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
-use super::api::wire::Server;
-use super::fell::discard;
-use super::hosts::host;
+use super::api::wire::CloudServer;
+use super::fell::delete_servers;
+use super::hosts::server_host;
 use super::instruct::may_have_accounts;
-use super::labels::Mark;
-use super::record::Plan;
-use super::site::Site;
-use crate::failure::Failure;
-use crate::forest::probe::{Target, has_ipv6};
-use crate::forest::record::{Worker, drop_entries};
-use crate::ui::{Ui, counted};
+use super::labels::ForestLabels;
+use super::record::HetznerForestPlan;
+use super::site::HetznerProvider;
+use crate::failure::CliError;
+use crate::forest::probe::{ProbeTarget, has_ipv6};
+use crate::forest::record::{RecordWriter, tombstone_and_remove_entries};
+use crate::ui::{Ui, pluralize};
 
 /// Drift between members, servers and registry entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Misfits {
+pub struct ForestDrift {
     /// Members without a server.
-    pub lost: Vec<NodeId>,
+    pub missing_servers: Vec<NodeId>,
     /// (ID, name) pairs of servers whose nodes are not members.
-    pub machines: Vec<(u64, String)>,
+    pub orphan_servers: Vec<(u64, String)>,
     /// Nodes that have a registry entry but are not members.
-    pub entries: Vec<NodeId>,
+    pub orphan_entries: Vec<NodeId>,
 }
 
-impl Misfits {
+impl ForestDrift {
     /// Detects drift. `before` and `after` are the servers listed before and after the registry was read. A node is
     /// always recorded before its server is created, so a server that another command is creating is not reported.
-    pub fn find(
+    pub fn detect(
         registry: &Registry,
-        plan: &Plan,
-        before: &[Server],
-        after: &[Server],
-        worker: &Worker,
+        plan: &HetznerForestPlan,
+        before: &[CloudServer],
+        after: &[CloudServer],
+        worker: &RecordWriter,
     ) -> Self {
-        let mark = plan.mark();
+        let forest_labels = plan.forest_labels();
         let is_member = |name: &str| plan.members.iter().any(|node| node.as_str() == name);
-        let has_machine = |node: &NodeId| ours(after, &mark).any(|server| server.name == node.as_str());
-        let lost = plan.members.iter().filter(|node| !has_machine(node) && !plan.in_work(node, worker));
-        let strays = ours(before, &mark).filter(|server| {
-            !is_member(&server.name) && ours(after, &mark).any(|other| other.id == server.id)
+        let has_machine = |node: &NodeId| owned_servers(after, &forest_labels).any(|server| server.name == node.as_str());
+        let missing = plan.members.iter().filter(|node| !has_machine(node) && !plan.is_being_created(node, worker));
+        let orphans = owned_servers(before, &forest_labels).filter(|server| {
+            !is_member(&server.name) && owned_servers(after, &forest_labels).any(|other| other.id == server.id)
         });
         let entries = registry.entries(&plan.id).into_iter().filter(|entry| !is_member(&entry.id));
         Self {
-            lost: lost.cloned().collect(),
-            machines: strays.map(|server| (server.id, server.name.clone())).collect(),
-            entries: entries.filter_map(|entry| entry.id.parse().ok()).collect(),
+            missing_servers: missing.cloned().collect(),
+            orphan_servers: orphans.map(|server| (server.id, server.name.clone())).collect(),
+            orphan_entries: entries.filter_map(|entry| entry.id.parse().ok()).collect(),
         }
     }
 }
 
-impl Site {
+impl HetznerProvider {
     /// Reconciles a forest's servers, accounts and registry entries with its member list. Returns the members that have
     /// no server.
-    pub(super) async fn bring_together(
+    pub(super) async fn repair_drift(
         &self,
         forest: &ForestId,
-        limit: Duration,
+        timeout: Duration,
         ui: &Ui,
-    ) -> Result<Vec<NodeId>, Failure> {
+    ) -> Result<Vec<NodeId>, CliError> {
         let api = self.api()?;
-        let selector = Plan::live(&self.registry()?, forest)?.mark().forest_selector();
+        let selector = HetznerForestPlan::require_live(&self.read_registry()?, forest)?.forest_labels().forest_selector();
         let before = api.servers(&selector).await?;
-        let registry = self.registry()?;
-        let plan = Plan::live(&registry, forest)?;
+        let registry = self.read_registry()?;
+        let plan = HetznerForestPlan::require_live(&registry, forest)?;
         let after = api.servers(&selector).await?;
-        let mut misfits = Misfits::find(&registry, &plan, &before, &after, &Worker::current());
-        let living = self.living(forest, &misfits.machines, &after, ui).await;
-        misfits.machines.retain(|(_, name)| !living.contains(name));
+        let mut drift = ForestDrift::detect(&registry, &plan, &before, &after, &RecordWriter::current());
+        let responding = self.responding_orphans(forest, &drift.orphan_servers, &after, ui).await;
+        drift.orphan_servers.retain(|(_, name)| !responding.contains(name));
         // Keep the entries of responding nodes, because a node stops without its entry.
-        misfits.entries.retain(|node| !living.iter().any(|name| name == node.as_str()));
-        if !misfits.machines.is_empty() {
-            let names: Vec<&str> = misfits.machines.iter().map(|(_, name)| name.as_str()).collect();
-            let (count, names) = (counted(names.len(), "server"), names.join(", "));
-            let what = format!(
+        drift.orphan_entries.retain(|node| !responding.iter().any(|name| name == node.as_str()));
+        if !drift.orphan_servers.is_empty() {
+            let names: Vec<&str> = drift.orphan_servers.iter().map(|(_, name)| name.as_str()).collect();
+            let (count, names) = (pluralize(names.len(), "server"), names.join(", "));
+            let warning = format!(
                 "{count} not belonging to any node of {forest} will be deleted, including all data: {names}");
-            ui.confirm(&what, forest.as_str())?;
-            let machines: Vec<u64> = misfits.machines.iter().map(|(id, _)| *id).collect();
-            discard(api, &machines, limit).await?;
+            ui.confirm(&warning, forest.as_str())?;
+            let orphan_servers: Vec<u64> = drift.orphan_servers.iter().map(|(id, _)| *id).collect();
+            delete_servers(api, &orphan_servers, timeout).await?;
         }
-        self.end_strangers_accounts(&plan, &before, &living).await?;
-        if !misfits.entries.is_empty() {
+        self.delete_orphan_accounts(&plan, &before, &responding).await?;
+        if !drift.orphan_entries.is_empty() {
             self.store
-                .update(|registry| Ok(drop_entries(registry, forest, &misfits.entries, Timestamp::now())))?;
+                .update(|registry| Ok(tombstone_and_remove_entries(registry, forest, &drift.orphan_entries, Timestamp::now())))?;
         }
-        Ok(misfits.lost)
+        Ok(drift.missing_servers)
     }
 
     /// Deletes the accounts of nodes that are not members. A node is always recorded before its account is created, so
     /// an account is orphaned if a registry read after the listing has no such member.
-    async fn end_strangers_accounts(
+    async fn delete_orphan_accounts(
         &self,
-        plan: &Plan,
-        servers: &[Server],
-        living: &[String],
-    ) -> Result<(), Failure> {
+        plan: &HetznerForestPlan,
+        servers: &[CloudServer],
+        responding: &[String],
+    ) -> Result<(), CliError> {
         let accounts = match self.accounts().await {
             Err(_) if !may_have_accounts(servers) => return Ok(()),
             accounts => accounts?,
         };
         let Some(accounts) = accounts else { return Ok(()) };
-        let listed = accounts.of_nodes(&plan.mark()).await?;
-        let members = Plan::live(&self.registry()?, &plan.id)?.members;
+        let node_accounts = accounts.list_node_accounts(&plan.forest_labels()).await?;
+        let members = HetznerForestPlan::require_live(&self.read_registry()?, &plan.id)?.members;
         let is_member = |node: &str| members.iter().any(|member| member.as_str() == node);
-        let is_alive = |node: &str| living.iter().any(|name| name == node);
-        let over = listed.iter().filter(|account| !is_member(account.node()) && !is_alive(account.node()));
-        Ok(accounts.end(over.map(|account| account.id).collect()).await?)
+        let is_responding = |node: &str| responding.iter().any(|name| name == node);
+        let orphans = node_accounts.iter().filter(|account| !is_member(account.node()) && !is_responding(account.node()));
+        Ok(accounts.delete_accounts(orphans.map(|account| account.id).collect()).await?)
     }
 
     /// Returns the names of the non-member servers whose agents respond, healthy or not. These servers are kept. Any
     /// node can forge the member list and tombstones, which makes the affected node stop, and deleting its server would
     /// destroy its data.
-    async fn living(
+    async fn responding_orphans(
         &self,
         forest: &ForestId,
-        machines: &[(u64, String)],
-        servers: &[Server],
+        orphan_servers: &[(u64, String)],
+        servers: &[CloudServer],
         ui: &Ui,
     ) -> Vec<String> {
-        let is_meant = |server: &&Server| machines.iter().any(|(id, _)| *id == server.id);
+        let is_orphan = |server: &&CloudServer| orphan_servers.iter().any(|(id, _)| *id == server.id);
         let target =
-            |server: &Server| Some(Target::at(server.name.parse().ok()?, host(server, has_ipv6())?.ip()));
-        let targets: Vec<Target> = servers.iter().filter(is_meant).filter_map(target).collect();
-        let silent = self.http.silent(targets.clone()).await;
-        let living = targets.into_iter().filter(|target| !silent.contains(target));
-        let names: Vec<String> = living.map(|target| target.node.to_string()).collect();
+            |server: &CloudServer| Some(ProbeTarget::with_default_ports(server.name.parse().ok()?, server_host(server, has_ipv6())?.ip()));
+        let targets: Vec<ProbeTarget> = servers.iter().filter(is_orphan).filter_map(target).collect();
+        let unreachable = self.http.filter_unreachable(targets.clone()).await;
+        let responding = targets.into_iter().filter(|target| !unreachable.contains(target));
+        let names: Vec<String> = responding.map(|target| target.node.to_string()).collect();
         for name in &names {
-            ui.tell(&format!(
+            ui.print_info(&format!(
                 "note: {name} responds but is not a member of {forest} in the registry, so its server is \
                  kept; to delete it, run: morpheus shrink {forest} {name}"
             ));
@@ -141,21 +141,21 @@ impl Site {
     }
 }
 
-fn ours<'a>(servers: &'a [Server], mark: &'a Mark) -> impl Iterator<Item = &'a Server> {
-    servers.iter().filter(|server| mark.is_on(&server.labels))
+fn owned_servers<'a>(servers: &'a [CloudServer], forest_labels: &'a ForestLabels) -> impl Iterator<Item = &'a CloudServer> {
+    servers.iter().filter(|server| forest_labels.matches(&server.labels))
 }
 
 #[cfg(test)]
 mod tests {
-    use forest_core::registry::{Document as _, Owner};
+    use forest_core::registry::{SharedDocument as _, ProcessIdentity};
     use jiff::Timestamp;
     use serde_json::json;
 
-    use crate::args::Monitoring;
-    use crate::forest::shelf::Programs;
+    use crate::args::MonitoringAccess;
+    use crate::forest::shelf::Binaries;
 
     use super::*;
-    use crate::forest::record::{Request, plant, renew, settle};
+    use crate::forest::record::{PlantRequest, plant, mark_for_recreation, mark_ready};
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -164,38 +164,38 @@ mod tests {
     }
 
     /// Returns a worker whose process does not exist on this host.
-    fn gone() -> Worker {
-        Worker { owner: Owner { pid: 0x3fff_fff0, ..Owner::current("morpheus") }, now: NOW }
+    fn exited_worker() -> RecordWriter {
+        RecordWriter { owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") }, now: NOW }
     }
 
-    fn here() -> Worker {
-        Worker { owner: Owner::current("morpheus"), now: NOW }
+    fn current_worker() -> RecordWriter {
+        RecordWriter { owner: ProcessIdentity::current("morpheus"), now: NOW }
     }
 
-    fn planted(worker: &Worker) -> (Registry, Plan) {
-        let request = Request {
+    fn planted(worker: &RecordWriter) -> (Registry, HetznerForestPlan) {
+        let request = PlantRequest {
             provider: "hetzner",
             count: 2,
             location: "fsn1".to_owned(),
-            planting: "p1".to_owned(),
+            provisioning_id: "p1".to_owned(),
             network: None,
-            programs: None,
-            monitoring: Monitoring::Open,
-            gifts: crate::forest::gifts::Gifts::default(),
+            binaries: None,
+            monitoring: MonitoringAccess::Open,
+            launch_options: crate::forest::gifts::LaunchOptions::default(),
         };
         let (registry, plan, _) = plant(&Registry::empty(), &grove(), &request, worker).unwrap();
         (registry.unwrap(), plan)
     }
 
-    fn server(id: u64, name: &str, planting: &str) -> Server {
-        let labels = json!({"managed-by": "morpheus", "forest": "grove", "instance": planting, "node": name});
+    fn server(id: u64, name: &str, instance_id: &str) -> CloudServer {
+        let labels = json!({"managed-by": "morpheus", "forest": "grove", "instance": instance_id, "node": name});
         serde_json::from_value(json!({"id": id, "name": name, "status": "running", "labels": labels}))
             .unwrap()
     }
 
-    fn find(registry: &Registry, before: &[Server], after: &[Server]) -> Misfits {
-        let plan = Plan::find(registry, &grove()).unwrap();
-        Misfits::find(registry, &plan, before, after, &here())
+    fn detect_drift(registry: &Registry, before: &[CloudServer], after: &[CloudServer]) -> ForestDrift {
+        let plan = HetznerForestPlan::find(registry, &grove()).unwrap();
+        ForestDrift::detect(registry, &plan, before, after, &current_worker())
     }
 
     fn nodes(names: &[&str]) -> Vec<NodeId> {
@@ -205,24 +205,24 @@ mod tests {
     #[test]
     fn member_without_a_server_is_lost_unless_it_is_being_created() {
         let one = [server(1, "grove-node-1", "p1")];
-        let (registry, plan) = planted(&here());
-        assert_eq!(find(&registry, &one, &one), Misfits::default(),
+        let (registry, plan) = planted(&current_worker());
+        assert_eq!(detect_drift(&registry, &one, &one), ForestDrift::default(),
             "a server that is being created is not missing");
-        let settled = settle::<Option<Programs>>(&registry, &grove(), &plan.members, NOW).unwrap();
-        assert_eq!(find(&settled, &one, &one).lost, nodes(&["grove-node-2"]));
+        let settled = mark_ready::<Option<Binaries>>(&registry, &grove(), &plan.members, NOW).unwrap();
+        assert_eq!(detect_drift(&settled, &one, &one).missing_servers, nodes(&["grove-node-2"]));
         let both = [one[0].clone(), server(2, "grove-node-2", "p1")];
-        assert_eq!(find(&settled, &one, &both), Misfits::default(),
+        assert_eq!(detect_drift(&settled, &one, &both), ForestDrift::default(),
             "a server that appears in the second listing is not missing");
-        assert_eq!(find(&planted(&gone()).0, &one, &one).lost, nodes(&["grove-node-2"]));
-        let (renewed, plan, lost) =
-            renew::<Option<Programs>>(&settled, &grove(), &nodes(&["grove-node-2", "x"]), &here()).unwrap();
-        assert_eq!((lost, plan.pending.len()), (nodes(&["grove-node-2"]), 1));
-        assert_eq!(find(&renewed.unwrap(), &one, &one), Misfits::default());
+        assert_eq!(detect_drift(&planted(&exited_worker()).0, &one, &one).missing_servers, nodes(&["grove-node-2"]));
+        let (renewed, plan, missing) =
+            mark_for_recreation::<Option<Binaries>>(&settled, &grove(), &nodes(&["grove-node-2", "x"]), &current_worker()).unwrap();
+        assert_eq!((missing, plan.pending.len()), (nodes(&["grove-node-2"]), 1));
+        assert_eq!(detect_drift(&renewed.unwrap(), &one, &one), ForestDrift::default());
     }
 
     #[test]
     fn non_member_servers_and_entries_are_drift_but_other_instances_are_ignored() {
-        let (registry, _) = planted(&here());
+        let (registry, _) = planted(&current_worker());
         let mut text: serde_json::Value = serde_json::from_str(&registry.render()).unwrap();
         text["nodes"]["grove"] =
             json!([{"id": "grove-node-9", "ip": "::9"}, {"id": "grove-node-1", "ip": "::1"}]);
@@ -233,14 +233,14 @@ mod tests {
             server(9, "grove-node-9", "p1"),
             server(8, "grove-node-8", "p0"),
         ];
-        let misfits = find(&registry, &all, &all);
-        assert_eq!(misfits.machines, [(9, "grove-node-9".to_owned())]);
-        assert_eq!((misfits.entries.clone(), misfits.lost), (nodes(&["grove-node-9"]), vec![]));
-        assert_eq!(find(&registry, &all[..2], &all).machines, [],
+        let drift = detect_drift(&registry, &all, &all);
+        assert_eq!(drift.orphan_servers, [(9, "grove-node-9".to_owned())]);
+        assert_eq!((drift.orphan_entries.clone(), drift.missing_servers), (nodes(&["grove-node-9"]), vec![]));
+        assert_eq!(detect_drift(&registry, &all[..2], &all).orphan_servers, [],
             "a server created after the registry was read is not an orphan");
-        let left = drop_entries(&registry, &grove(), &misfits.entries, NOW).unwrap();
-        assert_eq!(left.entries(&grove()).len(), 1);
-        assert!(left.tombstone(&grove(), &misfits.entries[0]).is_some(),
+        let cleaned = tombstone_and_remove_entries(&registry, &grove(), &drift.orphan_entries, NOW).unwrap();
+        assert_eq!(cleaned.entries(&grove()).len(), 1);
+        assert!(cleaned.tombstone(&grove(), &drift.orphan_entries[0]).is_some(),
             "a tombstone must prevent the node from registering again");
     }
 }

@@ -5,130 +5,130 @@ use std::sync::Arc;
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{Door as _, Kind, Registry};
+use forest_core::registry::{Backend as _, BackendErrorKind, Registry};
 use forest_core::secrets;
 use jiff::{SignedDuration, Timestamp};
 
-use super::accounts::Accounts;
-use super::api::storage::Storage;
-use super::api::{Access, Code, Hetzner, access};
-use super::handout::Records;
-use super::programs::BIN;
-use crate::config::registry::{Share, storage};
-use crate::config::{Config, Engine, Machine, RegistryAt, find, machine, token};
+use super::accounts::SubaccountManager;
+use super::api::storage::StorageBoxClient;
+use super::api::{ApiCredentials, ApiErrorCode, HetznerClient, access};
+use super::handout::DeploymentRecords;
+use super::programs::SHARE_BIN_DIR;
+use crate::config::registry::{SmbShare, load_storage_box};
+use crate::config::{CliConfig, EngineConfig, MachineConfig, RegistryConfig, locate_config, load_machine_config, load_api_token};
 use crate::environment::Environment;
-use crate::failure::{Failure, chain};
-use crate::forest::probe::Http;
-use crate::forest::provider::{Edit, Ledger};
-use crate::forest::shelf::{self, Shelved};
-use crate::store::{Store, failed, rehearse};
-use crate::webdav::shelf::PARTIAL;
-use crate::webdav::{Client, Place, Shelf, WebDav, dirs};
+use crate::failure::{CliError, format_error_chain};
+use crate::forest::probe::ProbeClient;
+use crate::forest::provider::{RegistryEdit, RegistryAccess};
+use crate::forest::shelf::{self, Artifact};
+use crate::store::{RegistryClient, backend_error, run_trial_update};
+use crate::webdav::shelf::PARTIAL_UPLOAD_PREFIX;
+use crate::webdav::{WebDavClient, WebDavLocation, ArtifactStore, WebDavBackend, dirs};
 
 /// Number of concurrent connections that a Storage Box is known to accept.
-pub const CONNECTIONS: usize = 10;
+pub const MAX_SHARE_CONNECTIONS: usize = 10;
 
 /// The Hetzner provider: its configuration and clients.
-pub struct Site {
-    pub machine: Machine,
-    pub engine: Engine,
+pub struct HetznerProvider {
+    pub machine: MachineConfig,
+    pub engine: EngineConfig,
     /// The SMB share that nodes mount.
-    pub share: Share,
+    pub share: SmbShare,
     /// The registry's WebDAV location.
-    pub place: Place,
+    pub location: WebDavLocation,
     /// The artifact store for binaries on the share.
-    pub shelf: Shelf,
-    pub store: Store,
+    pub artifact_store: ArtifactStore,
+    pub store: RegistryClient,
     /// HTTP client for querying nodes.
-    pub http: Http,
+    pub http: ProbeClient,
     /// Local records of the binaries that this CLI host has deployed.
-    pub records: Records,
+    pub deployment_records: DeploymentRecords,
     pub(super) env: Environment,
-    door: WebDav,
+    backend: WebDavBackend,
     /// The API client, or the error from creating it.
-    api: Result<Hetzner, Failure>,
+    api: Result<HetznerClient, CliError>,
     /// Path of the configuration file.
-    path: PathBuf,
+    config_path: PathBuf,
 }
 
-impl Site {
+impl HetznerProvider {
     /// Loads the configuration and creates the clients, without making any request.
     ///
     /// # Errors
-    /// Returns a [`Failure`] that names the missing or invalid setting and how to set it.
-    pub fn open(named: Option<&Path>, env: &Environment) -> Result<Self, Failure> {
-        let path = find(named, env).file()?;
-        let config = Config::load(&path, env)?;
-        let machine = machine(&path, env)?;
-        let Some((place, login, share)) = storage(&path, env)? else {
+    /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
+    pub fn open(config_path: Option<&Path>, env: &Environment) -> Result<Self, CliError> {
+        let config_path = locate_config(config_path, env).require_path()?;
+        let config = CliConfig::load(&config_path, env)?;
+        let machine = load_machine_config(&config_path, env)?;
+        let Some((location, credentials, share)) = load_storage_box(&config_path, env)? else {
             let message = format!(
                 "{}: cloud forests need a share that both the CLI and the nodes can reach; set \
                  registry.type to storagebox, with url, username and password",
-                path.display()
+                config_path.display()
             );
-            return Err(Failure::new(Reason::ConfigInvalid, message));
+            return Err(CliError::new(Reason::ConfigInvalid, message));
         };
-        let client = Client::new(&place, login.clone())?;
+        let client = WebDavClient::new(&location, credentials.clone())?;
         Ok(Self {
             machine,
             engine: config.engine,
-            api: provider(Some(&path), env),
+            api: open_cloud_client(Some(&config_path), env),
             share,
-            shelf: Shelf::new(place.clone(), login.clone())?,
-            store: Store::configured(RegistryAt::Storagebox(place.clone(), login))?,
-            http: Http::new()?,
-            records: Records::new(env),
+            artifact_store: ArtifactStore::new(location.clone(), credentials.clone())?,
+            store: RegistryClient::open_configured(RegistryConfig::Storagebox(location.clone(), credentials))?,
+            http: ProbeClient::new()?,
+            deployment_records: DeploymentRecords::new(env),
             env: env.clone(),
-            path,
-            door: WebDav::new(place.clone(), Box::new(Arc::new(client))),
-            place,
+            config_path,
+            backend: WebDavBackend::new(location.clone(), Box::new(Arc::new(client))),
+            location,
         })
     }
 
     /// Returns the Cloud API client.
-    pub fn api(&self) -> Result<&Hetzner, Failure> {
+    pub fn api(&self) -> Result<&HetznerClient, CliError> {
         self.api.as_ref().map_err(Clone::clone)
     }
 
     /// Returns a client for the project's Storage Boxes.
-    pub fn boxes(&self) -> Result<Storage, Failure> {
-        boxes(&self.path, &self.env)
+    pub fn storage_client(&self) -> Result<StorageBoxClient, CliError> {
+        open_storage_client(&self.config_path, &self.env)
     }
 
     /// Returns the manager of per-node accounts, or `None` if the nodes must use the configured account.
-    pub async fn accounts(&self) -> Result<Option<Accounts>, Failure> {
-        let boxes = self.boxes()?;
-        match Accounts::find(boxes, &self.share.username, &self.place.folders()).await {
+    pub async fn accounts(&self) -> Result<Option<SubaccountManager>, CliError> {
+        let storage_client = self.storage_client()?;
+        match SubaccountManager::find(storage_client, &self.share.username, &self.location.dir_segments()).await {
             // The token is not allowed to access Storage Boxes.
-            Err(err) if err.is(&Code::Forbidden) => Ok(None),
-            found => Ok(found?),
+            Err(err) if err.has_code(&ApiErrorCode::Forbidden) => Ok(None),
+            result => Ok(result?),
         }
     }
 
     /// Returns whether the share's directory exists.
-    pub fn has_directory(&self) -> Result<bool, Failure> {
-        match self.door.list("") {
+    pub fn share_directory_exists(&self) -> Result<bool, CliError> {
+        match self.backend.list("") {
             Ok(_) => Ok(true),
-            Err(err) if err.kind == Kind::NotFound => Ok(false),
-            Err(err) => Err(Failure::new(err.reason(), chain(&err))),
+            Err(err) if err.kind == BackendErrorKind::NotFound => Ok(false),
+            Err(err) => Err(CliError::new(err.reason(), format_error_chain(&err))),
         }
     }
 
     /// Runs the steps of a registry update in the share's directory as a test. Returns whether the server honours
     /// `If-Match`.
-    pub fn try_writing(&self) -> Result<bool, Failure> {
-        rehearse(&self.door)?;
-        Ok(self.door.heeds_conditions())
+    pub fn test_write_access(&self) -> Result<bool, CliError> {
+        run_trial_update(&self.backend)?;
+        Ok(self.backend.supports_if_match())
     }
 
     /// Creates the share's directory and its subdirectories for binaries and secrets.
-    pub fn make_directories(&self) -> Result<(), Failure> {
-        dirs::make(&self.door).map_err(|err| failed(&err))?;
+    pub fn create_share_directories(&self) -> Result<(), CliError> {
+        dirs::create_dir_all(&self.backend).map_err(|err| backend_error(&err))?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
-        self.door.prove().map_err(|err| failed(&err))?;
-        for dir in [BIN, secrets::DIR] {
-            match self.door.mkdir(dir) {
-                Err(err) if err.kind != Kind::Exists => return Err(failed(&err)),
+        self.backend.verify_exclusion().map_err(|err| backend_error(&err))?;
+        for dir in [SHARE_BIN_DIR, secrets::RECORD_DIR] {
+            match self.backend.mkdir(dir) {
+                Err(err) if err.kind != BackendErrorKind::Exists => return Err(backend_error(&err)),
                 _ => {}
             }
         }
@@ -136,71 +136,71 @@ impl Site {
     }
 
     /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
-    pub fn registry(&self) -> Result<Registry, Failure> {
-        match self.has_directory()? {
+    pub fn read_registry(&self) -> Result<Registry, CliError> {
+        match self.share_directory_exists()? {
             true => self.store.read(),
-            false => Ok(forest_core::registry::Document::empty()),
+            false => Ok(forest_core::registry::SharedDocument::empty()),
         }
     }
 
     /// Returns whether the file is more than 24 hours old, which is longer than any upload takes.
-    fn is_old(&self, path: &str) -> bool {
-        let modified = self.door.modified(path);
+    fn is_abandoned_upload(&self, path: &str) -> bool {
+        let modified = self.backend.modified(path);
         modified.is_ok_and(|time| Timestamp::now().duration_since(time) > SignedDuration::from_hours(24))
     }
 
-    fn remove(&self, path: &str) {
-        match self.door.remove(path) {
-            Err(err) if err.kind != Kind::NotFound => tracing::warn!(%err,
+    fn remove_share_file(&self, path: &str) {
+        match self.backend.remove(path) {
+            Err(err) if err.kind != BackendErrorKind::NotFound => tracing::warn!(%err,
                 "failed to delete a file from the share"),
             _ => {}
         }
     }
 }
 
-impl Ledger for Site {
-    fn read(&self) -> Result<Registry, Failure> {
-        self.registry()
+impl RegistryAccess for HetznerProvider {
+    fn read(&self) -> Result<Registry, CliError> {
+        self.read_registry()
     }
 
-    fn update(&self, change: Edit<'_>) -> Result<(), Failure> {
+    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
         self.store.update(change)
     }
 
-    fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure> {
-        self.store.forget_secrets(forest)
+    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        self.store.delete_secrets(forest)
     }
 
     /// Deletes unused binaries and abandoned uploads. After the last forest, also deletes their directories. Failures
     /// are not fatal.
-    fn sweep(&self, registry: &Registry, _: &ForestId, files: &[Shelved]) {
-        for file in shelf::unused(registry, files) {
-            self.remove(&format!("{BIN}/{}", file.file));
+    fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[Artifact]) {
+        for file in shelf::unused_artifacts(registry, files) {
+            self.remove_share_file(&format!("{SHARE_BIN_DIR}/{}", file.file));
         }
-        let last = shelf::connections(registry) == 0;
-        let names = self.door.list(BIN).unwrap_or_default();
-        for name in names.iter().filter(|name| name.starts_with(PARTIAL)) {
-            let path = format!("{BIN}/{name}");
-            if last || self.is_old(&path) {
-                self.remove(&path);
+        let is_last_forest = shelf::share_connection_count(registry) == 0;
+        let names = self.backend.list(SHARE_BIN_DIR).unwrap_or_default();
+        for name in names.iter().filter(|name| name.starts_with(PARTIAL_UPLOAD_PREFIX)) {
+            let path = format!("{SHARE_BIN_DIR}/{name}");
+            if is_last_forest || self.is_abandoned_upload(&path) {
+                self.remove_share_file(&path);
             }
         }
-        if last {
+        if is_last_forest {
             // This removes only empty directories.
-            for dir in [BIN, secrets::DIR] {
-                let _ = self.door.rmdir(dir);
+            for dir in [SHARE_BIN_DIR, secrets::RECORD_DIR] {
+                let _ = self.backend.rmdir(dir);
             }
         }
     }
 }
 
 /// Creates a Storage Box API client, with the same token as the Cloud API client.
-pub fn boxes(path: &Path, env: &Environment) -> Result<Storage, Failure> {
-    Storage::new(Access::storage(env, token(path, env)?)?, access::timing(env)?)
+pub fn open_storage_client(path: &Path, env: &Environment) -> Result<StorageBoxClient, CliError> {
+    StorageBoxClient::new(ApiCredentials::for_storage_api(env, load_api_token(path, env)?)?, access::timing_from_env(env)?)
 }
 
 /// Creates a Cloud API client with the token from the environment or from the optional configuration file at `path`.
-pub fn provider(path: Option<&Path>, env: &Environment) -> Result<Hetzner, Failure> {
-    let configured = path.map(|path| token(path, env)).transpose()?.flatten();
-    Hetzner::new(Access::find(env, configured)?, access::timing(env)?)
+pub fn open_cloud_client(path: Option<&Path>, env: &Environment) -> Result<HetznerClient, CliError> {
+    let configured = path.map(|path| load_api_token(path, env)).transpose()?.flatten();
+    HetznerClient::new(ApiCredentials::for_cloud_api(env, configured)?, access::timing_from_env(env)?)
 }

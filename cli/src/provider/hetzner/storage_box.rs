@@ -7,138 +7,138 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use jiff::Timestamp;
 
-use super::accounts::main_account;
-use super::api::storage::{BoxType, NewBox, Storage, StorageBox};
-use super::api::wire::Action;
-use super::labels::MANAGED;
-use super::offers::is_over;
-use crate::failure::Failure;
+use super::accounts::main_account_name;
+use super::api::storage::{StorageBoxType, NewStorageBox, StorageBoxClient, StorageBox};
+use super::api::wire::ApiAction;
+use super::labels::MANAGED_BY_LABEL;
+use super::offers::is_retired;
+use crate::failure::CliError;
 use crate::ui::Ui;
 
 /// Name of the box that morpheus orders.
-const NAME: &str = "morpheus";
+const DEFAULT_BOX_NAME: &str = "morpheus";
 /// Timeout for an action on a box, longer than any observed duration.
-const ACTING: Duration = Duration::from_secs(900);
+const BOX_ACTION_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// The desired Storage Box.
-pub struct Wish<'a> {
+pub struct DesiredStorageBox<'a> {
     /// Name or user name of an existing box to use.
-    pub named: Option<&'a str>,
+    pub existing_name: Option<&'a str>,
     /// Location for a new box.
     pub location: &'a str,
 }
 
 /// The next step towards a usable box.
 #[derive(Debug, Clone, PartialEq)]
-enum Next {
+enum StorageBoxStep {
     /// Order the cheapest type.
-    Order { kind: String, price: String },
+    Order { box_type: String, price: String },
     /// Wait, because the box is still being created or has no host name yet.
     Wait(u64),
     /// Enable the required access settings. `prompt` holds the confirmation prompt for a box that morpheus did not
     /// create.
-    Open { id: u64, asks: Option<String> },
+    EnableAccess { id: u64, prompt: Option<String> },
     /// Enable deletion protection.
-    Protect(u64),
+    EnableDeleteProtection(u64),
     /// The box is ready.
-    Use(Box<StorageBox>),
+    Ready(Box<StorageBox>),
 }
 
 /// Chooses the next step from the API's listings. The function is pure.
-fn next(
-    wish: &Wish<'_>,
+fn next_step(
+    desired: &DesiredStorageBox<'_>,
     boxes: &[StorageBox],
-    types: &[BoxType],
+    types: &[StorageBoxType],
     currency: &str,
     now: Timestamp,
-) -> Result<Next, Failure> {
-    let is_ours = |found: &StorageBox| found.labels.get(MANAGED.0).is_some_and(|owner| owner == MANAGED.1);
-    let found = match wish.named {
+) -> Result<StorageBoxStep, CliError> {
+    let is_managed = |storage_box: &StorageBox| storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1);
+    let storage_box = match desired.existing_name {
         Some(name) => {
-            let is_it = |found: &&StorageBox| found.name == *name || found.username.as_deref() == Some(name);
-            Some(boxes.iter().find(is_it).ok_or_else(|| unknown(name, boxes))?)
+            let has_name = |storage_box: &&StorageBox| storage_box.name == *name || storage_box.username.as_deref() == Some(name);
+            Some(boxes.iter().find(has_name).ok_or_else(|| unknown_box_error(name, boxes))?)
         }
-        None => boxes.iter().find(|found| is_ours(found)),
+        None => boxes.iter().find(|storage_box| is_managed(storage_box)),
     };
-    let Some(found) = found else { return cheapest(types, wish.location, currency, now) };
-    let missing = found.access_settings.missing();
-    Ok(match (&found.username, &found.server) {
-        (None, _) | (_, None) => Next::Wait(found.id),
+    let Some(storage_box) = storage_box else { return order_cheapest(types, desired.location, currency, now) };
+    let missing = storage_box.access_settings.disabled_names();
+    Ok(match (&storage_box.username, &storage_box.server) {
+        (None, _) | (_, None) => StorageBoxStep::Wait(storage_box.id),
         _ if !missing.is_empty() => {
-            let question = format!("enable {} on the Storage Box {}?", missing.join(", "), found.name);
-            Next::Open { id: found.id, asks: (!is_ours(found)).then_some(question) }
+            let question = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
+            StorageBoxStep::EnableAccess { id: storage_box.id, prompt: (!is_managed(storage_box)).then_some(question) }
         }
-        _ if is_ours(found) && !found.protection.delete => Next::Protect(found.id),
-        _ => Next::Use(Box::new(found.clone())),
+        _ if is_managed(storage_box) && !storage_box.protection.delete => StorageBoxStep::EnableDeleteProtection(storage_box.id),
+        _ => StorageBoxStep::Ready(Box::new(storage_box.clone())),
     })
 }
 
-fn cheapest(types: &[BoxType], location: &str, currency: &str, now: Timestamp) -> Result<Next, Failure> {
-    let price = |kind: &BoxType| {
-        let here = kind.prices.iter().find(|price| price.location == location)?;
-        here.price_monthly.net.parse::<f64>().ok()
+fn order_cheapest(types: &[StorageBoxType], location: &str, currency: &str, now: Timestamp) -> Result<StorageBoxStep, CliError> {
+    let price = |box_type: &StorageBoxType| {
+        let local_price = box_type.prices.iter().find(|price| price.location == location)?;
+        local_price.price_monthly.net.parse::<f64>().ok()
     };
-    let open = types.iter().filter(|kind| !is_over(kind.deprecation.as_ref(), now));
-    let priced = open.filter_map(|kind| Some((price(kind)?, kind)));
+    let orderable = types.iter().filter(|box_type| !is_retired(box_type.deprecation.as_ref(), now));
+    let priced = orderable.filter_map(|box_type| Some((price(box_type)?, box_type)));
     let best = priced.min_by(|(one, _), (other, _)| one.total_cmp(other));
-    let (price, kind) = best.ok_or_else(|| {
+    let (price, box_type) = best.ok_or_else(|| {
         let message =
             format!("no Storage Box type is available in {location}; choose another location with --location");
-        Failure::new(Reason::ConfigInvalid, message)
+        CliError::new(Reason::ConfigInvalid, message)
     })?;
-    let size = kind.size >> 40;
-    Ok(Next::Order {
-        kind: kind.name.clone(),
-        price: format!("{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT", kind.name),
+    let size = box_type.size >> 40;
+    Ok(StorageBoxStep::Order {
+        box_type: box_type.name.clone(),
+        price: format!("{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT", box_type.name),
     })
 }
 
-fn unknown(name: &str, boxes: &[StorageBox]) -> Failure {
-    let known: Vec<&str> = boxes.iter().map(|found| found.name.as_str()).collect();
-    let known = if known.is_empty() { "the project has none".to_owned() } else { known.join(", ") };
-    Failure::new(Reason::Usage, format!("no Storage Box named {}; known: {known}", name.escape_default()))
+fn unknown_box_error(name: &str, boxes: &[StorageBox]) -> CliError {
+    let known_names: Vec<&str> = boxes.iter().map(|storage_box| storage_box.name.as_str()).collect();
+    let known_names = if known_names.is_empty() { "the project has none".to_owned() } else { known_names.join(", ") };
+    CliError::new(Reason::Usage, format!("no Storage Box named {}; known: {known_names}", name.escape_default()))
 }
 
 /// Returns a usable box, ordering or configuring it as needed. `before_order` is called before an order. The main
 /// account's password is discarded, because the token's owner can reset it in the Hetzner console.
 ///
 /// # Errors
-/// Returns a [`Failure`] if a request fails or the operator declines.
-pub async fn ready(
-    api: &Storage,
+/// Returns a [`CliError`] if a request fails or the operator declines.
+pub async fn ensure_storage_box(
+    api: &StorageBoxClient,
     currency: &str,
-    wish: Wish<'_>,
+    desired: DesiredStorageBox<'_>,
     ui: &Ui,
-    keep: impl Fn() -> Result<(), Failure>,
-) -> Result<StorageBox, Failure> {
+    before_order: impl Fn() -> Result<(), CliError>,
+) -> Result<StorageBox, CliError> {
     let mut progress = ui.progress();
     loop {
-        let (boxes, types) = futures::try_join!(api.boxes(), api.types())?;
-        match next(&wish, &boxes, &types, currency, Timestamp::now())? {
-            Next::Order { kind, price } => {
+        let (boxes, types) = futures::try_join!(api.list_boxes(), api.list_box_types())?;
+        match next_step(&desired, &boxes, &types, currency, Timestamp::now())? {
+            StorageBoxStep::Order { box_type, price } => {
                 ui.confirm(&format!("this orders a Storage Box, billed until you delete it: {price}"), "order")?;
-                keep()?;
-                progress.at(NAME, "ordering the Storage Box");
-                let labels = [(MANAGED.0.to_owned(), MANAGED.1.to_owned())].into();
-                let (location, password) = (wish.location.to_owned(), new_password());
-                let new = NewBox { name: NAME.to_owned(), kind, location, password, labels };
-                ended(api, api.order(&new).await?).await?;
+                before_order()?;
+                progress.set_status(DEFAULT_BOX_NAME, "ordering the Storage Box");
+                let labels = [(MANAGED_BY_LABEL.0.to_owned(), MANAGED_BY_LABEL.1.to_owned())].into();
+                let (location, password) = (desired.location.to_owned(), generate_password());
+                let params = NewStorageBox { name: DEFAULT_BOX_NAME.to_owned(), box_type, location, password, labels };
+                wait_for_success(api, api.create_box(&params).await?).await?;
             }
-            Next::Wait(_) => {
-                progress.at(NAME, "waiting for the Storage Box to be created");
-                tokio::time::sleep(api.pause()).await;
+            StorageBoxStep::Wait(_) => {
+                progress.set_status(DEFAULT_BOX_NAME, "waiting for the Storage Box to be created");
+                tokio::time::sleep(api.poll_interval()).await;
             }
-            Next::Open { id, asks } => {
-                if let Some(question) = asks {
+            StorageBoxStep::EnableAccess { id, prompt } => {
+                if let Some(question) = prompt {
                     ui.confirm(&question, "yes")?;
                 }
-                progress.at(NAME, "enabling WebDAV, SMB and external reachability");
-                ended(api, api.open(id).await?).await?;
+                progress.set_status(DEFAULT_BOX_NAME, "enabling WebDAV, SMB and external reachability");
+                wait_for_success(api, api.enable_access(id).await?).await?;
             }
-            Next::Protect(id) => ended(api, api.protect(id).await?).await?,
-            Next::Use(found) => {
-                progress.end(NAME, "the Storage Box is ready");
-                return Ok(*found);
+            StorageBoxStep::EnableDeleteProtection(id) => wait_for_success(api, api.enable_delete_protection(id).await?).await?,
+            StorageBoxStep::Ready(storage_box) => {
+                progress.finish(DEFAULT_BOX_NAME, "the Storage Box is ready");
+                return Ok(*storage_box);
             }
         }
     }
@@ -146,57 +146,57 @@ pub async fn ready(
 
 /// Returns the required access settings that are disabled on the account `username` or on its box. With `fix`,
 /// enables them and returns an empty list. Returns `None` if the project has no such box.
-pub async fn shut_doors(
-    api: &Storage,
+pub async fn check_access_settings(
+    api: &StorageBoxClient,
     username: &str,
-    opens: bool,
-) -> Result<Option<Vec<&'static str>>, Failure> {
-    let main = main_account(username);
-    let boxes = api.boxes().await?;
-    let Some(found) = boxes.iter().find(|found| found.username.as_deref() == Some(main)) else {
+    fix: bool,
+) -> Result<Option<Vec<&'static str>>, CliError> {
+    let main = main_account_name(username);
+    let boxes = api.list_boxes().await?;
+    let Some(storage_box) = boxes.iter().find(|storage_box| storage_box.username.as_deref() == Some(main)) else {
         return Ok(None);
     };
-    let accounts = if main == username { Vec::new() } else { api.subaccounts(found.id, "").await? };
-    let own = accounts.iter().find(|account| account.username.as_deref() == Some(username));
-    let own = own.map(|account| (account.id, account.access_settings.missing()));
-    let mut missing = found.access_settings.missing();
-    if opens {
+    let accounts = if main == username { Vec::new() } else { api.subaccounts(storage_box.id, "").await? };
+    let subaccount = accounts.iter().find(|account| account.username.as_deref() == Some(username));
+    let subaccount = subaccount.map(|account| (account.id, account.access_settings.disabled_names()));
+    let mut missing = storage_box.access_settings.disabled_names();
+    if fix {
         if !missing.is_empty() {
-            ended(api, api.open(found.id).await?).await?;
+            wait_for_success(api, api.enable_access(storage_box.id).await?).await?;
         }
-        if let Some((account, _)) = own.filter(|(_, missing)| !missing.is_empty()) {
-            ended(api, api.open_subaccount(found.id, account).await?).await?;
+        if let Some((account, _)) = subaccount.filter(|(_, missing)| !missing.is_empty()) {
+            wait_for_success(api, api.enable_subaccount_access(storage_box.id, account).await?).await?;
         }
         return Ok(Some(Vec::new()));
     }
-    missing.extend(own.into_iter().flat_map(|(_, missing)| missing));
+    missing.extend(subaccount.into_iter().flat_map(|(_, missing)| missing));
     missing.sort_unstable();
     missing.dedup();
     Ok(Some(missing))
 }
 
-async fn ended(api: &Storage, action: Action) -> Result<(), Failure> {
-    let ended = api.ended(action, ACTING).await?;
-    ended.values().find_map(Action::failure).map_or(Ok(()), |failure| Err(failure.into()))
+async fn wait_for_success(api: &StorageBoxClient, action: ApiAction) -> Result<(), CliError> {
+    let finished = api.wait_for_action(action, BOX_ACTION_TIMEOUT).await?;
+    finished.values().find_map(ApiAction::failure).map_or(Ok(()), |failure| Err(failure.into()))
 }
 
 /// Generates a password that meets Hetzner's policy: at least one lowercase letter, uppercase letter, digit and special
 /// character.
-pub fn new_password() -> Secret {
+pub fn generate_password() -> Secret {
     loop {
         let password = Secret::generate();
-        if is_random(&password) {
+        if is_generated_password(&password) {
             return password;
         }
     }
 }
 
 /// Returns whether the password has the length and the character classes of a generated one.
-pub fn is_random(password: &Secret) -> bool {
+pub fn is_generated_password(password: &Secret) -> bool {
     let bytes = password.expose().as_bytes();
-    let kinds: [fn(&u8) -> bool; 4] =
+    let char_classes: [fn(&u8) -> bool; 4] =
         [u8::is_ascii_lowercase, u8::is_ascii_uppercase, u8::is_ascii_digit, |byte| b"-_".contains(byte)];
-    bytes.len() >= 32 && kinds.into_iter().all(|kind| bytes.iter().any(kind))
+    bytes.len() >= 32 && char_classes.into_iter().all(|char_class| bytes.iter().any(char_class))
 }
 
 #[cfg(test)]
@@ -205,63 +205,63 @@ mod tests {
 
     use super::*;
 
-    fn wish<'a>(named: Option<&'a str>) -> Wish<'a> {
-        Wish { named, location: "fsn1" }
+    fn desired_box<'a>(name: Option<&'a str>) -> DesiredStorageBox<'a> {
+        DesiredStorageBox { existing_name: name, location: "fsn1" }
     }
 
-    fn found(change: &Value) -> StorageBox {
+    fn box_with(change: &Value) -> StorageBox {
         let mut text = json!({"id": 7, "name": "files", "username": "u1", "server": "u1.box", "labels": {},
             "access_settings": {"reachable_externally": true, "samba_enabled": true, "webdav_enabled": true}});
         text.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
         serde_json::from_value(text).unwrap()
     }
 
-    fn decide(wish: &Wish<'_>, boxes: &[StorageBox]) -> Result<Next, Failure> {
-        let kind = |name: &str, net: &str, place: &str| json!({"name": name, "size": 1_u64 << 40, "prices": [{"location": place, "price_monthly": {"net": net}}]});
+    fn decide(desired: &DesiredStorageBox<'_>, boxes: &[StorageBox]) -> Result<StorageBoxStep, CliError> {
+        let box_type = |name: &str, net: &str, location: &str| json!({"name": name, "size": 1_u64 << 40, "prices": [{"location": location, "price_monthly": {"net": net}}]});
         let types =
-            json!([kind("bx21", "10.9", "fsn1"), kind("bx11", "3.2", "fsn1"), kind("bx01", "1", "hel1")]);
-        let types: Vec<BoxType> = serde_json::from_value(types).unwrap();
-        next(wish, boxes, &types, "EUR", "2026-11-22T20:16:55Z".parse().unwrap())
+            json!([box_type("bx21", "10.9", "fsn1"), box_type("bx11", "3.2", "fsn1"), box_type("bx01", "1", "hel1")]);
+        let types: Vec<StorageBoxType> = serde_json::from_value(types).unwrap();
+        next_step(desired, boxes, &types, "EUR", "2026-11-22T20:16:55Z".parse().unwrap())
     }
 
     #[test]
     fn cheapest_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
-        let persons = found(&json!({}));
-        let Next::Order { kind, price } = decide(&wish(None), &[persons]).unwrap() else { panic!() };
-        assert_eq!((kind.as_str(), price.contains("3.20 EUR per month")), ("bx11", true), "{price}");
-        let ours = json!({"managed-by": "morpheus"});
-        let coming = found(&json!({"labels": ours, "server": null}));
-        assert_eq!(decide(&wish(None), &[coming]).unwrap(), Next::Wait(7));
-        let bare = found(&json!({"labels": ours}));
-        assert_eq!(decide(&wish(None), &[bare]).unwrap(), Next::Protect(7));
-        let ready = found(&json!({"labels": ours, "protection": {"delete": true}}));
-        assert!(matches!(decide(&wish(None), &[ready]).unwrap(), Next::Use(_)));
+        let unmanaged = box_with(&json!({}));
+        let StorageBoxStep::Order { box_type, price } = decide(&desired_box(None), &[unmanaged]).unwrap() else { panic!() };
+        assert_eq!((box_type.as_str(), price.contains("3.20 EUR per month")), ("bx11", true), "{price}");
+        let managed_labels = json!({"managed-by": "morpheus"});
+        let initializing = box_with(&json!({"labels": managed_labels, "server": null}));
+        assert_eq!(decide(&desired_box(None), &[initializing]).unwrap(), StorageBoxStep::Wait(7));
+        let unprotected = box_with(&json!({"labels": managed_labels}));
+        assert_eq!(decide(&desired_box(None), &[unprotected]).unwrap(), StorageBoxStep::EnableDeleteProtection(7));
+        let ready = box_with(&json!({"labels": managed_labels, "protection": {"delete": true}}));
+        assert!(matches!(decide(&desired_box(None), &[ready]).unwrap(), StorageBoxStep::Ready(_)));
     }
 
     #[test]
     fn named_box_needs_confirmation_before_its_access_settings_change() {
-        let shut = found(&json!({"access_settings": {"samba_enabled": true}}));
-        let Next::Open { asks: Some(question), .. } = decide(&wish(Some("files")), &[shut]).unwrap() else {
+        let restricted = box_with(&json!({"access_settings": {"samba_enabled": true}}));
+        let StorageBoxStep::EnableAccess { prompt: Some(question), .. } = decide(&desired_box(Some("files")), &[restricted]).unwrap() else {
             panic!()
         };
         assert!(
             question.contains("WebDAV, external reachability") && question.contains("files"),
             "{question}"
         );
-        assert!(matches!(decide(&wish(Some("u1")), &[found(&json!({}))]).unwrap(), Next::Use(_)));
+        assert!(matches!(decide(&desired_box(Some("u1")), &[box_with(&json!({}))]).unwrap(), StorageBoxStep::Ready(_)));
         assert!(
-            decide(&wish(Some("file")), &[found(&json!({}))]).unwrap_err().message.contains("known: files")
+            decide(&desired_box(Some("file")), &[box_with(&json!({}))]).unwrap_err().message.contains("known: files")
         );
     }
 
     #[test]
     fn generated_password_meets_the_hetzner_policy() {
         for _ in 0..100 {
-            let password = new_password();
+            let password = generate_password();
             let text = password.expose();
             assert!(text.chars().any(|c| c.is_ascii_digit()) && text.contains(['-', '_']));
             assert!((32..=128).contains(&text.len()));
         }
-        assert!(!is_random(&"Sh0rt-one".into()));
+        assert!(!is_generated_password(&"Sh0rt-one".into()));
     }
 }

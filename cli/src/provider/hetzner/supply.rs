@@ -3,129 +3,129 @@
 
 use std::path::Path;
 
-use forest_core::program::Download;
+use forest_core::program::DownloadSource;
 use forest_core::reason::Reason;
 use forest_core::size;
 use jiff::Timestamp;
 
-use super::handout::{Given, Part};
-use super::preflight::Prepared;
-use super::programs::{BIN, Supplies, Wanted};
-use super::record::Plan;
-use super::site::Site;
-use super::told::mounted;
-use crate::elf::Architecture;
-use crate::failure::Failure;
-use crate::forest::gifts::{Brought, Gifts};
-use crate::forest::provider::Files;
+use super::handout::{DeployedBinaries, BinaryRole};
+use super::preflight::HetznerPreflight;
+use super::programs::{SHARE_BIN_DIR, BinarySet, TargetPlatform};
+use super::record::HetznerForestPlan;
+use super::site::HetznerProvider;
+use super::told::download_from_share;
+use crate::elf::CpuArchitecture;
+use crate::failure::CliError;
+use crate::forest::gifts::{LaunchInputs, LaunchOptions};
+use crate::forest::provider::UpgradePaths;
 use crate::forest::record;
-use crate::forest::shelf::{Programs, Shelved};
+use crate::forest::shelf::{Binaries, Artifact};
 use crate::plain;
-use crate::ui::progress::Progress;
+use crate::ui::progress::ProgressReporter;
 
 /// The binaries of an upgrade.
-pub(crate) struct Newer {
+pub(crate) struct HetznerUpgrade {
     /// All binaries that the nodes will run, including the new files.
-    pub(super) supplies: Supplies,
+    pub(super) binary_set: BinarySet,
     /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
     /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
-    pub(super) orders: Vec<(Part, Shelved)>,
+    pub(super) changed_binaries: Vec<(BinaryRole, Artifact)>,
 }
 
-impl Newer {
+impl HetznerUpgrade {
     /// Returns each ordered binary as the name of its `forest-agent upgrade` option and its location on a node.
-    pub(super) fn downloads(&self) -> Result<Vec<(&'static str, Download)>, Failure> {
-        let option = |part| if part == Part::Agent { "agent" } else { "engine" };
-        self.orders.iter().map(|(part, program)| Ok((option(*part), mounted(program)?))).collect()
+    pub(super) fn downloads(&self) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
+        let option = |role| if role == BinaryRole::Agent { "agent" } else { "engine" };
+        self.changed_binaries.iter().map(|(role, binary)| Ok((option(*role), download_from_share(binary)?))).collect()
     }
 }
 
-impl Site {
+impl HetznerProvider {
     /// Validates the given files as replacements for the nodes' current binaries.
-    pub(super) fn newer_programs(&self, plan: &Plan, files: Files<'_>) -> Result<Newer, Failure> {
-        let before = plan.programs.as_ref().ok_or_else(|| {
+    pub(super) fn inspect_upgrade_binaries(&self, plan: &HetznerForestPlan, files: UpgradePaths<'_>) -> Result<HetznerUpgrade, CliError> {
+        let current = plan.binaries.as_ref().ok_or_else(|| {
             let message = format!("the registry does not record which binaries the nodes of {} run", plan.id);
-            Failure::new(Reason::NotSupported, message)
+            CliError::new(Reason::NotSupported, message)
         })?;
-        let architecture = Architecture::of_name(&before.architecture).ok_or_else(|| {
-            let kind = plain::line(&before.architecture);
-            let message = format!("forest {} has an unsupported architecture in its registry record: {kind}", plan.id);
-            Failure::new(Reason::ProgramArchitecture, message)
+        let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
+            let name = plain::line(&current.architecture);
+            let message = format!("forest {} has an unsupported architecture in its registry record: {name}", plan.id);
+            CliError::new(Reason::BinaryArchitecture, message)
         })?;
-        let wanted = Wanted { architecture, image: self.machine.image.clone() };
-        let supplies = Supplies::newer(before, files.agent, files.engine, wanted)?;
-        let orders = orders(files, plan, &supplies.record(), &self.records.of(&plan.mark()));
-        Ok(Newer { supplies, orders })
+        let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
+        let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
+        let changed_binaries = select_changed_binaries(files, plan, &binary_set.to_record(), &self.deployment_records.deployed_binaries(&plan.forest_labels()));
+        Ok(HetznerUpgrade { binary_set, changed_binaries })
     }
 
     /// Uploads the launch options: variables into the forest's secrets, and files next to the binaries. Returns the
     /// options for new nodes, which never rely on the registry alone.
-    pub(super) async fn give(&self, plan: &Plan, brought: &Brought) -> Result<Gifts, Failure> {
-        let (forest, mark) = (&plan.id, plan.mark());
-        if brought.gifts.is_none() {
-            let known = self.records.gifts(&mark);
-            if known == plan.gifts {
-                return Ok(known);
+    pub(super) async fn upload_launch_options(&self, plan: &HetznerForestPlan, launch_inputs: &LaunchInputs) -> Result<LaunchOptions, CliError> {
+        let (forest, forest_labels) = (&plan.id, plan.forest_labels());
+        if launch_inputs.launch_options.is_empty() {
+            let recorded = self.deployment_records.launch_options(&forest_labels);
+            if recorded == plan.launch_options {
+                return Ok(recorded);
             }
             let message = format!(
                 "cannot verify the engine launch options of {forest}: this machine did not set them, and \
                  any node can modify the registry; run the command on the machine that planted the forest \
                  or, if the plant is unfinished, pass the options again (--env, --env-file, --file)"
             );
-            return Err(Failure::new(Reason::ProgramMissing, message));
+            return Err(CliError::new(Reason::BinaryMissing, message));
         }
-        for (file, bytes) in &brought.contents {
-            if self.shelf.size(&format!("{BIN}/{}", file.file)).await?.is_none() {
-                self.shelf.put(BIN, &file.file, bytes, |_| ()).await?;
+        for (file, bytes) in &launch_inputs.contents {
+            if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", file.file)).await?.is_none() {
+                self.artifact_store.upload(SHARE_BIN_DIR, &file.file, bytes, |_| ()).await?;
             }
         }
-        if !brought.values.is_empty() {
-            self.store.put_variables(forest, &brought.values)?;
+        if !launch_inputs.values.is_empty() {
+            self.store.set_variables(forest, &launch_inputs.values)?;
         }
-        self.records.note_gifts(&mark, &brought.gifts)?;
-        Ok(brought.gifts.clone())
+        self.deployment_records.record_launch_options(&forest_labels, &launch_inputs.launch_options)?;
+        Ok(launch_inputs.launch_options.clone())
     }
 
     /// Records the binaries for new nodes locally, and in the registry if it names different ones.
-    pub(super) fn hand_out(&self, plan: &mut Plan, prepared: &Prepared) -> Result<(), Failure> {
-        let (forest, programs) = (plan.id.clone(), &prepared.programs);
-        if plan.programs.as_ref() != Some(programs) {
+    pub(super) fn record_deployment(&self, plan: &mut HetznerForestPlan, preflight: &HetznerPreflight) -> Result<(), CliError> {
+        let (forest, binaries) = (plan.id.clone(), &preflight.binaries);
+        if plan.binaries.as_ref() != Some(binaries) {
             // Another CLI host may have recorded different binaries since the preflight checks.
-            if plan.programs.is_some() && plan.programs != prepared.said {
+            if plan.binaries.is_some() && plan.binaries != preflight.recorded_binaries {
                 let message = format!(
                     "another command has just changed the binaries of {forest} in the registry; rerun this \
                      command"
                 );
-                return Err(Failure::new(Reason::Busy, message));
+                return Err(CliError::new(Reason::Busy, message));
             }
-            let adopted = Some(programs.clone());
-            self.store.update(|registry| Ok(record::adopt(registry, &forest, &adopted, Timestamp::now())))?;
-            (plan.older, plan.programs) = (plan.files(), adopted);
+            let new_binaries = Some(binaries.clone());
+            self.store.update(|registry| Ok(record::set_binaries_for_new_nodes(registry, &forest, &new_binaries, Timestamp::now())))?;
+            (plan.previous, plan.binaries) = (plan.artifacts(), new_binaries);
         }
-        self.records.note(&plan.mark(), programs.parts())
+        self.deployment_records.record_binaries(&plan.forest_labels(), binaries.with_roles())
     }
 
     /// Atomically uploads each binary that is not on the share yet.
-    pub(super) async fn upload(
+    pub(super) async fn upload_missing_binaries(
         &self,
-        programs: impl IntoIterator<Item = &Shelved>,
-        supplies: Option<&Supplies>,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        for program in programs {
-            let path = format!("{BIN}/{}", program.file);
-            if self.shelf.size(&path).await?.is_some() {
+        binaries: impl IntoIterator<Item = &Artifact>,
+        binary_set: Option<&BinarySet>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        for binary in binaries {
+            let path = format!("{SHARE_BIN_DIR}/{}", binary.file);
+            if self.artifact_store.size(&path).await?.is_some() {
                 continue;
             }
-            let Some(supplies) = supplies else {
-                let message = format!("{} was just deleted from the share; rerun the command", self.shelf.url(&path));
-                return Err(Failure::new(Reason::UploadFailed, message));
+            let Some(binary_set) = binary_set else {
+                let message = format!("{} was just deleted from the share; rerun the command", self.artifact_store.url(&path));
+                return Err(CliError::new(Reason::UploadFailed, message));
             };
-            let bytes = supplies.bytes(program, progress).await?;
-            let (what, length) = (format!("uploading {}", program.file), bytes.len() as u64);
-            progress.part(&what, 0, length);
-            self.shelf.put(BIN, &program.file, &bytes, |sent| progress.part(&what, sent, length)).await?;
-            progress.end(&what, &format!("{} uploaded to the share", size::human(length)));
+            let bytes = binary_set.load_contents(binary, progress).await?;
+            let (task, length) = (format!("uploading {}", binary.file), bytes.len() as u64);
+            progress.set_transfer_progress(&task, 0, length);
+            self.artifact_store.upload(SHARE_BIN_DIR, &binary.file, &bytes, |sent| progress.set_transfer_progress(&task, sent, length)).await?;
+            progress.finish(&task, &format!("{} uploaded to the share", size::format_bytes(length)));
         }
         Ok(())
     }
@@ -133,15 +133,15 @@ impl Site {
 
 /// Returns the binaries to upgrade: those specified now and, for an interrupted upgrade, those that this CLI host has
 /// already deployed. Each node keeps its other binaries.
-fn orders(files: Files<'_>, plan: &Plan, programs: &Programs, given: &Given) -> Vec<(Part, Shelved)> {
-    let is_named = |file: Option<&Path>, part, program: &Shelved| {
-        file.is_some() || plan.upgrading.is_some() && given.has(part, program)
+fn select_changed_binaries(files: UpgradePaths<'_>, plan: &HetznerForestPlan, binaries: &Binaries, deployed: &DeployedBinaries) -> Vec<(BinaryRole, Artifact)> {
+    let is_specified = |file: Option<&Path>, role, binary: &Artifact| {
+        file.is_some() || plan.upgrading.is_some() && deployed.contains(role, binary)
     };
-    let is_ordered = |part: Part, program: &Shelved| match part {
-        Part::Agent => is_named(files.agent, part, program),
-        Part::Engine(_) => is_named(files.engine, part, program),
-        Part::Witness => false,
+    let should_upgrade = |role: BinaryRole, binary: &Artifact| match role {
+        BinaryRole::Agent => is_specified(files.agent, role, binary),
+        BinaryRole::Engine(_) => is_specified(files.engine, role, binary),
+        BinaryRole::Witness => false,
     };
-    let ordered = programs.parts().filter(|(part, program)| is_ordered(*part, program));
-    ordered.map(|(part, program)| (part, program.clone())).collect()
+    let changed = binaries.with_roles().filter(|(role, binary)| should_upgrade(*role, binary));
+    changed.map(|(role, binary)| (role, binary.clone())).collect()
 }

@@ -1,19 +1,19 @@
 //! Renders a new node's cloud-init user data from the forest's binaries and the share's access details.
 
-use forest_cloud_init::{Engine, Fetch, Share, UserData};
+use forest_cloud_init::{EngineSource, AgentDownload, ShareAccess, UserData};
 use forest_core::id::{ForestId, NodeId};
-use forest_core::program::{Download, NotSha256};
+use forest_core::program::{DownloadSource, ParseSha256Error};
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use url::Url;
 
-use super::programs::BIN;
-use crate::args::Monitoring;
-use crate::config::registry::Share as Configured;
-use crate::failure::Failure;
-use crate::forest::gifts::Gifts;
-use crate::forest::shelf::{Programs, Shelved};
-use crate::webdav::Place;
+use super::programs::SHARE_BIN_DIR;
+use crate::args::MonitoringAccess;
+use crate::config::registry::SmbShare as ConfiguredShare;
+use crate::failure::CliError;
+use crate::forest::gifts::LaunchOptions;
+use crate::forest::shelf::{Binaries, Artifact};
+use crate::webdav::WebDavLocation;
 
 /// Placeholder displayed instead of a secret.
 pub const MASK: &str = "********";
@@ -21,68 +21,68 @@ pub const MASK: &str = "********";
 const MOUNTPOINT: &str = "/mnt/forest";
 
 /// Inputs to the user data that all nodes of a forest have in common.
-pub struct Telling<'a> {
+pub struct UserDataInputs<'a> {
     /// ID of the forest.
     pub forest: &'a ForestId,
     /// Binaries that the nodes run.
-    pub programs: &'a Programs,
+    pub binaries: &'a Binaries,
     /// Launch options of the engines.
-    pub gifts: &'a Gifts,
+    pub launch_options: &'a LaunchOptions,
     /// Access policy for the engines' monitoring port.
-    pub monitoring: Monitoring,
+    pub monitoring: MonitoringAccess,
 }
 
-impl Telling<'_> {
+impl UserDataInputs<'_> {
     /// Renders the user data for a node that mounts `share` and downloads the agent from the WebDAV directory at
     /// `location`. The result contains the share's password.
     ///
     /// # Errors
-    /// Returns a [`Failure`] if a value is not valid in user data.
-    pub fn user_data(&self, node: &NodeId, share: &Configured, place: &Place) -> Result<Secret, Failure> {
-        let programs = self.programs;
-        let agent = download(place.url(&format!("{BIN}/{}", programs.agent.file)), &programs.agent)?;
-        let files = self.gifts.files_in(&shelf())?;
-        let gifts = forest_cloud_init::Gifts { secrets: self.gifts.secrets.clone(), files };
+    /// Returns a [`CliError`] if a value is not valid in user data.
+    pub fn render(&self, node: &NodeId, share: &ConfiguredShare, location: &WebDavLocation) -> Result<Secret, CliError> {
+        let binaries = self.binaries;
+        let agent = download_with_digest(location.url(&format!("{SHARE_BIN_DIR}/{}", binaries.agent.file)), &binaries.agent)?;
+        let files = self.launch_options.agent_yaml_files(&mounted_bin_dir())?;
+        let launch_options = forest_cloud_init::LaunchOptionRefs { secrets: self.launch_options.secrets.clone(), files };
         let data = UserData {
             forest: self.forest.clone(),
             node: node.clone(),
-            share: Share {
+            share: ShareAccess {
                 source: share.source.clone(),
                 username: share.username.clone(),
                 password: share.password.clone(),
             },
-            agent: Fetch { download: agent, login: true },
-            engine: Engine { kind: programs.engine_kind, download: Some(mounted(&programs.engine)?) },
-            witness: programs.witness.as_ref().map(mounted).transpose()?,
-            gifts,
-            monitoring_closed: self.monitoring == Monitoring::Closed,
+            agent: AgentDownload { download: agent, uses_share_login: true },
+            engine: EngineSource { kind: binaries.engine_kind, download: Some(download_from_share(&binaries.engine)?) },
+            witness: binaries.witness.as_ref().map(download_from_share).transpose()?,
+            launch_options,
+            monitoring_peers_only: self.monitoring == MonitoringAccess::Closed,
         };
-        data.render().map_err(|err| refused(&err.to_string()))
+        data.render().map_err(|err| user_data_error(&err.to_string()))
     }
 }
 
 /// Returns a binary's location and digest on a node's mounted share.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the binary's record is corrupt.
-pub fn mounted(program: &Shelved) -> Result<Download, Failure> {
-    program.lying_in(&shelf())
+/// Returns a [`CliError`] if the binary's record is corrupt.
+pub fn download_from_share(binary: &Artifact) -> Result<DownloadSource, CliError> {
+    binary.to_download(&mounted_bin_dir())
 }
 
-fn shelf() -> String {
-    format!("{MOUNTPOINT}/{BIN}")
+fn mounted_bin_dir() -> String {
+    format!("{MOUNTPOINT}/{SHARE_BIN_DIR}")
 }
 
-fn download(url: Url, program: &Shelved) -> Result<Download, Failure> {
-    let sha256 = program.sha256.parse();
+fn download_with_digest(url: Url, binary: &Artifact) -> Result<DownloadSource, CliError> {
+    let sha256 = binary.sha256.parse();
     let sha256 =
-        sha256.map_err(|err: NotSha256| refused(&format!("the digest of {} {err}", program.file)))?;
-    Ok(Download { url, sha256 })
+        sha256.map_err(|err: ParseSha256Error| user_data_error(&format!("the digest of {} {err}", binary.file)))?;
+    Ok(DownloadSource { url, sha256 })
 }
 
-fn refused(why: &str) -> Failure {
+fn user_data_error(cause: &str) -> CliError {
     let message =
-        format!("failed to render the nodes' user data: {why}; check the `registry` section of the \
+        format!("failed to render the nodes' user data: {cause}; check the `registry` section of the \
                  configuration");
-    Failure::new(Reason::ConfigInvalid, message)
+    CliError::new(Reason::ConfigInvalid, message)
 }

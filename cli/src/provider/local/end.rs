@@ -6,60 +6,60 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use futures::future::join_all;
 
-use super::Local;
-use super::process::{self, Process};
-use crate::failure::Failure;
+use super::LocalProvider;
+use super::process::{self, ProcessHandle};
+use crate::failure::CliError;
 use crate::files;
 
 /// Grace period for an agent to stop its children and exit.
-const AGENT_GRACE: Duration = Duration::from_secs(45);
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(45);
 /// Grace period for an orphaned child or an agent command to exit.
-const CHILD_GRACE: Duration = Duration::from_secs(15);
+const CHILD_STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum wait for a process to exit after SIGKILL.
-const KILL_GRACE: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Local {
+impl LocalProvider {
     /// Stops all processes of a node, then removes its directory.
-    pub(super) async fn end(&self, forest: &ForestId, node: &NodeId) -> Result<(), Failure> {
+    pub(super) async fn remove_node(&self, forest: &ForestId, node: &NodeId) -> Result<(), CliError> {
         let dir = self.layout.node(forest, node);
-        end_all(|| process::agents(&dir), AGENT_GRACE, node).await?;
-        end_all(|| process::commands(&dir), CHILD_GRACE, node).await?;
+        stop_processes(|| process::find_agents(&dir), AGENT_STOP_TIMEOUT, node).await?;
+        stop_processes(|| process::find_agent_commands(&dir), CHILD_STOP_TIMEOUT, node).await?;
         // Stop the children that a killed agent left behind. A running agent has stopped its own.
-        end_all(|| process::children(&dir), CHILD_GRACE, node).await?;
-        files::remove_dir(dir.path())
+        stop_processes(|| process::find_children(&dir), CHILD_STOP_TIMEOUT, node).await?;
+        files::remove_dir_if_exists(dir.path())
     }
 }
 
 /// Sends SIGTERM to all matching processes, and SIGKILL after `grace`. Repeats for processes that started in the
 /// meantime.
-async fn end_all(find: impl Fn() -> Vec<Process>, grace: Duration, node: &NodeId) -> Result<(), Failure> {
+async fn stop_processes(find: impl Fn() -> Vec<ProcessHandle>, grace: Duration, node: &NodeId) -> Result<(), CliError> {
     for _ in 0..3 {
-        let found = find();
-        if found.is_empty() {
+        let processes = find();
+        if processes.is_empty() {
             return Ok(());
         }
-        let ends = join_all(found.iter().map(|process| end_one(process, grace, node))).await;
-        ends.into_iter().collect::<Result<(), _>>()?;
+        let results = join_all(processes.iter().map(|process| stop_process(process, grace, node))).await;
+        results.into_iter().collect::<Result<(), _>>()?;
     }
     match find().first() {
         None => Ok(()),
-        Some(process) => Err(still_running(process, node, "keeps restarting after being stopped")),
+        Some(process) => Err(still_running_error(process, node, "keeps restarting after being stopped")),
     }
 }
 
-async fn end_one(process: &Process, grace: Duration, node: &NodeId) -> Result<(), Failure> {
-    let refused = |err: std::io::Error| still_running(process, node, &format!("could not be signalled: {err}"));
-    process.term().map_err(refused)?;
-    if process.gone_within(grace).await {
+async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -> Result<(), CliError> {
+    let signal_error = |err: std::io::Error| still_running_error(process, node, &format!("could not be signalled: {err}"));
+    process.terminate().map_err(signal_error)?;
+    if process.wait_for_exit(grace).await {
         return Ok(());
     }
-    process.kill().map_err(refused)?;
-    if process.gone_within(KILL_GRACE).await {
+    process.kill().map_err(signal_error)?;
+    if process.wait_for_exit(KILL_TIMEOUT).await {
         return Ok(());
     }
-    Err(still_running(process, node, "is still running after SIGKILL"))
+    Err(still_running_error(process, node, "is still running after SIGKILL"))
 }
 
-fn still_running(process: &Process, node: &NodeId, why: &str) -> Failure {
-    Failure::new(Reason::StillRunning, format!("process {} of {node} {why}", process.pid()))
+fn still_running_error(process: &ProcessHandle, node: &NodeId, cause: &str) -> CliError {
+    CliError::new(Reason::StillRunning, format!("process {} of {node} {cause}", process.pid()))
 }

@@ -11,77 +11,77 @@ use std::process::{Child, Command, ExitCode, Stdio};
 use forest_core::reason::Reason;
 
 use super::layout::NodeDir;
-use super::programs::Programs;
-use crate::failure::Failure;
-use crate::forest::gifts::Gifts;
+use super::programs::LocalBinaries;
+use crate::failure::CliError;
+use crate::forest::gifts::LaunchOptions;
 
 /// Variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration.
-const NOT_INHERITED: [&str; 4] = ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
+const EXCLUDED_ENV_VARS: [&str; 4] = ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
 
 /// Name of the internal subcommand that detaches and executes the remaining arguments.
-const DETACH: &str = "detach";
+const DETACH_SUBCOMMAND: &str = "detach";
 
 /// Atomically points the node's agent symlink at `binary`.
-pub fn link(program: &Path, node: &NodeDir) -> Result<(), Failure> {
+pub fn link_agent_binary(binary: &Path, node: &NodeDir) -> Result<(), CliError> {
     let link = node.agent();
-    if std::fs::read_link(&link).is_ok_and(|found| found == program) {
+    if std::fs::read_link(&link).is_ok_and(|target| target == binary) {
         return Ok(());
     }
-    let new = link.with_extension("new");
-    let failed = |err: std::io::Error| Failure::state("create", &link, &err);
-    match std::fs::remove_file(&new) {
-        Err(err) if err.kind() != std::io::ErrorKind::NotFound => return Err(failed(err)),
+    let temp_link = link.with_extension("new");
+    let to_error = |err: std::io::Error| CliError::local_io("create", &link, &err);
+    match std::fs::remove_file(&temp_link) {
+        Err(err) if err.kind() != std::io::ErrorKind::NotFound => return Err(to_error(err)),
         _ => {}
     }
-    std::os::unix::fs::symlink(program, &new).map_err(failed)?;
-    std::fs::rename(&new, &link).map_err(failed)
+    std::os::unix::fs::symlink(binary, &temp_link).map_err(to_error)?;
+    std::fs::rename(&temp_link, &link).map_err(to_error)
 }
 
 /// Starts a node's agent through `morpheus detach`, which executes it, so the returned child is the agent process
 /// itself.
 ///
 /// # Errors
-/// Returns a [`Failure`] if the log cannot be opened or the process cannot be spawned.
-pub fn start(programs: &Programs, gifts: &Gifts, node: &NodeDir) -> Result<Child, Failure> {
-    link(&programs.agent, node)?;
+/// Returns a [`CliError`] if the log cannot be opened or the process cannot be spawned.
+pub fn spawn_agent(binaries: &LocalBinaries, launch_options: &LaunchOptions, node: &NodeDir) -> Result<Child, CliError> {
+    link_agent_binary(&binaries.agent, node)?;
     let path = node.agent_log();
     let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
-    let log = log.map_err(|err| Failure::state("open", &path, &err))?;
-    let copy = log.try_clone().map_err(|err| Failure::state("open", &path, &err))?;
-    let failed =
-        |err| Failure::new(Reason::AgentStart, format!("failed to start {}: {err}", programs.agent.display()));
-    let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+    let log = log.map_err(|err| CliError::local_io("open", &path, &err))?;
+    let stderr_log = log.try_clone().map_err(|err| CliError::local_io("open", &path, &err))?;
+    let to_error =
+        |err| CliError::new(Reason::AgentStart, format!("failed to start {}: {err}", binaries.agent.display()));
+    let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
     // Variables intended for the engines must not leak into the agent's environment.
-    for name in NOT_INHERITED.into_iter().chain(gifts.secrets.iter().map(String::as_str)) {
+    for name in EXCLUDED_ENV_VARS.into_iter().chain(launch_options.secrets.iter().map(String::as_str)) {
         command.env_remove(name);
     }
     command
-        .arg(DETACH)
+        .arg(DETACH_SUBCOMMAND)
         .arg(node.agent())
         .args([OsStr::new("run"), OsStr::new("--config"), node.config().as_os_str()])
         .current_dir("/")
         .stdin(Stdio::null())
         .stdout(log)
-        .stderr(copy)
+        .stderr(stderr_log)
         .spawn()
-        .map_err(failed)
+        .map_err(to_error)
 }
 
-/// Leaves the terminal's session and executes the agent if this process was spawned by [`start`]. Returns an exit code
+/// Leaves the terminal's session and executes the agent if this process was spawned by [`spawn_agent`]. Returns an exit code
 /// if that fails, and `None` for any other invocation.
-pub fn detached(words: &[OsString]) -> Option<ExitCode> {
-    match words {
-        [_, first, program, arguments @ ..] if first == DETACH => Some(become_program(program, arguments)),
+pub fn exec_if_detach_invocation(argv: &[OsString]) -> Option<ExitCode> {
+    match argv {
+        [_, first, binary, arguments @ ..] if first == DETACH_SUBCOMMAND => Some(exec_in_new_session(binary, arguments)),
         _ => None,
     }
 }
 
 /// Starts a new session and executes `binary`. Returns 127 on failure, as a shell does.
-fn become_program(program: &OsStr, arguments: &[OsString]) -> ExitCode {
+fn exec_in_new_session(binary: &OsStr, arguments: &[OsString]) -> ExitCode {
     // This fails only for a process group leader, which is already outside its parent's group.
     let _ = rustix::process::setsid();
-    let err = Command::new(program).args(arguments).exec();
-    let _ = writeln!(std::io::stderr(), "failed to execute {}: {err}", program.to_string_lossy());
+    let err = Command::new(binary).args(arguments).exec();
+    let _ = writeln!(std::io::stderr(), "failed to execute {}: {err}", binary.to_string_lossy());
     ExitCode::from(127)
 }

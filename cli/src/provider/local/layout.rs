@@ -3,13 +3,13 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::registry::{Document as _, Registry};
+use forest_core::registry::{SharedDocument as _, Registry};
 
 /// Root directory of all local forests.
 #[derive(Debug, Clone)]
-pub struct Layout(PathBuf);
+pub struct LocalLayout(PathBuf);
 
-impl Layout {
+impl LocalLayout {
     /// Creates the layout under `root`.
     pub fn new(root: PathBuf) -> Self {
         Self(root)
@@ -26,7 +26,7 @@ impl Layout {
     }
 
     /// Returns the lock file that serializes registry updates on this host.
-    pub fn queue(&self) -> PathBuf {
+    pub fn registry_queue_lock(&self) -> PathBuf {
         self.0.join(".registry.queue")
     }
 
@@ -46,21 +46,21 @@ impl Layout {
     }
 
     /// Returns the readable copies of the registry that the local agents have cached.
-    pub fn kept_registries(&self) -> Vec<Registry> {
-        let below =
+    pub fn cached_registries(&self) -> Vec<Registry> {
+        let list_dir =
             |dir: &Path| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-        let nodes = below(&self.forests()).flat_map(|forest| below(&forest).collect::<Vec<_>>());
+        let nodes = list_dir(&self.forests()).flat_map(|forest| list_dir(&forest).collect::<Vec<_>>());
         let files = nodes.map(|node| NodeDir(node).state().join("registry.json"));
         files.filter_map(|file| Registry::parse(&std::fs::read(file).ok()?).ok()).collect()
     }
 
     /// Returns the directory of the forest's binaries. Its name is not a valid node ID.
-    pub fn programs(&self, forest: &ForestId) -> PathBuf {
+    pub fn binaries_dir(&self, forest: &ForestId) -> PathBuf {
         self.forest(forest).join(".binaries")
     }
 
     /// Returns the directory of the files for the forest's engines. Its name is not a valid node ID.
-    pub fn gifts(&self, forest: &ForestId) -> PathBuf {
+    pub fn engine_files_dir(&self, forest: &ForestId) -> PathBuf {
         self.forest(forest).join(".engine-files")
     }
 

@@ -2,37 +2,37 @@
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceError, InstanceLock};
+use forest_core::registry::{InstanceLockError, InstanceLock};
 
-use super::layout::Layout;
-use crate::failure::{Failure, chain};
+use super::layout::LocalLayout;
+use crate::failure::{CliError, format_error_chain};
 
 /// Acquires the lock of `forest`. It is held until it is dropped or the process exits.
 ///
 /// # Errors
-/// Returns a [`Failure`] that names the process holding the lock, or the I/O error.
-pub fn acquire(layout: &Layout, forest: &ForestId) -> Result<InstanceLock, Failure> {
+/// Returns a [`CliError`] that names the process holding the lock, or the I/O error.
+pub fn acquire(layout: &LocalLayout, forest: &ForestId) -> Result<InstanceLock, CliError> {
     let path = layout.lock(forest);
     loop {
         match InstanceLock::acquire(&path) {
-            Ok(lock) if lock.stands() => return Ok(lock),
+            Ok(lock) if lock.is_still_at_path() => return Ok(lock),
             // The previous holder removed the lock file in the meantime, so retry.
             Ok(_) => {}
-            Err(InstanceError::Held { pid, .. }) => {
-                let who = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
+            Err(InstanceLockError::Held { pid, .. }) => {
+                let holder = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
                 let message = format!(
-                    "another morpheus command{who} is working on forest {forest}; wait for it to finish");
-                return Err(Failure::new(Reason::Busy, message));
+                    "another morpheus command{holder} is working on forest {forest}; wait for it to finish");
+                return Err(CliError::new(Reason::Busy, message));
             }
-            Err(err) => return Err(Failure::new(Reason::LocalState, chain(&err))),
+            Err(err) => return Err(CliError::new(Reason::LocalState, format_error_chain(&err))),
         }
     }
 }
 
 /// Removes the lock file. The caller must hold the lock.
-pub fn remove(layout: &Layout, forest: &ForestId) -> Result<(), Failure> {
+pub fn remove(layout: &LocalLayout, forest: &ForestId) -> Result<(), CliError> {
     let path = layout.lock(forest);
-    std::fs::remove_file(&path).map_err(|err| Failure::state("remove", &path, &err))
+    std::fs::remove_file(&path).map_err(|err| CliError::local_io("remove", &path, &err))
 }
 
 #[cfg(test)]
@@ -42,7 +42,7 @@ mod tests {
     #[test]
     fn second_command_fails_with_the_pid_of_the_lock_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let (layout, grove) = (Layout::new(dir.path().to_owned()), "grove".parse().unwrap());
+        let (layout, grove) = (LocalLayout::new(dir.path().to_owned()), "grove".parse().unwrap());
         let lock = acquire(&layout, &grove).unwrap();
         let err = acquire(&layout, &grove).unwrap_err();
         assert!(err.reason == Reason::Busy && err.message.contains(&std::process::id().to_string()), "{err}");

@@ -7,67 +7,67 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::masks::Masks;
+use forest_core::masks::Redactor;
 use jiff::Timestamp;
 
-use super::Local;
-use crate::forest::logs::{Line, time};
+use super::LocalProvider;
+use crate::forest::logs::{LogLine, parse_timestamp};
 
 /// Poll interval when following logs.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of bytes read from a log at once. If there are more, only the end is read.
-const MOST: u64 = 16 << 20;
+const MAX_READ_BYTES: u64 = 16 << 20;
 
 /// Source name of the agent's own log.
-const AGENT: &str = "agent";
+const AGENT_SOURCE_NAME: &str = "agent";
 
 /// Reader for the logs of a set of nodes, with its position in each file.
-pub struct Logs {
+pub struct LocalLogReader {
     nodes: Vec<(NodeId, super::layout::NodeDir)>,
-    sources: BTreeMap<PathBuf, Source>,
+    sources: BTreeMap<PathBuf, LogFileCursor>,
     /// Redacts the secret values passed to the engines, which may log them.
-    masks: Masks,
+    redactor: Redactor,
 }
 
-struct Source {
+struct LogFileCursor {
     node: NodeId,
     name: String,
     offset: u64,
     /// Incomplete last line of the file.
-    rest: String,
+    partial_line: String,
     /// Timestamp of the last line that had one. Lines without a timestamp inherit it.
-    time: Option<Timestamp>,
+    last_timestamp: Option<Timestamp>,
 }
 
-impl Local {
-    pub fn read_logs(&self, forest: &ForestId, nodes: Vec<NodeId>) -> Logs {
+impl LocalProvider {
+    pub fn log_reader(&self, forest: &ForestId, nodes: Vec<NodeId>) -> LocalLogReader {
         let with_dir = |node: NodeId| {
             let dir = self.layout.node(forest, &node);
             (node, dir)
         };
-        let masks = Masks::default();
+        let redactor = Redactor::default();
         // A forest without a secrets file has no values to redact.
-        if let Ok(secrets) = self.store.secrets(forest) {
-            let values: Vec<_> = secrets.variables().filter_map(|name| secrets.variable(name)).collect();
-            masks.hide(&values);
+        if let Ok(secrets) = self.store.read_secrets(forest) {
+            let values: Vec<_> = secrets.env_var_names().filter_map(|name| secrets.env_var(name)).collect();
+            redactor.add_secrets(&values);
         }
-        Logs { nodes: nodes.into_iter().map(with_dir).collect(), sources: BTreeMap::new(), masks }
+        LocalLogReader { nodes: nodes.into_iter().map(with_dir).collect(), sources: BTreeMap::new(), redactor }
     }
 }
 
-impl Logs {
+impl LocalLogReader {
     /// Returns the lines written since the previous call, in time order. Unreadable logs are skipped.
-    pub fn read(&mut self) -> Vec<Line> {
-        self.discover();
+    pub fn read_new_lines(&mut self) -> Vec<LogLine> {
+        self.discover_log_files();
         let mut lines = Vec::new();
         for (path, source) in &mut self.sources {
-            if let Ok(text) = read_on(path, source) {
-                source.take(&text, &mut lines);
+            if let Ok(text) = read_from_offset(path, source) {
+                source.append_lines(&text, &mut lines);
             }
         }
         for line in &mut lines {
-            if let Some(hidden) = self.masks.over(line.text.as_bytes()) {
-                line.text = hidden;
+            if let Some(redacted) = self.redactor.redact(line.text.as_bytes()) {
+                line.text = redacted;
             }
         }
         // The sort is stable, so lines with the same timestamp stay in order.
@@ -76,36 +76,36 @@ impl Logs {
     }
 
     /// Sleeps for one poll interval.
-    pub async fn pause(&self) {
-        tokio::time::sleep(LOOK).await;
+    pub async fn wait_poll_interval(&self) {
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 
-    fn discover(&mut self) {
+    fn discover_log_files(&mut self) {
         for (node, dir) in &self.nodes {
             let children =
                 std::fs::read_dir(dir.child_logs()).into_iter().flatten().flatten().map(|entry| entry.path());
             let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
             for path in children.filter(is_log).chain([dir.agent_log()]) {
                 let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                let source = Source { node: node.clone(), name, offset: 0, rest: String::new(), time: None };
+                let source = LogFileCursor { node: node.clone(), name, offset: 0, partial_line: String::new(), last_timestamp: None };
                 self.sources.entry(path).or_insert(source);
             }
         }
     }
 }
 
-impl Source {
-    fn take(&mut self, text: &str, lines: &mut Vec<Line>) {
-        self.rest.push_str(text);
-        let Some(end) = self.rest.rfind('\n') else { return };
-        let rest = self.rest.split_off(end + 1);
-        let whole = std::mem::replace(&mut self.rest, rest);
-        for text in whole.lines().filter(|text| !(self.name == AGENT && is_repeated(text))) {
-            self.time = time(text).or(self.time);
-            lines.push(Line {
+impl LogFileCursor {
+    fn append_lines(&mut self, text: &str, lines: &mut Vec<LogLine>) {
+        self.partial_line.push_str(text);
+        let Some(end) = self.partial_line.rfind('\n') else { return };
+        let partial_line = self.partial_line.split_off(end + 1);
+        let complete_lines = std::mem::replace(&mut self.partial_line, partial_line);
+        for text in complete_lines.lines().filter(|text| !(self.name == AGENT_SOURCE_NAME && is_forwarded_child_line(text))) {
+            self.last_timestamp = parse_timestamp(text).or(self.last_timestamp);
+            lines.push(LogLine {
                 node: self.node.clone(),
                 source: self.name.clone(),
-                time: self.time,
+                time: self.last_timestamp,
                 text: text.to_owned(),
             });
         }
@@ -113,55 +113,55 @@ impl Source {
 }
 
 /// Returns whether the line is the agent's copy of a line from a child's log.
-fn is_repeated(line: &str) -> bool {
-    let child = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase());
-    let mark = line.trim_end().strip_suffix('"').and_then(|line| line.rsplit_once(" child=\""));
-    mark.is_some_and(|(_, name)| child(name))
+fn is_forwarded_child_line(line: &str) -> bool {
+    let is_child_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase());
+    let child_field = line.trim_end().strip_suffix('"').and_then(|line| line.rsplit_once(" child=\""));
+    child_field.is_some_and(|(_, name)| is_child_name(name))
 }
 
 /// Reads from the last position. A log that has shrunk was truncated and is read from its start.
-fn read_on(path: &Path, source: &mut Source) -> io::Result<String> {
+fn read_from_offset(path: &Path, source: &mut LogFileCursor) -> io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();
     if length < source.offset {
         source.offset = 0;
-        source.rest.clear();
+        source.partial_line.clear();
     }
-    source.offset = source.offset.max(length.saturating_sub(MOST));
+    source.offset = source.offset.max(length.saturating_sub(MAX_READ_BYTES));
     file.seek(SeekFrom::Start(source.offset))?;
     let mut bytes = Vec::new();
-    let read = file.take(length - source.offset).read_to_end(&mut bytes)?;
-    source.offset += read as u64;
+    let bytes_read = file.take(length - source.offset).read_to_end(&mut bytes)?;
+    source.offset += bytes_read as u64;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::layout::Layout;
+    use super::super::layout::LocalLayout;
     use super::*;
 
     #[test]
     fn logs_are_merged_followed_redacted_and_reread_after_truncation() {
         let dir = tempfile::tempdir().unwrap();
         let node: NodeId = "grove-node-1".parse().unwrap();
-        let place = Layout::new(dir.path().to_owned()).node(&"grove".parse().unwrap(), &node);
-        std::fs::create_dir_all(place.child_logs()).unwrap();
-        let engine = place.child_logs().join("engine.log");
-        std::fs::write(place.agent_log(), "2026-11-22T20:00:02Z b\n  of b\n2026-11-22T20:00:02Z [1] a child=\"engine\"\n2026-11-22T20:00:04Z d").unwrap();
+        let node_dir = LocalLayout::new(dir.path().to_owned()).node(&"grove".parse().unwrap(), &node);
+        std::fs::create_dir_all(node_dir.child_logs()).unwrap();
+        let engine = node_dir.child_logs().join("engine.log");
+        std::fs::write(node_dir.agent_log(), "2026-11-22T20:00:02Z b\n  of b\n2026-11-22T20:00:02Z [1] a child=\"engine\"\n2026-11-22T20:00:04Z d").unwrap();
         std::fs::write(&engine, "2026-11-22T20:00:01Z a\n2026-11-22T20:00:03Z c\n").unwrap();
-        std::fs::write(place.child_logs().join("engine.position"), "{}").unwrap();
+        std::fs::write(node_dir.child_logs().join("engine.position"), "{}").unwrap();
         let mut logs =
-            Logs { nodes: vec![(node, place.clone())], sources: BTreeMap::new(), masks: Masks::default() };
-        logs.masks.hide(&["s3cret-key".into()]);
-        let mut last =
-            || logs.read().iter().map(|line| line.text[line.text.len() - 1..].to_owned()).collect::<Vec<_>>();
-        assert_eq!(last(), ["a", "b", "b", "c"]);
+            LocalLogReader { nodes: vec![(node, node_dir.clone())], sources: BTreeMap::new(), redactor: Redactor::default() };
+        logs.redactor.add_secrets(&["s3cret-key".into()]);
+        let mut last_chars =
+            || logs.read_new_lines().iter().map(|line| line.text[line.text.len() - 1..].to_owned()).collect::<Vec<_>>();
+        assert_eq!(last_chars(), ["a", "b", "b", "c"]);
         std::fs::write(&engine, "2026-11-22T20:00:05Z e\n").unwrap();
-        let mut file = File::options().append(true).open(place.agent_log()).unwrap();
+        let mut file = File::options().append(true).open(node_dir.agent_log()).unwrap();
         io::Write::write_all(&mut file, b"\n").unwrap();
-        assert_eq!(last(), ["d", "e"]);
-        assert_eq!(last(), [""; 0]);
+        assert_eq!(last_chars(), ["d", "e"]);
+        assert_eq!(last_chars(), [""; 0]);
         std::fs::write(&engine, "2026-11-22T20:00:06Z given: s3cret-key\n").unwrap();
-        assert_eq!(last(), ["*"]);
+        assert_eq!(last_chars(), ["*"]);
     }
 }

@@ -7,25 +7,25 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 
-use crate::failure::Failure;
-use crate::forest::network::Network;
+use crate::failure::CliError;
+use crate::forest::network::LoopbackNetwork;
 
 /// A node's ports: client, cluster, monitoring, agent health, witness client and witness cluster.
-const PORTS: [u16; 6] = [4222, 6222, 8222, 8223, 4223, 6223];
+const NODE_PORTS: [u16; 6] = [4222, 6222, 8222, 8223, 4223, 6223];
 /// Maximum wait for a port to be released. A killed process is no longer listed but holds its ports until its last
 /// writes complete.
-const ENDS: Duration = Duration::from_secs(5);
-const LOOK: Duration = Duration::from_millis(100);
+const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Retries [`check`] for a few seconds, so that exiting processes can release their ports.
+/// Retries [`check_free`] for a few seconds, so that exiting processes can release their ports.
 ///
 /// # Errors
-/// Fails in the same cases as [`check`].
-pub async fn check_in_time(ip: Ipv4Addr, nimsforest: bool) -> Result<(), Failure> {
-    let asked = Instant::now();
+/// Fails in the same cases as [`check_free`].
+pub async fn wait_until_free(ip: Ipv4Addr, is_nimsforest: bool) -> Result<(), CliError> {
+    let started_at = Instant::now();
     loop {
-        match check(ip, nimsforest) {
-            Err(_) if asked.elapsed() < ENDS => tokio::time::sleep(LOOK).await,
+        match check_free(ip, is_nimsforest) {
+            Err(_) if started_at.elapsed() < PORT_RELEASE_TIMEOUT => tokio::time::sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
@@ -34,13 +34,13 @@ pub async fn check_in_time(ip: Ipv4Addr, nimsforest: bool) -> Result<(), Failure
 /// Checks that a node can listen at `ip`. NimsForest also needs its monitoring port on all addresses.
 ///
 /// # Errors
-/// Returns a [`Failure`] that names the port and what may be using it.
-pub fn check(ip: Ipv4Addr, nimsforest: bool) -> Result<(), Failure> {
-    PORTS.iter().try_for_each(|port| bind(SocketAddr::from((ip, *port))))?;
-    if nimsforest { bind((Ipv4Addr::UNSPECIFIED, 8222).into()) } else { Ok(()) }
+/// Returns a [`CliError`] that names the port and what may be using it.
+pub fn check_free(ip: Ipv4Addr, is_nimsforest: bool) -> Result<(), CliError> {
+    NODE_PORTS.iter().try_for_each(|port| try_bind(SocketAddr::from((ip, *port))))?;
+    if is_nimsforest { try_bind((Ipv4Addr::UNSPECIFIED, 8222).into()) } else { Ok(()) }
 }
 
-fn bind(address: SocketAddr) -> Result<(), Failure> {
+fn try_bind(address: SocketAddr) -> Result<(), CliError> {
     let Err(err) = TcpListener::bind(address) else {
         return Ok(());
     };
@@ -59,17 +59,17 @@ fn bind(address: SocketAddr) -> Result<(), Failure> {
     } else {
         format!("failed to listen on {address}: {err}; check that the loopback interface is up")
     };
-    Err(Failure::new(Reason::PortTaken, message))
+    Err(CliError::new(Reason::PortTaken, message))
 }
 
 /// Returns the loopback networks that have a TCP listener.
-pub fn busy() -> BTreeSet<Network> {
+pub fn networks_in_use() -> BTreeSet<LoopbackNetwork> {
     let table = std::fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-    table.lines().filter_map(listener).filter_map(Network::of).collect()
+    table.lines().filter_map(parse_listen_address).filter_map(LoopbackNetwork::containing).collect()
 }
 
 /// Returns the local address from a line of `/proc/net/tcp` if the socket is listening (state `0A`).
-fn listener(line: &str) -> Option<Ipv4Addr> {
+fn parse_listen_address(line: &str) -> Option<Ipv4Addr> {
     let mut fields = line.split_ascii_whitespace().skip(1);
     let (ip, _) = fields.next()?.split_once(':')?;
     (fields.nth(1)? == "0A").then_some(())?;
@@ -84,22 +84,22 @@ mod tests {
     #[tokio::test]
     async fn check_waits_for_a_port_to_be_released() {
         let ip = Ipv4Addr::new(127, 231, 77, 2);
-        let held = TcpListener::bind((ip, 8223)).unwrap();
-        assert!(check(ip, false).is_err());
-        let ends = tokio::spawn(async move {
-            tokio::time::sleep(LOOK).await;
-            drop(held);
+        let listener = TcpListener::bind((ip, 8223)).unwrap();
+        assert!(check_free(ip, false).is_err());
+        let release_task = tokio::spawn(async move {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            drop(listener);
         });
-        check_in_time(ip, false).await.unwrap();
-        ends.await.unwrap();
+        wait_until_free(ip, false).await.unwrap();
+        release_task.await.unwrap();
     }
 
     #[test]
     fn a_listener_makes_its_network_busy_and_its_port_taken() {
         let ip = Ipv4Addr::new(127, 231, 77, 1);
-        let _held = TcpListener::bind((ip, 8223)).unwrap();
-        assert!(busy().contains(&"127.231.77".parse().unwrap()));
-        let err = check(ip, false).unwrap_err();
+        let _listener = TcpListener::bind((ip, 8223)).unwrap();
+        assert!(networks_in_use().contains(&"127.231.77".parse().unwrap()));
+        let err = check_free(ip, false).unwrap_err();
         assert!(
             err.reason == Reason::PortTaken && err.message.starts_with("127.231.77.1:8223 is in use"),
             "{err}"
@@ -110,10 +110,10 @@ mod tests {
     fn only_listening_sockets_are_parsed() {
         let line = |state| format!("   0: 0100007F:1F90 00000000:0000 {state} 00000000:00000000 00:00000000");
         assert_eq!(
-            listener(&line("0A")).is_some(),
-            cfg!(target_endian = "little") || listener(&line("0A")).is_some()
+            parse_listen_address(&line("0A")).is_some(),
+            cfg!(target_endian = "little") || parse_listen_address(&line("0A")).is_some()
         );
-        assert_eq!(listener(&line("01")), None);
-        assert_eq!(listener("  sl  local_address rem_address   st"), None);
+        assert_eq!(parse_listen_address(&line("01")), None);
+        assert_eq!(parse_listen_address("  sl  local_address rem_address   st"), None);
     }
 }

@@ -8,21 +8,21 @@ use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
 use crate::args;
-use crate::config::{Download, Engine, EngineKind};
+use crate::config::{DownloadSource, EngineConfig, EngineKind};
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::forest::server_download::{ObtainedServer, ServerDownloader};
 use crate::forest::{engines, record};
 use crate::nats_release;
 
 /// Error message that explains why a host can run only one NimsForest node.
-pub const ONE_NIMSFOREST: &str =
+pub const SINGLE_NIMSFOREST_NODE_MESSAGE: &str =
     "a local NimsForest forest can have only one node, because NimsForest binds monitoring port 8222 on all \
      addresses; plant `small`, or use nats-server with --engine-binary";
 
 /// The binaries that a local forest's nodes run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Programs {
+pub struct LocalBinaries {
     /// Path of the `forest-agent` binary.
     pub agent: PathBuf,
     pub engine: EngineKind,
@@ -30,11 +30,11 @@ pub struct Programs {
     pub binary: Option<PathBuf>,
     /// Download URL and checksum of the engine binary.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub download: Option<Download>,
+    pub download: Option<DownloadSource>,
 }
 
-impl record::Programs for Programs {
-    fn engine(&self) -> Option<EngineKind> {
+impl record::RecordedBinaries for LocalBinaries {
+    fn engine_kind(&self) -> Option<EngineKind> {
         Some(self.engine)
     }
 }
@@ -43,44 +43,44 @@ impl record::Programs for Programs {
 /// then a search of this host.
 ///
 /// # Errors
-/// Returns a [`Failure`] that names the missing binary and how to get it.
-pub(crate) async fn find(
-    args: &args::Programs,
-    engine: &Engine,
+/// Returns a [`CliError`] that names the missing binary and how to get it.
+pub(crate) async fn find_binaries(
+    args: &args::BinaryArgs,
+    engine: &EngineConfig,
     count: usize,
     env: &Environment,
     downloader: ServerDownloader<'_>,
-) -> Result<Programs, Failure> {
-    let agent = agent(args, env)?;
+) -> Result<LocalBinaries, CliError> {
+    let agent = find_agent_binary(args, env)?;
     let (kind, binary, download) = if let Some(path) = &args.forest_binary {
-        (EngineKind::Nimsforest, Some(given(path, "--forest-binary")?), None)
+        (EngineKind::Nimsforest, Some(resolve_executable(path, "--forest-binary")?), None)
     } else if let Some(path) = &args.engine_binary {
-        (EngineKind::NatsServer, Some(given(path, "--engine-binary")?), None)
+        (EngineKind::NatsServer, Some(resolve_executable(path, "--engine-binary")?), None)
     } else {
-        configured(engine, env, downloader).await?
+        configured_engine(engine, env, downloader).await?
     };
     if kind == EngineKind::Nimsforest && count > 1 {
-        return Err(Failure::new(Reason::NotSupported, ONE_NIMSFOREST));
+        return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
     }
-    Ok(Programs { agent, engine: kind, binary, download })
+    Ok(LocalBinaries { agent, engine: kind, binary, download })
 }
 
-type Chosen = (EngineKind, Option<PathBuf>, Option<Download>);
+type EngineChoice = (EngineKind, Option<PathBuf>, Option<DownloadSource>);
 
-async fn configured(
-    engine: &Engine,
+async fn configured_engine(
+    engine: &EngineConfig,
     env: &Environment,
     downloader: ServerDownloader<'_>,
-) -> Result<Chosen, Failure> {
+) -> Result<EngineChoice, CliError> {
     let kind = engine.kind.unwrap_or(EngineKind::NatsServer);
     match (&engine.binary, &engine.download, kind) {
-        (Some(path), None, _) => Ok((kind, Some(given(path, "engine.binary")?), None)),
+        (Some(path), None, _) => Ok((kind, Some(resolve_executable(path, "engine.binary")?), None)),
         (binary, Some(download), _) => Ok((kind, binary.clone(), Some(download.clone()))),
         (None, None, EngineKind::NatsServer) => {
             Ok((kind, find_or_download_server(env, downloader).await?, None))
         }
-        (None, None, EngineKind::Nimsforest) => Err(Failure::new(
-            Reason::ProgramMissing,
+        (None, None, EngineKind::Nimsforest) => Err(CliError::new(
+            Reason::BinaryMissing,
             "engine.kind is nimsforest but no binary is configured; set engine.binary or pass \
              --forest-binary",
         )),
@@ -92,12 +92,12 @@ async fn configured(
 async fn find_or_download_server(
     env: &Environment,
     downloader: ServerDownloader<'_>,
-) -> Result<Option<PathBuf>, Failure> {
-    let mut not_found = Failure::new(Reason::ProgramMissing, "nats-server is not in PATH");
-    for path in in_path("nats-server", env) {
-        match engines::version(&path).await.map(|version| version.require_supported(path.display())) {
+) -> Result<Option<PathBuf>, CliError> {
+    let mut not_found = CliError::new(Reason::BinaryMissing, "nats-server is not in PATH");
+    for path in executables_in_path("nats-server", env) {
+        match engines::query_binary_version(&path).await.map(|version| version.require_supported(path.display())) {
             Some(Err(unsupported)) => {
-                not_found = Failure::new(Reason::EngineUnsupported, unsupported.to_string());
+                not_found = CliError::new(Reason::EngineUnsupported, unsupported.to_string());
             }
             // The caller reports a binary that prints no version.
             Some(Ok(())) | None => return Ok(Some(path)),
@@ -110,15 +110,15 @@ async fn find_or_download_server(
     }
 }
 
-fn agent(args: &args::Programs, env: &Environment) -> Result<PathBuf, Failure> {
+fn find_agent_binary(args: &args::BinaryArgs, env: &Environment) -> Result<PathBuf, CliError> {
     if let Some(path) = &args.agent_binary {
-        return given(path, "--agent-binary");
+        return resolve_executable(path, "--agent-binary");
     }
-    let beside = std::env::current_exe().ok().map(|exe| exe.with_file_name("forest-agent"));
-    let found = beside.filter(|path| is_executable(path)).or_else(|| in_path("forest-agent", env).next());
-    found.ok_or_else(|| {
-        Failure::new(
-            Reason::ProgramMissing,
+    let sibling = std::env::current_exe().ok().map(|exe| exe.with_file_name("forest-agent"));
+    let agent_path = sibling.filter(|path| is_executable(path)).or_else(|| executables_in_path("forest-agent", env).next());
+    agent_path.ok_or_else(|| {
+        CliError::new(
+            Reason::BinaryMissing,
             "forest-agent was not found next to morpheus or in PATH; install it there, or pass its path \
              with --agent-binary",
         )
@@ -126,18 +126,18 @@ fn agent(args: &args::Programs, env: &Environment) -> Result<PathBuf, Failure> {
 }
 
 /// Resolves an explicitly specified executable. `option` is the option or key that specified it.
-pub fn given(path: &Path, by: &str) -> Result<PathBuf, Failure> {
-    let full = std::path::absolute(path).map_err(|err| Failure::state("find", path, &err))?;
-    if is_executable(&full) {
-        return Ok(full);
+pub fn resolve_executable(path: &Path, option: &str) -> Result<PathBuf, CliError> {
+    let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("find", path, &err))?;
+    if is_executable(&absolute) {
+        return Ok(absolute);
     }
-    let what = if full.exists() { "is not executable" } else { "does not exist" };
-    let message = format!("{} {what}; {by} must be the path of an executable", full.display());
-    Err(Failure::new(Reason::ProgramMissing, message))
+    let problem = if absolute.exists() { "is not executable" } else { "does not exist" };
+    let message = format!("{} {problem}; {option} must be the path of an executable", absolute.display());
+    Err(CliError::new(Reason::BinaryMissing, message))
 }
 
 /// Returns every executable called `name` in PATH, in order.
-fn in_path(name: &str, env: &Environment) -> impl Iterator<Item = PathBuf> {
+fn executables_in_path(name: &str, env: &Environment) -> impl Iterator<Item = PathBuf> {
     env.binary_directories().into_iter().map(move |dir| dir.join(name)).filter(|path| is_executable(path))
 }
 
@@ -151,28 +151,28 @@ mod tests {
     use super::*;
     use crate::ui::Ui;
 
-    fn agent_is_true() -> args::Programs {
-        args::Programs { agent_binary: Some("/bin/true".into()), ..args::Programs::default() }
+    fn args_with_fake_agent() -> args::BinaryArgs {
+        args::BinaryArgs { agent_binary: Some("/bin/true".into()), ..args::BinaryArgs::default() }
     }
 
-    fn find(
-        args: &args::Programs,
-        engine: &Engine,
+    fn find_binaries(
+        args: &args::BinaryArgs,
+        engine: &EngineConfig,
         count: usize,
         env: &Environment,
-    ) -> Result<Programs, Failure> {
+    ) -> Result<LocalBinaries, CliError> {
         let downloader = ServerDownloader { ui: &Ui::non_interactive(), env, dry_run: false };
-        tokio::runtime::Runtime::new().unwrap().block_on(super::find(args, engine, count, env, downloader))
+        tokio::runtime::Runtime::new().unwrap().block_on(super::find_binaries(args, engine, count, env, downloader))
     }
 
     #[test]
     fn missing_binary_error_names_the_binary_or_a_remedy() {
         let env = Environment::from([("PATH", "/nonexistent:relative"), ("HOME", "/nonexistent")]);
-        let err = find(&agent_is_true(), &Engine::default(), 1, &env).unwrap_err();
-        assert!(err.reason == Reason::ProgramMissing && err.message.contains("nats-server/releases"));
+        let err = find_binaries(&args_with_fake_agent(), &EngineConfig::default(), 1, &env).unwrap_err();
+        assert!(err.reason == Reason::BinaryMissing && err.message.contains("nats-server/releases"));
         let args =
-            args::Programs { agent_binary: Some("/nonexistent/a".into()), ..args::Programs::default() };
-        let err = find(&args, &Engine::default(), 1, &env).unwrap_err();
+            args::BinaryArgs { agent_binary: Some("/nonexistent/a".into()), ..args::BinaryArgs::default() };
+        let err = find_binaries(&args, &EngineConfig::default(), 1, &env).unwrap_err();
         assert!(err.message.starts_with("/nonexistent/a does not exist"), "{err}");
     }
 
@@ -180,11 +180,11 @@ mod tests {
     fn command_line_overrides_the_configuration() {
         let env = Environment::default();
         let engine =
-            Engine { kind: Some(EngineKind::Nimsforest), binary: Some("/bin/true".into()), download: None };
-        assert_eq!(find(&agent_is_true(), &engine, 1, &env).unwrap().engine, EngineKind::Nimsforest);
-        assert_eq!(find(&agent_is_true(), &engine, 3, &env).unwrap_err().reason, Reason::NotSupported);
-        let args = args::Programs { engine_binary: Some("/bin/sh".into()), ..agent_is_true() };
-        let found = find(&args, &engine, 3, &env).unwrap();
-        assert_eq!((found.engine, found.binary), (EngineKind::NatsServer, Some("/bin/sh".into())));
+            EngineConfig { kind: Some(EngineKind::Nimsforest), binary: Some("/bin/true".into()), download: None };
+        assert_eq!(find_binaries(&args_with_fake_agent(), &engine, 1, &env).unwrap().engine, EngineKind::Nimsforest);
+        assert_eq!(find_binaries(&args_with_fake_agent(), &engine, 3, &env).unwrap_err().reason, Reason::NotSupported);
+        let args = args::BinaryArgs { engine_binary: Some("/bin/sh".into()), ..args_with_fake_agent() };
+        let binaries = find_binaries(&args, &engine, 3, &env).unwrap();
+        assert_eq!((binaries.engine, binaries.binary), (EngineKind::NatsServer, Some("/bin/sh".into())));
     }
 }

@@ -13,146 +13,146 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::programs::{self, ONE_NIMSFOREST, Programs};
-use super::{Local, Plan, copies, lock, process, target};
-use crate::args::{self, Monitoring};
+use super::programs::{self, SINGLE_NIMSFOREST_NODE_MESSAGE, LocalBinaries};
+use super::{LocalProvider, LocalForestPlan, copies, lock, process, probe_target};
+use crate::args::{self, MonitoringAccess};
 use crate::config::EngineKind;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::files;
-use crate::forest::gifts::{Brought, Gifts};
-use crate::forest::hosts::Host;
-use crate::forest::logs::{Line, newest};
-use crate::forest::probe::Http;
-use crate::forest::provider::{Edit, Files, Forest, Ledger, Located, Provider, Restart, Span, Taking};
-use crate::forest::ready::Awaited;
-use crate::forest::record::{self, Request};
-use crate::forest::report::Orphan;
+use crate::forest::gifts::{LaunchInputs, LaunchOptions};
+use crate::forest::hosts::TrustedHost;
+use crate::forest::logs::{LogLine, keep_newest};
+use crate::forest::probe::ProbeClient;
+use crate::forest::provider::{RegistryEdit, UpgradePaths, LocatedForest, RegistryAccess, LocatedNodes, Provider, RestartOptions, LogQuery, DestroyOptions};
+use crate::forest::ready::AwaitedNode;
+use crate::forest::record::{self, PlantRequest};
+use crate::forest::report::OrphanedResource;
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::Shelved;
-use crate::forest::teardown::{Fate, traces};
+use crate::forest::shelf::Artifact;
+use crate::forest::teardown::{NodeOutcome, known_nodes};
 use crate::forest::{agent, engines};
-use crate::store::Store;
+use crate::store::RegistryClient;
 use crate::ui::Ui;
-use crate::ui::progress::Progress;
+use crate::ui::progress::ProgressReporter;
 
 /// Number of past lines shown when following logs, as in `journalctl`.
-const TAIL: usize = 10;
+const DEFAULT_TAIL_LINES: usize = 10;
 
-impl Ledger for Local {
-    fn read(&self) -> Result<Registry, Failure> {
+impl RegistryAccess for LocalProvider {
+    fn read(&self) -> Result<Registry, CliError> {
         self.store.read()
     }
 
-    fn update(&self, change: Edit<'_>) -> Result<(), Failure> {
+    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
         self.store.update(change)
     }
 
-    fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure> {
-        self.store.forget_secrets(forest)
+    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        self.store.delete_secrets(forest)
     }
 
-    fn sweep(&self, registry: &Registry, forest: &ForestId, _: &[Shelved]) {
-        if let Some(plan) = Plan::find(registry, forest) {
-            copies::sweep(&self.layout, forest, &plan.programs);
+    fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[Artifact]) {
+        if let Some(plan) = LocalForestPlan::find(registry, forest) {
+            copies::remove_unused(&self.layout, forest, &plan.binaries);
         }
     }
 }
 
-impl Provider for Local {
-    type Programs = Programs;
-    type Prepared = Programs;
-    type Newer = Programs;
+impl Provider for LocalProvider {
+    type Binaries = LocalBinaries;
+    type Preflight = LocalBinaries;
+    type UpgradeBinaries = LocalBinaries;
 
-    const PLANTING: Duration = Duration::from_secs(60);
-    const RESTART: Duration = Duration::from_secs(60);
+    const PROVISION_TIMEOUT: Duration = Duration::from_secs(60);
+    const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 
-    fn http(&self) -> &Http {
+    fn http(&self) -> &ProbeClient {
         &self.http
     }
 
-    fn store(&self) -> &Store {
+    fn registry_client(&self) -> &RegistryClient {
         &self.store
     }
 
-    fn hint(_: IpAddr) -> String {
+    fn unreachable_hint(_: IpAddr) -> String {
         String::new()
     }
 
-    fn rest(forest: &ForestId) -> String {
+    fn interrupt_notice(forest: &ForestId) -> String {
         format!("the nodes already started for forest {forest} keep running")
     }
 
     /// Returns the command as typed, because it may specify binaries by path.
-    fn resume(typed: String, _: &str) -> String {
-        typed
+    fn resume_command(command_line: String, _: &str) -> String {
+        command_line
     }
 
-    fn hold(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure> {
+    fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
         let lock = lock::acquire(&self.layout, forest)?;
         if is_new && self.store.read()?.forest(forest).is_none() {
             // Delete secrets left by a previous forest of this name, because its bootstrap cannot be resumed.
-            self.store.forget_secrets(forest)?;
+            self.store.delete_secrets(forest)?;
         }
         Ok(Some(lock))
     }
 
-    async fn locate(&self, registry: &Registry, plan: &Plan) -> Located {
+    async fn locate(&self, registry: &Registry, plan: &LocalForestPlan) -> LocatedNodes {
         let entries: Vec<String> = registry.entries(&plan.id).into_iter().map(|entry| entry.id).collect();
-        let directories = self.directories(&plan.id);
-        let is_stray = |id: &str| plan.members.iter().all(|member| member.as_str() != id);
-        let strays = entries.iter().map(|id| Orphan { kind: "entry", id: id.clone() });
-        let strays =
-            strays.chain(directories.iter().map(|id| Orphan { kind: "directory", id: id.to_string() }));
+        let directories = self.nodes_with_directory(&plan.id);
+        let is_orphan = |id: &str| plan.members.iter().all(|member| member.as_str() != id);
+        let orphans = entries.iter().map(|id| OrphanedResource { kind: "entry", id: id.clone() });
+        let orphans =
+            orphans.chain(directories.iter().map(|id| OrphanedResource { kind: "directory", id: id.to_string() }));
         // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
             registry.tombstone(&plan.id, node).is_some() && entries.iter().all(|id| id != node.as_str())
         };
         let nodes: BTreeSet<&NodeId> = plan.members.iter().chain(&directories).collect();
-        let living = nodes.into_iter().filter(|node| !has_left(node) && self.runs(&plan.id, node));
-        Located {
-            targets: plan.members.iter().filter_map(|node| target(plan, node).ok()).collect(),
+        let running = nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&plan.id, node));
+        LocatedNodes {
+            targets: plan.members.iter().filter_map(|node| probe_target(plan, node).ok()).collect(),
             absent: Vec::new(),
-            orphans: strays.filter(|orphan| is_stray(&orphan.id)).collect(),
-            hosts: Ok(living
-                .filter_map(|node| Some((node.clone(), Host::told(plan.address(node)?.into()))))
+            orphans: orphans.filter(|orphan| is_orphan(&orphan.id)).collect(),
+            hosts: Ok(running
+                .filter_map(|node| Some((node.clone(), TrustedHost::from_provider(plan.address(node)?.into()))))
                 .collect()),
         }
     }
 
-    fn agent(&self, plan: &Plan, node: &NodeId, _: Host, words: &[&str]) -> Result<Command, Failure> {
-        Ok(self.command(plan, node, words))
+    fn agent_command(&self, plan: &LocalForestPlan, node: &NodeId, _: TrustedHost, agent_args: &[&str]) -> Result<Command, CliError> {
+        Ok(self.agent_command(plan, node, agent_args))
     }
 
-    fn tunnel(&self, _: &Plan, _: Host, _: &str) -> Result<Option<Command>, Failure> {
+    fn tunnel_command(&self, _: &LocalForestPlan, _: TrustedHost, _: &str) -> Result<Option<Command>, CliError> {
         Ok(None)
     }
 
-    async fn logs(
+    async fn stream_logs(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        span: Span,
-        tell: &mut dyn FnMut(Line) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        let mut logs = self.read_logs(&forest.plan.id, nodes);
+        range: LogQuery,
+        on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let mut logs = self.log_reader(&forest.record.id, nodes);
         let mut is_first = true;
         loop {
-            let mut lines = logs.read();
-            lines.retain(|line| span.from.is_none() || line.time >= span.from);
+            let mut lines = logs.read_new_lines();
+            lines.retain(|line| range.from.is_none() || line.time >= range.from);
             if std::mem::take(&mut is_first) {
                 // When following, show only a few past lines as context.
-                let usual = (span.follow && span.from.is_none()).then_some(TAIL);
-                lines = newest(lines, span.tail.or(usual));
+                let default_tail = (range.follow && range.from.is_none()).then_some(DEFAULT_TAIL_LINES);
+                lines = keep_newest(lines, range.tail.or(default_tail));
             }
             for line in lines {
-                if !tell(line)? {
+                if !on_line(line)? {
                     return Ok(());
                 }
             }
-            if !span.follow {
+            if !range.follow {
                 return Ok(());
             }
-            logs.pause().await;
+            logs.wait_poll_interval().await;
         }
     }
 
@@ -160,77 +160,77 @@ impl Provider for Local {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&Plan>,
-        more: usize,
-        named: &args::Programs,
+        plan: Option<&LocalForestPlan>,
+        new_nodes: usize,
+        binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
-    ) -> Result<Programs, Failure> {
+    ) -> Result<LocalBinaries, CliError> {
         let Some(plan) = plan else {
-            self.nobody_lives(registry, forest)?;
-            let programs = programs::find(named, &self.engine, more, &self.env, downloader).await?;
-            copies::are_themselves(&programs).await?;
+            self.check_no_unrecorded_nodes(registry, forest)?;
+            let binaries = programs::find_binaries(binary_args, &self.engine, new_nodes, &self.env, downloader).await?;
+            copies::verify_binaries(&binaries).await?;
             if !downloader.dry_run {
-                copies::check_download(&programs, &mut downloader.ui.progress()).await?;
+                copies::check_download(&binaries, &mut downloader.ui.progress()).await?;
             }
-            return Ok(programs);
+            return Ok(binaries);
         };
-        let mended = copies::mended(forest, &plan.programs, named).await?;
-        if let Some(next) = &mended {
+        let replacements = copies::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
+        if let Some(new_binaries) = &replacements {
             // The replacement becomes the agent of the existing members too.
-            self.check_state(plan, next).await?;
+            self.check_state(plan, new_binaries).await?;
         }
-        let programs = mended.as_ref().unwrap_or(&plan.programs);
-        if more > 0 && programs.engine == EngineKind::Nimsforest {
-            return Err(Failure::new(Reason::NotSupported, ONE_NIMSFOREST));
+        let binaries = replacements.as_ref().unwrap_or(&plan.binaries);
+        if new_nodes > 0 && binaries.engine == EngineKind::Nimsforest {
+            return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
         }
-        if let Some(server) = programs.binary.as_ref().filter(|_| more > 0) {
-            engines::may_join(registry, forest, server).await?;
+        if let Some(server) = binaries.binary.as_ref().filter(|_| new_nodes > 0) {
+            engines::check_join_version(registry, forest, server).await?;
         }
-        Ok(programs.clone())
+        Ok(binaries.clone())
     }
 
-    fn notes<'a>(&self, _: &'a Programs) -> &'a [String] {
+    fn notes<'a>(&self, _: &'a LocalBinaries) -> &'a [String] {
         &[]
     }
 
-    fn request(
+    fn plant_request(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        prepared: &Programs,
-    ) -> Result<Request<Programs>, Failure> {
-        Ok(Request {
+        preflight: &LocalBinaries,
+    ) -> Result<PlantRequest<LocalBinaries>, CliError> {
+        Ok(PlantRequest {
             provider: "local",
             location: "localhost".to_owned(),
             count: 1,
-            planting: String::new(),
-            network: Some(self.network(registry, forest)?),
-            programs: copies::planned(&self.layout, forest, prepared)?,
-            monitoring: Monitoring::Open,
-            gifts: Gifts::default(),
+            provisioning_id: String::new(),
+            network: Some(self.choose_network(registry, forest)?),
+            binaries: copies::planned_paths(&self.layout, forest, preflight)?,
+            monitoring: MonitoringAccess::Open,
+            launch_options: LaunchOptions::default(),
         })
     }
 
-    async fn is_free(&self, plan: &Plan, nodes: &[NodeId]) -> Result<(), Failure> {
+    async fn check_available(&self, plan: &LocalForestPlan, nodes: &[NodeId]) -> Result<(), CliError> {
         self.check_ports(plan, nodes).await
     }
 
-    fn preview(&self, _: &Plan, _: &Programs) -> Result<Option<(Value, String)>, Failure> {
+    fn preview(&self, _: &LocalForestPlan, _: &LocalBinaries) -> Result<Option<(Value, String)>, CliError> {
         Ok(None)
     }
 
     async fn provision(
         &self,
-        plan: &mut Plan,
+        plan: &mut LocalForestPlan,
         nodes: &[NodeId],
-        prepared: &Programs,
-        brought: &Brought,
-        _: &mut Progress,
-    ) -> Result<Vec<Awaited>, Failure> {
+        preflight: &LocalBinaries,
+        launch_inputs: &LaunchInputs,
+        _: &mut ProgressReporter,
+    ) -> Result<Vec<AwaitedNode>, CliError> {
         // Store the launch options before any engine starts and needs them.
-        self.keep_gifts(&plan.id, brought)?;
-        self.adopt(plan, prepared)?;
-        nodes.iter().map(|node| self.start(plan, node)).collect()
+        self.store_launch_inputs(&plan.id, launch_inputs)?;
+        self.install_binaries(plan, preflight)?;
+        nodes.iter().map(|node| self.ensure_agent_started(plan, node)).collect()
     }
 
     /// Replaces missing binaries and returns the members whose agent is not running. Running members keep their current
@@ -238,172 +238,172 @@ impl Provider for Local {
     async fn repair(
         &self,
         forest: &ForestId,
-        named: &args::Programs,
+        binary_args: &args::BinaryArgs,
         ui: &Ui,
-    ) -> Result<Vec<NodeId>, Failure> {
-        let mut plan = Plan::live(&self.store.read()?, forest)?;
-        let (living, dead): (Vec<NodeId>, Vec<NodeId>) =
-            plan.members.iter().cloned().partition(|node| self.runs(forest, node));
-        self.check_ports(&plan, &dead).await?;
-        let mended = copies::mended(forest, &plan.programs, named).await?;
-        if let Some(next) = &mended {
-            self.check_state(&plan, next).await?;
-            self.adopt(&mut plan, next)?;
+    ) -> Result<Vec<NodeId>, CliError> {
+        let mut plan = LocalForestPlan::require_live(&self.store.read()?, forest)?;
+        let (running, stopped): (Vec<NodeId>, Vec<NodeId>) =
+            plan.members.iter().cloned().partition(|node| self.is_agent_running(forest, node));
+        self.check_ports(&plan, &stopped).await?;
+        let replacements = copies::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
+        if let Some(new_binaries) = &replacements {
+            self.check_state(&plan, new_binaries).await?;
+            self.install_binaries(&mut plan, new_binaries)?;
         }
         let mut progress = ui.progress();
-        let lacks = |node: &&NodeId| mended.is_some() || !self.layout.node(forest, node).agent().exists();
-        for node in living.iter().filter(lacks) {
-            progress.at(node.as_str(), "restoring binaries");
-            self.equip(&plan, node).await?;
-            progress.end(node.as_str(), "binaries restored");
+        let needs_binaries = |node: &&NodeId| replacements.is_some() || !self.layout.node(forest, node).agent().exists();
+        for node in running.iter().filter(needs_binaries) {
+            progress.set_status(node.as_str(), "restoring binaries");
+            self.reconfigure_node(&plan, node).await?;
+            progress.finish(node.as_str(), "binaries restored");
         }
-        Ok(dead)
+        Ok(stopped)
     }
 
-    async fn destroy(&self, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
-        self.end(&plan.id, node).await
+    async fn destroy_node(&self, plan: &LocalForestPlan, node: &NodeId) -> Result<(), CliError> {
+        self.remove_node(&plan.id, node).await
     }
 
-    async fn fell(
+    async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &Plan,
-        _: Taking,
-        progress: &mut Progress,
-    ) -> Result<Vec<Fate>, Failure> {
-        let (forest, mut nodes) = (&plan.id, traces(registry, plan));
-        let strays = self.directories(forest).into_iter().map(|node| (node, String::new()));
-        let strays: Vec<_> =
-            strays.filter(|(node, _)| nodes.iter().all(|(known, _)| known != node)).collect();
-        nodes.extend(strays);
+        plan: &LocalForestPlan,
+        _: DestroyOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let (forest, mut nodes) = (&plan.id, known_nodes(registry, plan));
+        let orphans = self.nodes_with_directory(forest).into_iter().map(|node| (node, String::new()));
+        let orphans: Vec<_> =
+            orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
+        nodes.extend(orphans);
         for (node, _) in &nodes {
-            progress.at(node.as_str(), "stopping");
+            progress.set_status(node.as_str(), "stopping");
         }
-        let ends = join_all(nodes.iter().map(|(node, _)| self.end(forest, node))).await;
-        let fates: Vec<Fate> = nodes.into_iter().zip(ends).map(|((node, ip), end)| (node, ip, end)).collect();
-        for (node, _, end) in &fates {
-            progress.end(node.as_str(), if end.is_ok() { "removed" } else { "not removed" });
+        let results = join_all(nodes.iter().map(|(node, _)| self.remove_node(forest, node))).await;
+        let outcomes: Vec<NodeOutcome> = nodes.into_iter().zip(results).map(|((node, ip), result)| (node, ip, result)).collect();
+        for (node, _, result) in &outcomes {
+            progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
         }
-        if fates.iter().all(|(_, _, end)| end.is_ok()) {
-            files::remove_dir(&self.layout.forest(forest))?;
+        if outcomes.iter().all(|(_, _, result)| result.is_ok()) {
+            files::remove_dir_if_exists(&self.layout.forest(forest))?;
         }
-        Ok(fates)
+        Ok(outcomes)
     }
 
-    async fn forget(&self, plan: &Plan) -> Result<(), Failure> {
+    async fn clean_up_after_teardown(&self, plan: &LocalForestPlan) -> Result<(), CliError> {
         // This removes the directory only if it is empty.
         let _ = std::fs::remove_dir(self.layout.forests());
         lock::remove(&self.layout, &plan.id)
     }
 
-    async fn endow(
+    async fn set_env(
         &self,
-        plan: &Plan,
+        plan: &LocalForestPlan,
         values: &[(String, Secret)],
-        progress: &mut Progress,
-    ) -> Result<String, Failure> {
-        let (forest, known) = (&plan.id, &plan.gifts.secrets);
-        let given = values.iter().map(|(name, _)| name);
-        let names: BTreeSet<String> = known.iter().chain(given).cloned().collect();
-        let is_known = names.len() == known.len();
-        if !is_known {
-            let gifts = Gifts { secrets: names.into_iter().collect(), ..plan.gifts.clone() };
-            let plan = Plan { gifts, ..plan.clone() };
+        progress: &mut ProgressReporter,
+    ) -> Result<String, CliError> {
+        let (forest, existing_names) = (&plan.id, &plan.launch_options.secrets);
+        let new_names = values.iter().map(|(name, _)| name);
+        let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
+        let has_no_new_names = names.len() == existing_names.len();
+        if !has_no_new_names {
+            let launch_options = LaunchOptions { secrets: names.into_iter().collect(), ..plan.launch_options.clone() };
+            let plan = LocalForestPlan { launch_options, ..plan.clone() };
             self.store.update(|registry| {
-                Ok(record::endow::<Programs>(registry, forest, &plan.gifts, Timestamp::now()))
+                Ok(record::set_launch_options::<LocalBinaries>(registry, forest, &plan.launch_options, Timestamp::now()))
             })?;
-            for node in plan.members.iter().filter(|node| self.runs(forest, node)) {
-                progress.at(node.as_str(), "adding environment variables");
-                self.equip(&plan, node).await?;
-                progress.end(node.as_str(), "environment variables added");
+            for node in plan.members.iter().filter(|node| self.is_agent_running(forest, node)) {
+                progress.set_status(node.as_str(), "adding environment variables");
+                self.reconfigure_node(&plan, node).await?;
+                progress.finish(node.as_str(), "environment variables added");
             }
         }
-        let taken = if is_known { "the changed values" } else { "the new variables" };
+        let change = if has_no_new_names { "the changed values" } else { "the new variables" };
         let first = plan.members.first().map(|node| self.layout.node(forest, node));
-        let way = first.map_or_else(String::new, |node| {
+        let restart_hint = first.map_or_else(String::new, |node| {
             format!(": {} restart --config {}", node.agent().display(), node.config().display())
         });
-        Ok(format!("restart each engine to apply {taken}{way}"))
+        Ok(format!("restart each engine to apply {change}{restart_hint}"))
     }
 
-    async fn newer(&self, plan: &Plan, files: Files<'_>) -> Result<Programs, Failure> {
-        let agent = files.agent.map(|path| programs::given(path, "--agent-binary")).transpose()?;
-        let engine = files.engine.map(|path| programs::given(path, "--engine-binary")).transpose()?;
-        let before = plan.programs.clone();
-        let next = Programs {
-            agent: agent.unwrap_or(before.agent),
-            download: before.download.filter(|_| engine.is_none()),
-            binary: engine.or(before.binary),
-            engine: before.engine,
+    async fn inspect_upgrade(&self, plan: &LocalForestPlan, files: UpgradePaths<'_>) -> Result<LocalBinaries, CliError> {
+        let agent = files.agent.map(|path| programs::resolve_executable(path, "--agent-binary")).transpose()?;
+        let engine = files.engine.map(|path| programs::resolve_executable(path, "--engine-binary")).transpose()?;
+        let current = plan.binaries.clone();
+        let new_binaries = LocalBinaries {
+            agent: agent.unwrap_or(current.agent),
+            download: current.download.filter(|_| engine.is_none()),
+            binary: engine.or(current.binary),
+            engine: current.engine,
         };
-        copies::are_themselves(&next).await?;
-        self.check_state(plan, &next).await?;
-        Ok(next)
+        copies::verify_binaries(&new_binaries).await?;
+        self.check_state(plan, &new_binaries).await?;
+        Ok(new_binaries)
     }
 
-    async fn supply(
+    async fn upload(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         _: &[&NodeId],
-        newer: &Programs,
-        _: Restart,
-        _: &mut Progress,
-    ) -> Result<Programs, Failure> {
-        copies::make(&self.layout, &forest.plan.id, newer)
+        upgrade: &LocalBinaries,
+        _: RestartOptions,
+        _: &mut ProgressReporter,
+    ) -> Result<LocalBinaries, CliError> {
+        copies::cache_binaries(&self.layout, &forest.record.id, upgrade)
     }
 
     /// Upgrades a node. The agent executes its new binary without affecting its servers, and the engine drains its
     /// clients before it restarts. The executables of the running processes show whether the engine needs a restart.
-    async fn go_over(
+    async fn upgrade_node(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         node: &NodeId,
-        _: &Programs,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        let plan = &forest.plan;
-        progress.at(node.as_str(), "switching to the new binaries");
-        self.equip(plan, node).await?;
-        let servers = process::children(&self.layout.node(&plan.id, node));
-        if let Some(binary) = &plan.programs.binary
-            && servers.iter().any(|server| !server.executes(binary))
+        _: &LocalBinaries,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let plan = &forest.record;
+        progress.set_status(node.as_str(), "switching to the new binaries");
+        self.reconfigure_node(plan, node).await?;
+        let servers = process::find_children(&self.layout.node(&plan.id, node));
+        if let Some(binary) = &plan.binaries.binary
+            && servers.iter().any(|server| !server.is_running_binary(binary))
         {
-            let seconds = format!("{}s", restart.limit.as_secs());
-            let mut words = vec!["restart", "--wait", &seconds];
-            words.extend(restart.downgrade.then_some("--downgrade"));
-            agent::run(self.command(plan, node, &words), &words, None, node.as_str(), progress).await?;
+            let seconds = format!("{}s", restart.timeout.as_secs());
+            let mut agent_args = vec!["restart", "--wait", &seconds];
+            agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
+            agent::run(self.agent_command(plan, node, &agent_args), &agent_args, None, node.as_str(), progress).await?;
         }
         Ok(())
     }
 }
 
-impl Local {
+impl LocalProvider {
     /// Checks that the agent in `new_binaries` can read the state of every member, before any node is changed.
-    async fn check_state(&self, plan: &Plan, next: &Programs) -> Result<(), Failure> {
+    async fn check_state(&self, plan: &LocalForestPlan, new_binaries: &LocalBinaries) -> Result<(), CliError> {
         for node in &plan.members {
-            agent::check_state(&next.agent, node.as_str(), &self.layout.node(&plan.id, node).state()).await?;
+            agent::check_state(&new_binaries.agent, node.as_str(), &self.layout.node(&plan.id, node).state()).await?;
         }
         Ok(())
     }
 
     /// Copies these binaries into the forest's directory and records the copies as its binaries.
-    fn adopt(&self, plan: &mut Plan, next: &Programs) -> Result<(), Failure> {
-        let made = copies::make(&self.layout, &plan.id, next)?;
-        if made != plan.programs {
-            plan.programs = made;
+    fn install_binaries(&self, plan: &mut LocalForestPlan, new_binaries: &LocalBinaries) -> Result<(), CliError> {
+        let cached = copies::cache_binaries(&self.layout, &plan.id, new_binaries)?;
+        if cached != plan.binaries {
+            plan.binaries = cached;
             self.store.update(|registry| {
                 let upgrading = plan.upgrading.as_ref();
-                Ok(record::equip(registry, &plan.id, &plan.programs, upgrading, Timestamp::now()))
+                Ok(record::set_binaries(registry, &plan.id, &plan.binaries, upgrading, Timestamp::now()))
             })?;
         }
         Ok(())
     }
 
     /// Builds an agent command for a node.
-    fn command(&self, plan: &Plan, node: &NodeId, words: &[&str]) -> Command {
-        let mut command = Command::new(&plan.programs.agent);
-        command.args(words).arg("--json").arg("--config").arg(self.layout.node(&plan.id, node).config());
+    fn agent_command(&self, plan: &LocalForestPlan, node: &NodeId, agent_args: &[&str]) -> Command {
+        let mut command = Command::new(&plan.binaries.agent);
+        command.args(agent_args).arg("--json").arg("--config").arg(self.layout.node(&plan.id, node).config());
         command
     }
 }

@@ -1,35 +1,35 @@
-use forest_core::registry::{Document as _, Registry, remove_forest};
+use forest_core::registry::{SharedDocument as _, Registry, remove_forest};
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::args::Monitoring;
-use crate::forest::gifts::{Gift, Gifts};
-use crate::forest::record::{Request, Worker, bury, endow, equip, grow, plant, settle, shrink};
-use crate::forest::shelf::Shelved;
+use crate::args::MonitoringAccess;
+use crate::forest::gifts::{EngineFile, LaunchOptions};
+use crate::forest::record::{PlantRequest, RecordWriter, mark_removing, set_launch_options, set_binaries, grow, plant, mark_ready, remove_member};
+use crate::forest::shelf::Artifact;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-fn worker() -> Worker {
-    Worker { now: NOW, ..Worker::current() }
+fn worker() -> RecordWriter {
+    RecordWriter { now: NOW, ..RecordWriter::current() }
 }
 
-fn request(count: u8, seed: u64) -> Request<Programs> {
-    let programs = Programs {
+fn request(count: u8, seed: u64) -> PlantRequest<LocalBinaries> {
+    let binaries = LocalBinaries {
         agent: "/bin/forest-agent".into(),
         engine: EngineKind::NatsServer,
         binary: Some("/bin/nats-server".into()),
         download: None,
     };
-    Request {
+    PlantRequest {
         provider: "local",
         location: "localhost".to_owned(),
         count,
-        planting: String::new(),
-        network: Network::choose(seed, &BTreeSet::new()),
-        programs,
-        monitoring: Monitoring::Open,
-        gifts: Gifts::default(),
+        provisioning_id: String::new(),
+        network: LoopbackNetwork::choose(seed, &BTreeSet::new()),
+        binaries,
+        monitoring: MonitoringAccess::Open,
+        launch_options: LaunchOptions::default(),
     }
 }
 
@@ -41,15 +41,15 @@ fn planted(count: u8) -> Registry {
     plant(&Registry::empty(), &grove(), &request(count, 7), &worker()).unwrap().0.unwrap()
 }
 
-fn plan(registry: &Registry) -> Plan {
-    Plan::find(registry, &grove()).unwrap()
+fn plan(registry: &Registry) -> LocalForestPlan {
+    LocalForestPlan::find(registry, &grove()).unwrap()
 }
 
 fn settled(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
-    settle::<Programs>(registry, &grove(), nodes, NOW)
+    mark_ready::<LocalBinaries>(registry, &grove(), nodes, NOW)
 }
 
-fn grown(registry: &Registry, count: u8) -> (Option<Registry>, Plan, Vec<NodeId>) {
+fn grown(registry: &Registry, count: u8) -> (Option<Registry>, LocalForestPlan, Vec<NodeId>) {
     grow(registry, &grove(), count, &worker()).unwrap()
 }
 
@@ -68,7 +68,7 @@ fn grow_fails_when_the_network_is_full() {
     for count in [100, 54] {
         registry = all(&grown(&registry, count).0.unwrap());
     }
-    let err = grow::<Programs>(&registry, &grove(), 1, &worker()).unwrap_err();
+    let err = grow::<LocalBinaries>(&registry, &grove(), 1, &worker()).unwrap_err();
     assert!(err.message.contains("addresses in its network"), "{err}");
 }
 
@@ -78,39 +78,39 @@ fn grow_fails_when_the_network_is_full() {
 fn registry_records_match_the_golden_file() {
     let (grove, mut states) = (grove(), Vec::new());
     let mut registry = planted(3);
-    let mut then = |what, registry: &mut Registry, next: Option<Registry>| {
+    let mut record_state = |label, registry: &mut Registry, next: Option<Registry>| {
         *registry = next.unwrap();
-        states.push((what, registry.clone()));
+        states.push((label, registry.clone()));
     };
     let members = plan(&registry).members;
-    let newer = Programs { agent: "/bin/newer".into(), ..request(3, 7).programs };
-    let shelved = Shelved { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
-    let file = Gift { path: "forest.yaml".to_owned(), shelved };
-    let gifts = Gifts { secrets: vec!["KEY".to_owned()], files: vec![file] };
+    let upgraded_binaries = LocalBinaries { agent: "/bin/newer".into(), ..request(3, 7).binaries };
+    let artifact = Artifact { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
+    let file = EngineFile { path: "forest.yaml".to_owned(), artifact };
+    let launch_options = LaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![file] };
     let next = settled(&registry, &members[..1]);
-    then("one of three is healthy", &mut registry, next);
+    record_state("one of three is healthy", &mut registry, next);
     let next = settled(&registry, &members);
-    then("planted", &mut registry, next);
+    record_state("planted", &mut registry, next);
     let next = grown(&registry, 2).0;
-    then("growing", &mut registry, next);
+    record_state("growing", &mut registry, next);
     let next = settled(&registry, &plan(&registry).members);
-    then("grown", &mut registry, next);
-    let next = equip(&registry, &grove, &newer, Some(&members[0]), NOW);
-    then("upgrading", &mut registry, next);
-    let next = equip(&registry, &grove, &newer, Some(&members[1]), NOW);
-    then("upgrading the next", &mut registry, next);
-    let next = equip(&registry, &grove, &newer, None, NOW);
-    then("upgraded", &mut registry, next);
-    let next = shrink::<Programs>(&registry, &grove, &members[1], NOW);
-    then("shrunk", &mut registry, next);
-    let next = endow::<Programs>(&registry, &grove, &gifts, NOW);
-    then("launch options set", &mut registry, next);
-    let given = Request { gifts, ..request(1, 9) };
-    let next = plant(&registry, &"elm".parse().unwrap(), &given, &worker()).unwrap().0;
-    then("second forest with launch options", &mut registry, next);
-    let next = bury::<Programs>(&registry, &grove, NOW);
-    then("half torn down", &mut registry, next);
-    crate::golden::is_as_ever("local.txt", &states);
+    record_state("grown", &mut registry, next);
+    let next = set_binaries(&registry, &grove, &upgraded_binaries, Some(&members[0]), NOW);
+    record_state("upgrading", &mut registry, next);
+    let next = set_binaries(&registry, &grove, &upgraded_binaries, Some(&members[1]), NOW);
+    record_state("upgrading the next", &mut registry, next);
+    let next = set_binaries(&registry, &grove, &upgraded_binaries, None, NOW);
+    record_state("upgraded", &mut registry, next);
+    let next = remove_member::<LocalBinaries>(&registry, &grove, &members[1], NOW);
+    record_state("shrunk", &mut registry, next);
+    let next = set_launch_options::<LocalBinaries>(&registry, &grove, &launch_options, NOW);
+    record_state("launch options set", &mut registry, next);
+    let request_with_options = PlantRequest { launch_options, ..request(1, 9) };
+    let next = plant(&registry, &"elm".parse().unwrap(), &request_with_options, &worker()).unwrap().0;
+    record_state("second forest with launch options", &mut registry, next);
+    let next = mark_removing::<LocalBinaries>(&registry, &grove, NOW);
+    record_state("half torn down", &mut registry, next);
+    crate::golden::assert_matches_golden_file("local.txt", &states);
     assert_eq!(remove_forest(&registry, &grove, NOW).unwrap().forest_names(), ["elm"]);
 }
 
@@ -119,19 +119,19 @@ proptest! {
     #[test]
     fn node_numbers_and_addresses_are_unique(steps in proptest::collection::vec((any::<bool>(), 1u8..4), 0..20)) {
         let mut registry = planted(1);
-        let mut last = plan(&registry).next_node;
-        for (grows, count) in steps {
-            let next = match grows {
+        let mut last_next_node = plan(&registry).next_node;
+        for (should_grow, count) in steps {
+            let next = match should_grow {
                 true => grown(&registry, count).0,
                 false => settled(&registry, &plan(&registry).members),
             };
             registry = next.unwrap_or(registry);
-            let now = plan(&registry);
-            let addresses: BTreeSet<_> = now.members.iter().map(|node| now.address(node).unwrap()).collect();
-            let ids: BTreeSet<_> = now.members.iter().collect();
-            prop_assert!(addresses.len() == now.members.len() && ids.len() == now.members.len());
-            prop_assert!(now.next_node >= last);
-            last = now.next_node;
+            let current = plan(&registry);
+            let addresses: BTreeSet<_> = current.members.iter().map(|node| current.address(node).unwrap()).collect();
+            let ids: BTreeSet<_> = current.members.iter().collect();
+            prop_assert!(addresses.len() == current.members.len() && ids.len() == current.members.len());
+            prop_assert!(current.next_node >= last_next_node);
+            last_next_node = current.next_node;
         }
     }
 }

@@ -1,26 +1,26 @@
 //! Checks the operator's setup for the SSH provider.
 
-use super::Machines;
-use crate::forest::provider::Ledger as _;
-use crate::provider::checks::{Checks, Part};
-use crate::ui::counted;
+use super::SshProvider;
+use crate::forest::provider::RegistryAccess as _;
+use crate::provider::checks::{SetupChecks, CheckArea};
+use crate::ui::pluralize;
 
 /// Checks that the configuration is valid, each machine is reachable and the registry is readable.
-pub(in crate::provider) async fn check(checks: &mut Checks<'_>, wants: impl Fn(Part) -> bool) {
-    let path = checks.path();
-    let machines = match Machines::open(checks.named, checks.env) {
-        Ok(machines) => machines,
-        Err(err) => return checks.note("config", "registry", Err(err)),
+pub(in crate::provider) async fn check_setup(checks: &mut SetupChecks<'_>, is_selected: impl Fn(CheckArea) -> bool) {
+    let path = checks.find_config_file();
+    let provider = match SshProvider::open(checks.config_path, checks.env) {
+        Ok(provider) => provider,
+        Err(err) => return checks.record("config", "registry", Err(err)),
     };
-    if let Some(path) = path.ok().filter(|_| wants(Part::Config)) {
-        checks.note("config", "file", Ok(path.display().to_string()));
-        checks.private(&path);
+    if let Some(path) = path.ok().filter(|_| is_selected(CheckArea::Config)) {
+        checks.record("config", "file", Ok(path.display().to_string()));
+        checks.check_file_permissions(&path);
     }
-    if wants(Part::Ssh) {
-        machines.look_at_all().await.into_iter().for_each(|found| checks.note("ssh", "machine", found));
+    if is_selected(CheckArea::Ssh) {
+        provider.probe_configured_machines().await.into_iter().for_each(|result| checks.record("ssh", "machine", result));
     }
-    if wants(Part::Storage) {
-        let forests = machines.read().map(|registry| counted(registry.forest_names().len(), "forest"));
-        checks.note("storage", "registry", forests);
+    if is_selected(CheckArea::Storage) {
+        let forests = provider.read().map(|registry| pluralize(registry.forest_names().len(), "forest"));
+        checks.record("storage", "registry", forests);
     }
 }

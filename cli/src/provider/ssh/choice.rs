@@ -4,93 +4,93 @@
 use forest_core::reason::Reason;
 use futures::future::{join_all, try_join_all};
 
-use super::known::Machine;
-use super::{Machines, Plan};
+use super::known::SshMachine;
+use super::{SshProvider, SshForestPlan};
 use crate::args;
-use crate::elf::Architecture;
-use crate::failure::Failure;
-use crate::forest::record::Pending;
+use crate::elf::CpuArchitecture;
+use crate::failure::CliError;
+use crate::forest::record::PendingNode;
 use crate::plain;
-use crate::ui::counted;
+use crate::ui::pluralize;
 
-impl Machines {
+impl SshProvider {
     /// Selects machines for `new_nodes` new nodes, or for the pending nodes without a machine if there are more of
     /// those. Also returns their common architecture.
-    pub(super) async fn choose(
+    pub(super) async fn select_machines(
         &self,
-        plan: Option<&Plan>,
-        more: usize,
-        named: &args::Programs,
-    ) -> Result<(Vec<Machine>, Architecture), Failure> {
-        let known = plan.map(|plan| self.known.of(plan).machines).unwrap_or_default();
-        let is_bare = |node: &&Pending| !known.contains_key(node.id().as_str());
-        let bare = plan.map_or(0, |plan| plan.pending.iter().filter(is_bare).count());
-        let free = self.free(more.max(bare), named).await?;
-        let (free, mut kinds): (Vec<Machine>, Vec<String>) = free.into_iter().unzip();
-        if let Some(machine) = known.values().next().filter(|_| kinds.is_empty()) {
-            kinds.push(self.look(&machine.to).await?.architecture);
+        plan: Option<&SshForestPlan>,
+        new_nodes: usize,
+        binary_args: &args::BinaryArgs,
+    ) -> Result<(Vec<SshMachine>, CpuArchitecture), CliError> {
+        let assigned = plan.map(|plan| self.inventories.load(plan).machines).unwrap_or_default();
+        let is_unassigned = |node: &&PendingNode| !assigned.contains_key(node.id().as_str());
+        let unassigned = plan.map_or(0, |plan| plan.pending.iter().filter(is_unassigned).count());
+        let available = self.find_available_machines(new_nodes.max(unassigned), binary_args).await?;
+        let (available, mut architectures): (Vec<SshMachine>, Vec<String>) = available.into_iter().unzip();
+        if let Some(machine) = assigned.values().next().filter(|_| architectures.is_empty()) {
+            architectures.push(self.gather_facts(&machine.destination).await?.architecture);
         }
-        if let Some((machine, other)) = free.iter().zip(&kinds).find(|(_, other)| **other != kinds[0]) {
+        if let Some((machine, other)) = available.iter().zip(&architectures).find(|(_, other)| **other != architectures[0]) {
             let message =
-                format!("{} is {other} but {} is {}; all nodes of a forest must have the same architecture", machine.to, free[0].to, kinds[0]);
-            return Err(Failure::new(Reason::ProgramArchitecture, message));
+                format!("{} is {other} but {} is {}; all nodes of a forest must have the same architecture", machine.destination, available[0].destination, architectures[0]);
+            return Err(CliError::new(Reason::BinaryArchitecture, message));
         }
-        let kind = kinds.first().map_or("", String::as_str);
-        let architecture = Architecture::of_name(kind).ok_or_else(|| {
+        let architecture_name = architectures.first().map_or("", String::as_str);
+        let architecture = CpuArchitecture::from_target_name(architecture_name).ok_or_else(|| {
             let message =
-                format!("forest-agent does not support the architecture {:?}", plain::line(kind));
-            Failure::new(Reason::ProgramArchitecture, message)
+                format!("forest-agent does not support the architecture {:?}", plain::line(architecture_name));
+            CliError::new(Reason::BinaryArchitecture, message)
         })?;
-        Ok((free, architecture))
+        Ok((available, architecture))
     }
 
     /// Returns `count` machines that can become nodes, each with its architecture.
-    async fn free(&self, count: usize, named: &args::Programs) -> Result<Vec<(Machine, String)>, Failure> {
-        let all = if named.machines.is_empty() { &self.configured } else { &named.machines };
-        let (taken, mut free): (Vec<&String>, Vec<&String>) =
-            all.iter().partition(|to| self.known.is_taken(to));
-        if free.len() < count {
-            let taken: String = taken.into_iter().map(|to| format!("; {to} is already a node")).collect();
+    async fn find_available_machines(&self, count: usize, binary_args: &args::BinaryArgs) -> Result<Vec<(SshMachine, String)>, CliError> {
+        let candidates = if binary_args.machines.is_empty() { &self.configured_machines } else { &binary_args.machines };
+        let (in_use, mut available): (Vec<&String>, Vec<&String>) =
+            candidates.iter().partition(|destination| self.inventories.is_in_use(destination));
+        if available.len() < count {
+            let in_use: String = in_use.into_iter().map(|destination| format!("; {destination} is already a node")).collect();
             let message = format!(
                 "{} needed but only {} available; list machines as root@host on the command line or under \
-                 `machines` in the configuration{taken}",
-                counted(count, "machine"),
-                free.len()
+                 `machines` in the configuration{in_use}",
+                pluralize(count, "machine"),
+                available.len()
             );
-            return Err(Failure::new(Reason::Usage, message));
+            return Err(CliError::new(Reason::Usage, message));
         }
-        free.truncate(count);
-        let free = try_join_all(free.into_iter().map(|to| self.bare(to))).await?;
-        for (at, (machine, _)) in free.iter().enumerate() {
-            if let Some((same, _)) = free[..at].iter().find(|(other, _)| other.ip == machine.ip) {
-                let message = format!("{} and {} are the same machine, which can host only one node", same.to, machine.to);
-                return Err(Failure::new(Reason::Usage, message));
+        available.truncate(count);
+        let available = try_join_all(available.into_iter().map(|destination| self.require_unused_machine(destination))).await?;
+        for (index, (machine, _)) in available.iter().enumerate() {
+            if let Some((duplicate, _)) = available[..index].iter().find(|(other, _)| other.ip == machine.ip) {
+                let message = format!("{} and {} are the same machine, which can host only one node", duplicate.destination, machine.destination);
+                return Err(CliError::new(Reason::Usage, message));
             }
         }
-        Ok(free)
+        Ok(available)
     }
 
     /// Checks that a machine is not a node yet, and returns it with its architecture.
-    async fn bare(&self, to: &str) -> Result<(Machine, String), Failure> {
-        let (facts, ip) = (self.look(to).await?, self.login.address(to).await?);
-        let Some(node) = facts.node else {
-            return Ok((Machine { to: to.to_owned(), ip }, facts.architecture));
+    async fn require_unused_machine(&self, destination: &str) -> Result<(SshMachine, String), CliError> {
+        let (facts, ip) = (self.gather_facts(destination).await?, self.ssh.resolve_address(destination).await?);
+        let Some(node) = facts.installed_node else {
+            return Ok((SshMachine { destination: destination.to_owned(), ip }, facts.architecture));
         };
         let message = format!(
-            "{to} already has forest-agent installed for {}; if that node is no longer needed, run on that \
+            "{destination} already has forest-agent installed for {}; if that node is no longer needed, run on that \
              machine: forest-agent uninstall && rm /etc/morpheus/agent.yaml",
             plain::line(&node)
         );
-        Err(Failure::new(Reason::NotSupported, message))
+        Err(CliError::new(Reason::NotSupported, message))
     }
 
     /// Probes every configured machine and reports whether it is a node or can become one.
-    pub(crate) async fn look_at_all(&self) -> Vec<Result<String, Failure>> {
-        let look = async |to: &String| {
-            let facts = self.look(to).await?;
-            let node = facts.node.map_or_else(|| "no node installed".to_owned(), |node| plain::line(&node));
-            Ok(format!("{to}: {}, {node}", plain::line(&facts.architecture)))
+    pub(crate) async fn probe_configured_machines(&self) -> Vec<Result<String, CliError>> {
+        let probe = async |destination: &String| {
+            let facts = self.gather_facts(destination).await?;
+            let node = facts.installed_node.map_or_else(|| "no node installed".to_owned(), |node| plain::line(&node));
+            Ok(format!("{destination}: {}, {node}", plain::line(&facts.architecture)))
         };
-        join_all(self.configured.iter().map(look)).await
+        join_all(self.configured_machines.iter().map(probe)).await
     }
 }

@@ -3,31 +3,31 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::agent_yaml::{AgentYaml, Engine, SHARE_PASSWORD, Share};
+use forest_core::agent_yaml::{AgentYaml, EngineSection, DEFAULT_SHARE_PASSWORD_FILE, ShareSection};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
-use super::{Machines, Plan, Way};
-use crate::args::Monitoring;
-use crate::failure::Failure;
-use crate::forest::gifts::Gifts;
-use crate::forest::shelf::{Programs, Shelved};
+use super::{SshProvider, SshForestPlan, NodeRegistryAccess};
+use crate::args::MonitoringAccess;
+use crate::failure::CliError;
+use crate::forest::gifts::LaunchOptions;
+use crate::forest::shelf::{Binaries, Artifact};
 use crate::plain;
 
 /// Directory on a machine from which its agent fetches binaries.
-pub(super) const SHELF: &str = "/opt/nimsforest/binaries";
+pub(super) const REMOTE_ARTIFACT_DIR: &str = "/opt/nimsforest/binaries";
 /// Path of the agent's configuration file.
-const SETTINGS: &str = "/etc/morpheus/agent.yaml";
+const AGENT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
 
 /// Preflight script. Prints the architecture, the user ID, the init system, whether the directory `$1` exists, and the
 /// IDs of any installed node.
-const LOOK: &str = "uname -m; id -u; test -d /run/systemd/system && echo systemd || echo none
+const GATHER_FACTS_SCRIPT: &str = "uname -m; id -u; test -d /run/systemd/system && echo systemd || echo none
 test -d \"$1\" && echo there || echo missing
 sed -n 's/^forest_id: *//p; s/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d '\"' | tr '\\n' ' '";
 
 /// Waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a delay. A
 /// timeout means that the machine has a different file at that path.
-const SEES: &str = r#"n=0
+const WAIT_FOR_REGISTRY_SCRIPT: &str = r#"n=0
 until grep -qs -- "$1" "$2"; do
     n=$((n + 1))
     [ $n -lt 60 ] || { echo "$2 is not the registry that the CLI uses; mount the same shared directory at that path" >&2; exit 1; }
@@ -36,7 +36,7 @@ done"#;
 
 /// Atomically writes stdin to the path `$1` with mode `$2`. It checks for `$3` bytes because an interrupted ssh just
 /// ends the input early.
-const PUT: &str = r#"set -e
+const WRITE_FILE_SCRIPT: &str = r#"set -e
 dir=$(dirname "$1") new=$(dirname "$1")/.$(basename "$1").new
 # The service user must be able to traverse the directory, regardless of root's umask.
 umask 022
@@ -49,7 +49,7 @@ mv "$new" "$1""#;
 
 /// Moves a previous node's store and state aside before a fresh install. Nothing is deleted, and `uninstall --data`
 /// recognizes the new names.
-const ASIDE: &str = r#"set -e
+const MOVE_OLD_DATA_ASIDE_SCRIPT: &str = r#"set -e
 [ ! -e /etc/morpheus/agent.yaml ] || exit 0
 data=/var/lib/nimsforest/jetstream state=/var/lib/forest-agent
 before=$data/jetstream.before-$(date +%s)
@@ -59,19 +59,19 @@ before=$data/jetstream.before-$(date +%s)
 [ ! -e "$state" ] || mv "$state" "$before.state""#;
 
 /// Prints the reason if the agent `$1` cannot read the machine's state. Fails if the agent does not run at all.
-const CHECK_STATE: &str = r#"set -e
+const CHECK_STATE_SCRIPT: &str = r#"set -e
 "$1" --version >/dev/null
 output=$("$1" check-state /var/lib/forest-agent 2>&1) || printf '%s\n' "${output:-exit status $?}""#;
 
 /// Installs the agent binary `$1` over any previous one, and starts it.
-const START: &str = r#"set -e
+const INSTALL_AGENT_SCRIPT: &str = r#"set -e
 cp "$1" /usr/local/bin/.forest-agent.new
 mv /usr/local/bin/.forest-agent.new /usr/local/bin/forest-agent
 /usr/local/bin/forest-agent install"#;
 
 /// Uninstalls the node `$1`, and deletes its data if `$2` is `--data`. A machine that hosts a different node is left
 /// unchanged.
-const END: &str = r#"set -e
+const UNINSTALL_SCRIPT: &str = r#"set -e
 agent=/usr/local/bin/forest-agent config=/etc/morpheus/agent.yaml
 if [ -e "$config" ]; then
     grep -Eqx "node_id: *\"?$1\"?" "$config" || exit 0
@@ -83,122 +83,122 @@ rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
 /// Facts gathered from a machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Facts {
+pub(super) struct MachineFacts {
     /// CPU architecture, as printed by `uname -m`.
     pub(super) architecture: String,
     /// Forest ID and node ID of the installed node, if there is one.
-    pub(super) node: Option<String>,
+    pub(super) installed_node: Option<String>,
 }
 
-impl Machines {
+impl SshProvider {
     /// Gathers a machine's facts and checks that `forest-agent` can run there.
-    pub(super) async fn look(&self, to: &str) -> Result<Facts, Failure> {
-        let dir = match &self.way {
-            Way::Share(_) => Path::new("/"),
-            Way::Path(registry) => registry.parent().unwrap_or(Path::new("/")),
+    pub(super) async fn gather_facts(&self, destination: &str) -> Result<MachineFacts, CliError> {
+        let dir = match &self.node_access {
+            NodeRegistryAccess::SmbShare(_) => Path::new("/"),
+            NodeRegistryAccess::MountedPath(registry) => registry.parent().unwrap_or(Path::new("/")),
         };
-        let text = self.login.run(to, LOOK, &[&dir.display().to_string()], b"").await?;
-        facts(&text, dir).map_err(|why| Failure::new(Reason::NotSupported, format!("{to}: {why}")))
+        let text = self.ssh.run_script(destination, GATHER_FACTS_SCRIPT, &[&dir.display().to_string()], b"").await?;
+        parse_facts(&text, dir).map_err(|cause| CliError::new(Reason::NotSupported, format!("{destination}: {cause}")))
     }
 
     /// Uploads a binary to the directory from which the machine's agent fetches it, unless it is already there.
-    pub(super) async fn put(&self, to: &str, file: &str, bytes: &[u8]) -> Result<(), Failure> {
-        let has = format!("test -e {SHELF}/\"$1\" && echo yes || true");
-        if self.login.run(to, &has, &[file], b"").await?.is_empty() {
-            self.write(to, &format!("{SHELF}/{file}"), "755", bytes).await?;
+    pub(super) async fn upload_binary(&self, destination: &str, file: &str, bytes: &[u8]) -> Result<(), CliError> {
+        let exists_script = format!("test -e {REMOTE_ARTIFACT_DIR}/\"$1\" && echo yes || true");
+        if self.ssh.run_script(destination, &exists_script, &[file], b"").await?.is_empty() {
+            self.write_remote_file(destination, &format!("{REMOTE_ARTIFACT_DIR}/{file}"), "755", bytes).await?;
         }
         Ok(())
     }
 
     /// Atomically writes a file on the machine.
-    async fn write(&self, to: &str, path: &str, mode: &str, bytes: &[u8]) -> Result<(), Failure> {
-        self.login.run(to, PUT, &[path, mode, &bytes.len().to_string()], bytes).await.map(drop)
+    async fn write_remote_file(&self, destination: &str, path: &str, mode: &str, bytes: &[u8]) -> Result<(), CliError> {
+        self.ssh.run_script(destination, WRITE_FILE_SCRIPT, &[path, mode, &bytes.len().to_string()], bytes).await.map(drop)
     }
 
     /// Installs a node on a machine, or reinstalls and starts an existing one.
     pub(super) async fn install(
         &self,
-        to: &str,
-        (planting, settings): (&str, &AgentYaml),
-        agent: &Shelved,
-        files: &[(Shelved, Arc<Vec<u8>>)],
-    ) -> Result<(), Failure> {
-        if let Way::Path(registry) = &self.way {
-            self.login.run(to, SEES, &[planting, &registry.display().to_string()], b"").await?;
+        destination: &str,
+        (instance_id, config): (&str, &AgentYaml),
+        agent: &Artifact,
+        files: &[(Artifact, Arc<Vec<u8>>)],
+    ) -> Result<(), CliError> {
+        if let NodeRegistryAccess::MountedPath(registry) = &self.node_access {
+            self.ssh.run_script(destination, WAIT_FOR_REGISTRY_SCRIPT, &[instance_id, &registry.display().to_string()], b"").await?;
         }
-        for (program, bytes) in files {
-            self.put(to, &program.file, bytes).await?;
+        for (artifact, bytes) in files {
+            self.upload_binary(destination, &artifact.file, bytes).await?;
         }
-        self.login.run(to, ASIDE, &[], b"").await?;
-        let agent = format!("{SHELF}/{}", agent.file);
-        self.check_state(to, &agent).await?;
-        if let Way::Share(share) = &self.way {
+        self.ssh.run_script(destination, MOVE_OLD_DATA_ASIDE_SCRIPT, &[], b"").await?;
+        let agent = format!("{REMOTE_ARTIFACT_DIR}/{}", agent.file);
+        self.check_state(destination, &agent).await?;
+        if let NodeRegistryAccess::SmbShare(share) = &self.node_access {
             let password = share.password.expose().as_bytes();
-            self.write(to, SHARE_PASSWORD, "600", password).await?;
+            self.write_remote_file(destination, DEFAULT_SHARE_PASSWORD_FILE, "600", password).await?;
         }
-        let text = settings.text().map_err(|err| Failure::new(Reason::ConfigInvalid, err.to_string()))?;
-        self.write(to, SETTINGS, "600", text.as_bytes()).await?;
-        self.login.run(to, START, &[&agent], b"").await.map(drop)
+        let text = config.to_yaml().map_err(|err| CliError::new(Reason::ConfigInvalid, err.to_string()))?;
+        self.write_remote_file(destination, AGENT_CONFIG_PATH, "600", text.as_bytes()).await?;
+        self.ssh.run_script(destination, INSTALL_AGENT_SCRIPT, &[&agent], b"").await.map(drop)
     }
 
     /// Checks that the binary at the path `agent` on the machine `destination` can read the state that is there.
-    async fn check_state(&self, to: &str, agent: &str) -> Result<(), Failure> {
-        let refusal = self.login.run(to, CHECK_STATE, &[agent], b"").await?;
+    async fn check_state(&self, destination: &str, agent: &str) -> Result<(), CliError> {
+        let refusal = self.ssh.run_script(destination, CHECK_STATE_SCRIPT, &[agent], b"").await?;
         let Some(cause) = refusal.lines().next() else { return Ok(()) };
         let message = format!(
-            "{to}: the new forest-agent cannot read the node's state ({}); the installed agent and its settings were kept: \
+            "{destination}: the new forest-agent cannot read the node's state ({}); the installed agent and its settings were kept: \
              pass one that reads the format with --agent-binary",
             plain::line(cause)
         );
-        Err(Failure::new(Reason::StateFormat, message))
+        Err(CliError::new(Reason::StateFormat, message))
     }
 
     /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.
-    pub(super) async fn uninstall(&self, to: &str, node: &str, data: bool) -> Result<(), Failure> {
-        self.login.run(to, END, &[node, if data { "--data" } else { "" }], b"").await.map(drop)
+    pub(super) async fn uninstall(&self, destination: &str, node: &str, delete_data: bool) -> Result<(), CliError> {
+        self.ssh.run_script(destination, UNINSTALL_SCRIPT, &[node, if delete_data { "--data" } else { "" }], b"").await.map(drop)
     }
 
     /// Builds a node's agent configuration.
-    pub(super) fn settings(
+    pub(super) fn agent_config(
         &self,
-        plan: &Plan,
+        plan: &SshForestPlan,
         node: &NodeId,
-        programs: &Programs,
-        gifts: &Gifts,
-    ) -> Result<AgentYaml, Failure> {
-        let engine = Engine::new(programs.engine_kind).given(&gifts.secrets, &gifts.files_in(SHELF)?);
-        let engine = Engine { download: Some(programs.engine.lying_in(SHELF)?), ..engine };
-        let witness = programs.witness.as_ref().map(|program| program.lying_in(SHELF)).transpose()?;
-        let (share, registry) = match &self.way {
-            Way::Share(there) => (Some(Share::new(there.source.clone(), there.username.clone())), None),
-            Way::Path(path) => (None, Some(path.clone())),
+        binaries: &Binaries,
+        launch_options: &LaunchOptions,
+    ) -> Result<AgentYaml, CliError> {
+        let engine = EngineSection::new(binaries.engine_kind).with_launch_options(&launch_options.secrets, &launch_options.agent_yaml_files(REMOTE_ARTIFACT_DIR)?);
+        let engine = EngineSection { download: Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?), ..engine };
+        let witness = binaries.witness.as_ref().map(|artifact| artifact.to_download(REMOTE_ARTIFACT_DIR)).transpose()?;
+        let (share, registry) = match &self.node_access {
+            NodeRegistryAccess::SmbShare(smb_share) => (Some(ShareSection::new(smb_share.source.clone(), smb_share.username.clone())), None),
+            NodeRegistryAccess::MountedPath(path) => (None, Some(path.clone())),
         };
         let node = AgentYaml::new(plan.id.clone(), node.clone());
-        Ok(AgentYaml { share, registry, ..node }.with_programs(
+        Ok(AgentYaml { share, registry, ..node }.with_binaries(
             engine,
             witness,
-            plan.monitoring == Monitoring::Closed,
+            plan.monitoring == MonitoringAccess::Closed,
         ))
     }
 }
 
-fn facts(text: &str, dir: &Path) -> Result<Facts, String> {
+fn parse_facts(text: &str, dir: &Path) -> Result<MachineFacts, String> {
     let mut lines = text.lines().map(str::trim);
     let mut next = || lines.next().unwrap_or_default().to_owned();
-    let (architecture, user, init, found, node) = (next(), next(), next(), next(), next());
+    let (architecture, user, init, dir_status, node) = (next(), next(), next(), next(), next());
     if user != "0" {
         return Err("installing forest-agent requires root; log in as root, for example root@host".to_owned());
     }
     if init != "systemd" {
         return Err("the machine does not run systemd, which forest-agent requires".to_owned());
     }
-    if found != "there" {
+    if dir_status != "there" {
         let dir = dir.display();
         return Err(format!(
             "the registry directory {dir} does not exist; mount the shared directory at that path"
         ));
     }
-    Ok(Facts { architecture, node: Some(node).filter(|node| !node.is_empty()) })
+    Ok(MachineFacts { architecture, installed_node: Some(node).filter(|node| !node.is_empty()) })
 }
 
 #[cfg(test)]
@@ -218,45 +218,45 @@ mod tests {
         std::fs::set_permissions(&config, std::os::unix::fs::PermissionsExt::from_mode(0o600)).unwrap();
         std::fs::write(home.path().join("ssh"), "").unwrap();
         let path = home.path().to_str().unwrap();
-        let machines =
-            Machines::open(Some(&config), &Environment::from([("HOME", path), ("PATH", path)])).unwrap();
+        let provider =
+            SshProvider::open(Some(&config), &Environment::from([("HOME", path), ("PATH", path)])).unwrap();
         let plan = serde_json::json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
             "monitoring": "closed",
         });
-        let plan: Plan = serde_json::from_value(plan).unwrap();
-        let program = |file: &str| Shelved { file: file.to_owned(), sha256: "a".repeat(64) };
-        let programs = Programs {
+        let plan: SshForestPlan = serde_json::from_value(plan).unwrap();
+        let artifact = |file: &str| Artifact { file: file.to_owned(), sha256: "a".repeat(64) };
+        let binaries = Binaries {
             architecture: "x86_64".to_owned(),
-            agent: program("agent"),
+            agent: artifact("agent"),
             engine_kind: EngineKind::NatsServer,
-            engine: program("nats"),
+            engine: artifact("nats"),
             witness: None,
         };
-        let told = machines.settings(&plan, &plan.members[0], &programs, &Gifts::default()).unwrap();
-        let told = told.text().unwrap();
+        let agent_yaml = provider.agent_config(&plan, &plan.members[0], &binaries, &LaunchOptions::default()).unwrap();
+        let agent_yaml = agent_yaml.to_yaml().unwrap();
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",
             "url: file:///opt/nimsforest/binaries/nats,",
             "monitoring_from:\n  - peers\n",
         ] {
-            assert!(told.contains(part), "{told}");
+            assert!(agent_yaml.contains(part), "{agent_yaml}");
         }
     }
 
     #[test]
     fn unsuitable_machine_is_rejected_with_the_reason() {
-        let facts = |text| facts(text, Path::new("/mnt/forest"));
-        let known = facts("x86_64\n0\nsystemd\nthere\n").unwrap();
-        assert_eq!((known.architecture.as_str(), known.node), ("x86_64", None));
-        let known = facts("x86_64\n0\nsystemd\nthere\nelm elm-node-1 ").unwrap();
-        assert_eq!(known.node.as_deref(), Some("elm elm-node-1"));
-        for (text, why) in [
+        let facts = |text| parse_facts(text, Path::new("/mnt/forest"));
+        let parsed = facts("x86_64\n0\nsystemd\nthere\n").unwrap();
+        assert_eq!((parsed.architecture.as_str(), parsed.installed_node), ("x86_64", None));
+        let parsed = facts("x86_64\n0\nsystemd\nthere\nelm elm-node-1 ").unwrap();
+        assert_eq!(parsed.installed_node.as_deref(), Some("elm elm-node-1"));
+        for (text, cause) in [
             ("x86_64\n1000\nsystemd\nthere\n", "root@host"),
             ("x86_64\n0\nnone\nthere\n", "systemd"),
             ("x86_64\n0\nsystemd\nmissing\n", "/mnt/forest does not exist"),
         ] {
-            assert!(facts(text).unwrap_err().contains(why), "{text}");
+            assert!(facts(text).unwrap_err().contains(cause), "{text}");
         }
     }
 }

@@ -8,69 +8,69 @@ use std::path::PathBuf;
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
-use super::Plan;
+use super::SshForestPlan;
 use crate::environment::Environment;
-use crate::failure::Failure;
+use crate::failure::CliError;
 use crate::files;
-use crate::forest::gifts::Gifts;
+use crate::forest::gifts::LaunchOptions;
 
 /// A machine that hosts a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Machine {
+pub(super) struct SshMachine {
     /// SSH destination: `root@host`, or an alias from the SSH configuration.
-    pub(super) to: String,
+    pub(super) destination: String,
     /// Address for health queries to the machine's agent.
     pub(super) ip: IpAddr,
 }
 
 /// Inventory of one forest instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Kept {
+pub(super) struct MachineInventory {
     /// Machines by node ID.
-    pub(super) machines: BTreeMap<String, Machine>,
+    pub(super) machines: BTreeMap<String, SshMachine>,
     /// Launch options of the engines.
-    pub(super) gifts: Gifts,
+    pub(super) launch_options: LaunchOptions,
 }
 
 /// Directory of the inventory files.
 #[derive(Debug, Clone)]
-pub(super) struct Known(PathBuf);
+pub(super) struct InventoryStore(PathBuf);
 
-impl Known {
-    pub(super) fn new(env: &Environment) -> Result<Self, Failure> {
-        let state = env.xdg("XDG_STATE_HOME", ".local/state");
+impl InventoryStore {
+    pub(super) fn new(env: &Environment) -> Result<Self, CliError> {
+        let state = env.xdg_dir("XDG_STATE_HOME", ".local/state");
         state.map(|state| Self(state.join("morpheus/machines"))).ok_or_else(|| {
-            Failure::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
+            CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
         })
     }
 
-    fn path(&self, plan: &Plan) -> PathBuf {
-        self.0.join(format!("{}-{}.json", plan.id, plan.planting))
+    fn path(&self, plan: &SshForestPlan) -> PathBuf {
+        self.0.join(format!("{}-{}.json", plan.id, plan.provisioning_id))
     }
 
-    fn read(path: &std::path::Path) -> Option<Kept> {
+    fn read(path: &std::path::Path) -> Option<MachineInventory> {
         serde_json::from_slice(&std::fs::read(path).ok()?).ok()
     }
 
     /// Returns the forest's inventory, which is empty if another CLI host planted the forest.
-    pub(super) fn of(&self, plan: &Plan) -> Kept {
+    pub(super) fn load(&self, plan: &SshForestPlan) -> MachineInventory {
         Self::read(&self.path(plan)).unwrap_or_default()
     }
 
-    pub(super) fn keep(&self, plan: &Plan, kept: &Kept) -> Result<(), Failure> {
-        files::make_dir(&self.0)?;
-        files::replace(&self.path(plan), &serde_json::to_string_pretty(kept).unwrap_or_default())
+    pub(super) fn save(&self, plan: &SshForestPlan, inventory: &MachineInventory) -> Result<(), CliError> {
+        files::create_private_dir(&self.0)?;
+        files::replace(&self.path(plan), &serde_json::to_string_pretty(inventory).unwrap_or_default())
     }
 
-    pub(super) fn forget(&self, plan: &Plan) {
+    pub(super) fn delete(&self, plan: &SshForestPlan) {
         // The file may not exist.
         let _ = std::fs::remove_file(self.path(plan));
     }
 
     /// Returns whether a node of any forest uses this SSH destination.
-    pub(super) fn is_taken(&self, to: &str) -> bool {
+    pub(super) fn is_in_use(&self, destination: &str) -> bool {
         let files = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
-        let kept = files.filter_map(|file| Self::read(&file.path()));
-        kept.flat_map(|kept| kept.machines.into_values()).any(|machine| machine.to == to)
+        let inventory = files.filter_map(|file| Self::read(&file.path()));
+        inventory.flat_map(|inventory| inventory.machines.into_values()).any(|machine| machine.destination == destination)
     }
 }

@@ -10,14 +10,14 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
 
 use crate::environment::Environment;
-use crate::failure::Failure;
-use crate::provider::hetzner::ssh::program;
+use crate::failure::CliError;
+use crate::provider::hetzner::ssh::find_ssh_binary;
 use crate::{plain, shell};
 
 /// Options that disable prompts and forwarding. The user's configuration cannot override them, because ssh uses the
 /// first value it finds and reads the command line first. The 30 s connect timeout is long enough for a busy machine
 /// and limits the wait for a dead one.
-const OPTIONS: [&str; 8] = [
+const SSH_OPTIONS: [&str; 8] = [
     "BatchMode=yes",
     "ConnectTimeout=30",
     "ServerAliveInterval=15",
@@ -28,28 +28,28 @@ const OPTIONS: [&str; 8] = [
     "Tunnel=no",
 ];
 /// Exit status of ssh when the connection fails.
-const NOT_REACHED: i32 = 255;
+const CONNECTION_FAILED_STATUS: i32 = 255;
 
 /// SSH client for existing machines.
 #[derive(Debug, Clone)]
-pub(super) struct Login {
-    program: PathBuf,
+pub(super) struct SshClient {
+    binary: PathBuf,
     /// Variables removed from ssh's environment, because the user's configuration could forward them.
-    hidden: Vec<String>,
+    hidden_env_vars: Vec<String>,
 }
 
-impl Login {
-    pub(super) fn new(env: &Environment) -> Result<Self, Failure> {
-        Ok(Self { program: program(env)?, hidden: env.own_names() })
+impl SshClient {
+    pub(super) fn new(env: &Environment) -> Result<Self, CliError> {
+        Ok(Self { binary: find_ssh_binary(env)?, hidden_env_vars: env.reserved_names() })
     }
 
     /// Returns an ssh command that runs `remote_args` on `destination`. `extra_options` holds additional ssh options.
-    pub(super) fn command(&self, to: &str, more: &[&str], words: &[&str]) -> Command {
-        let mut command = Command::new(&self.program);
-        command.args(OPTIONS.iter().flat_map(|option| ["-o", option])).args(more).args(["--", to]);
-        command.args(words.iter().map(|word| shell::quoted(word)));
+    pub(super) fn command(&self, destination: &str, extra_options: &[&str], remote_args: &[&str]) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.args(SSH_OPTIONS.iter().flat_map(|option| ["-o", option])).args(extra_options).args(["--", destination]);
+        command.args(remote_args.iter().map(|arg| shell::quote(arg)));
         command.stdin(Stdio::null()).kill_on_drop(true);
-        for name in &self.hidden {
+        for name in &self.hidden_env_vars {
             command.env_remove(name);
         }
         command
@@ -60,53 +60,53 @@ impl Login {
     /// # Errors
     /// Fails with `ssh_failed` if the machine is unreachable, and with `agent_start` and the last line of stderr if the
     /// script fails.
-    pub(super) async fn run(
+    pub(super) async fn run_script(
         &self,
-        to: &str,
+        destination: &str,
         script: &str,
         arguments: &[&str],
         input: &[u8],
-    ) -> Result<String, Failure> {
-        tracing::debug!("running a script over ssh on {to} with arguments {arguments:?}");
-        let words = [&["sh", "-c", script, "sh"], arguments].concat();
-        let output = spoken(self.command(to, &["-o", "ClearAllForwardings=yes"], &words), input).await;
-        let output = output.map_err(|err| Failure::new(Reason::SshFailed, format!(
-            "failed to run ssh for {to}: {err}")))?;
+    ) -> Result<String, CliError> {
+        tracing::debug!("running a script over ssh on {destination} with arguments {arguments:?}");
+        let remote_args = [&["sh", "-c", script, "sh"], arguments].concat();
+        let output = run_with_stdin(self.command(destination, &["-o", "ClearAllForwardings=yes"], &remote_args), input).await;
+        let output = output.map_err(|err| CliError::new(Reason::SshFailed, format!(
+            "failed to run ssh for {destination}: {err}")))?;
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
         }
-        let said = String::from_utf8_lossy(&output.stderr);
-        let last = plain::line(said.trim().lines().next_back().unwrap_or(
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let last_line = plain::line(stderr.trim().lines().next_back().unwrap_or(
             "failed without any output on stderr"));
         Err(match output.status.code() {
-            Some(NOT_REACHED) => {
+            Some(CONNECTION_FAILED_STATUS) => {
                 let message =
-                    format!("ssh to {to} failed: {last}; make sure that this works without a prompt: ssh \
-                             {to} true");
-                Failure::new(Reason::SshFailed, message)
+                    format!("ssh to {destination} failed: {last_line}; make sure that this works without a prompt: ssh \
+                             {destination} true");
+                CliError::new(Reason::SshFailed, message)
             }
-            _ => Failure::new(Reason::AgentStart, format!("{to}: {last}")),
+            _ => CliError::new(Reason::AgentStart, format!("{destination}: {last_line}")),
         })
     }
 
     /// Resolves the address that ssh would connect to for `destination`.
-    pub(super) async fn address(&self, to: &str) -> Result<IpAddr, Failure> {
-        let mut asked = Command::new(&self.program);
-        let output = asked.args(["-G", "--", to]).stdin(Stdio::null()).output().await;
+    pub(super) async fn resolve_address(&self, destination: &str) -> Result<IpAddr, CliError> {
+        let mut command = Command::new(&self.binary);
+        let output = command.args(["-G", "--", destination]).stdin(Stdio::null()).output().await;
         let text =
             output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
-        let name = text.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or(to);
-        let found = tokio::net::lookup_host((name, 22)).await.ok().and_then(|mut found| found.next());
-        found.map(|found| found.ip()).ok_or_else(|| {
-            Failure::new(
+        let name = text.lines().find_map(|line| line.strip_prefix("hostname ")).unwrap_or(destination);
+        let resolved = tokio::net::lookup_host((name, 22)).await.ok().and_then(|mut resolved| resolved.next());
+        resolved.map(|resolved| resolved.ip()).ok_or_else(|| {
+            CliError::new(
                 Reason::SshFailed,
-                format!("{to}: failed to resolve host name {}", plain::line(name)),
+                format!("{destination}: failed to resolve host name {}", plain::line(name)),
             )
         })
     }
 }
 
-async fn spoken(mut command: Command, input: &[u8]) -> std::io::Result<Output> {
+async fn run_with_stdin(mut command: Command, input: &[u8]) -> std::io::Result<Output> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn()?;
     let stdin = child.stdin.take();

@@ -15,72 +15,72 @@ use std::path::{Path, PathBuf};
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{Door as _, Kind, Registry};
+use forest_core::registry::{Backend as _, BackendErrorKind, Registry};
 use forest_core::secrets;
 
-use self::known::Known;
-use self::login::Login;
-use crate::config::registry::{Share, load, storage};
-use crate::config::{Config, Engine, RegistryAt, find};
+use self::known::InventoryStore;
+use self::login::SshClient;
+use crate::config::registry::{SmbShare, load, load_storage_box};
+use crate::config::{CliConfig, EngineConfig, RegistryConfig, locate_config};
 use crate::environment::Environment;
-use crate::failure::{Failure, chain};
-use crate::forest::probe::Http;
+use crate::failure::{CliError, format_error_chain};
+use crate::forest::probe::ProbeClient;
 use crate::forest::{record, shelf};
-use crate::store::{Store, failed};
-use crate::webdav::{Client, WebDav, dirs};
+use crate::store::{RegistryClient, backend_error};
+use crate::webdav::{WebDavClient, WebDavBackend, dirs};
 
 /// Provider name in the records of SSH forests.
-const PROVIDER: &str = "ssh";
+const PROVIDER_NAME: &str = "ssh";
 
 /// Desired state of an SSH forest.
-type Plan = record::Plan<Option<shelf::Programs>>;
+type SshForestPlan = record::ForestRecord<Option<shelf::Binaries>>;
 
 /// Returns a forest's desired state if it is an SSH forest.
 #[must_use]
-pub(super) fn find_plan(registry: &Registry, forest: &ForestId) -> Option<Plan> {
-    Plan::find(registry, forest).filter(|plan| plan.provider == PROVIDER)
+pub(super) fn find_plan(registry: &Registry, forest: &ForestId) -> Option<SshForestPlan> {
+    SshForestPlan::find(registry, forest).filter(|plan| plan.provider == PROVIDER_NAME)
 }
 
 /// The way in which nodes access the registry.
-enum Way {
+enum NodeRegistryAccess {
     /// The agents mount this SMB share.
-    Share(Share),
+    SmbShare(SmbShare),
     /// The directory is already mounted at the same path on the CLI host and the machines. Holds the path of the
     /// registry file.
-    Path(PathBuf),
+    MountedPath(PathBuf),
 }
 
 /// The SSH provider: its configuration and clients.
-pub struct Machines {
+pub struct SshProvider {
     /// SSH destinations from the configuration.
-    configured: Vec<String>,
-    engine: Engine,
-    way: Way,
+    configured_machines: Vec<String>,
+    engine: EngineConfig,
+    node_access: NodeRegistryAccess,
     /// WebDAV backend for creating the share's directory, if the registry is on a Storage Box.
-    door: Option<WebDav>,
-    store: Store,
-    http: Http,
-    known: Known,
-    login: Login,
+    backend: Option<WebDavBackend>,
+    store: RegistryClient,
+    http: ProbeClient,
+    inventories: InventoryStore,
+    ssh: SshClient,
     env: Environment,
 }
 
-impl Machines {
+impl SshProvider {
     /// Loads the configuration and creates the clients, without contacting any machine.
     ///
     /// # Errors
-    /// Returns a [`Failure`] that names the missing or invalid setting and how to set it.
-    pub(crate) fn open(named: Option<&Path>, env: &Environment) -> Result<Self, Failure> {
-        let path = find(named, env).file()?;
-        let config = Config::load(&path, env)?;
-        let (at, way, door) = match (storage(&path, env)?, load(&path, env)?) {
-            (Some((place, login, share)), _) => {
-                let client = Client::new(&place, login.clone())?;
-                let door = WebDav::new(place.clone(), Box::new(client));
-                (RegistryAt::Storagebox(place, login), Way::Share(share), Some(door))
+    /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
+    pub(crate) fn open(config_path: Option<&Path>, env: &Environment) -> Result<Self, CliError> {
+        let path = locate_config(config_path, env).require_path()?;
+        let config = CliConfig::load(&path, env)?;
+        let (registry_config, node_access, backend) = match (load_storage_box(&path, env)?, load(&path, env)?) {
+            (Some((location, credentials, share)), _) => {
+                let client = WebDavClient::new(&location, credentials.clone())?;
+                let backend = WebDavBackend::new(location.clone(), Box::new(client));
+                (RegistryConfig::Storagebox(location, credentials), NodeRegistryAccess::SmbShare(share), Some(backend))
             }
-            (None, Some(RegistryAt::Directory(file))) => {
-                (RegistryAt::Directory(file.clone()), Way::Path(file), None)
+            (None, Some(RegistryConfig::Directory(file))) => {
+                (RegistryConfig::Directory(file.clone()), NodeRegistryAccess::MountedPath(file), None)
             }
             _ => {
                 let message = format!(
@@ -90,38 +90,38 @@ impl Machines {
                      registry.json in it",
                     path.display()
                 );
-                return Err(Failure::new(Reason::ConfigInvalid, message));
+                return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         };
         Ok(Self {
-            configured: config.machines,
+            configured_machines: config.machines,
             engine: config.engine,
-            way,
-            door,
-            store: Store::configured(at)?,
-            http: Http::new()?,
-            known: Known::new(env)?,
-            login: Login::new(env)?,
+            node_access,
+            backend,
+            store: RegistryClient::open_configured(registry_config)?,
+            http: ProbeClient::new()?,
+            inventories: InventoryStore::new(env)?,
+            ssh: SshClient::new(env)?,
             env: env.clone(),
         })
     }
 
     /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
-    fn registry(&self) -> Result<Registry, Failure> {
-        match self.door.as_ref().map(|door| door.list("")) {
-            Some(Err(err)) if err.kind == Kind::NotFound => Ok(forest_core::registry::Document::empty()),
-            Some(Err(err)) => Err(Failure::new(err.reason(), chain(&err))),
+    fn read_registry(&self) -> Result<Registry, CliError> {
+        match self.backend.as_ref().map(|backend| backend.list("")) {
+            Some(Err(err)) if err.kind == BackendErrorKind::NotFound => Ok(forest_core::registry::SharedDocument::empty()),
+            Some(Err(err)) => Err(CliError::new(err.reason(), format_error_chain(&err))),
             _ => self.store.read(),
         }
     }
 
-    fn make_directories(&self) -> Result<(), Failure> {
-        let Some(door) = &self.door else { return Ok(()) };
-        dirs::make(door).map_err(|err| failed(&err))?;
+    fn create_share_directories(&self) -> Result<(), CliError> {
+        let Some(backend) = &self.backend else { return Ok(()) };
+        dirs::create_dir_all(backend).map_err(|err| backend_error(&err))?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
-        door.prove().map_err(|err| failed(&err))?;
-        match door.mkdir(secrets::DIR) {
-            Err(err) if err.kind != Kind::Exists => Err(failed(&err)),
+        backend.verify_exclusion().map_err(|err| backend_error(&err))?;
+        match backend.mkdir(secrets::RECORD_DIR) {
+            Err(err) if err.kind != BackendErrorKind::Exists => Err(backend_error(&err)),
             _ => Ok(()),
         }
     }

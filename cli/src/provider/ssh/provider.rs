@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::program::Download;
+use forest_core::program::DownloadSource;
 use forest_core::reason::Reason;
 use forest_core::registry::{InstanceLock, Registry};
 use forest_core::secret::Secret;
@@ -12,424 +12,424 @@ use futures::future::{join_all, try_join_all};
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::install::SHELF;
-use super::known::Machine;
-use super::{Machines, PROVIDER, Plan, find_plan};
-use crate::args::{self, Monitoring};
-use crate::elf::Architecture;
-use crate::failure::Failure;
+use super::install::REMOTE_ARTIFACT_DIR;
+use super::known::SshMachine;
+use super::{SshProvider, PROVIDER_NAME, SshForestPlan, find_plan};
+use crate::args::{self, MonitoringAccess};
+use crate::elf::CpuArchitecture;
+use crate::failure::CliError;
 use crate::forest::engines;
-use crate::forest::gifts::{Brought, Gifts, taken_over};
-use crate::forest::hosts::Host;
-use crate::forest::logs::Line;
-use crate::forest::probe::{Http, Target};
-use crate::forest::provider::{Edit, Files, Forest, Ledger, Located, Provider, Restart, Span, Taking};
-use crate::forest::ready::Awaited;
-use crate::forest::record::Request;
-use crate::forest::report::{Absent, Orphan};
+use crate::forest::gifts::{LaunchInputs, LaunchOptions, restart_instructions};
+use crate::forest::hosts::TrustedHost;
+use crate::forest::logs::LogLine;
+use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::provider::{RegistryEdit, UpgradePaths, LocatedForest, RegistryAccess, LocatedNodes, Provider, RestartOptions, LogQuery, DestroyOptions};
+use crate::forest::ready::AwaitedNode;
+use crate::forest::record::PlantRequest;
+use crate::forest::report::{AbsentNode, OrphanedResource};
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::{Programs, Shelved};
-use crate::forest::teardown::Fate;
+use crate::forest::shelf::{Binaries, Artifact};
+use crate::forest::teardown::NodeOutcome;
 use crate::provider::hetzner::journal;
-use crate::provider::hetzner::programs::{Supplies, Wanted};
-use crate::provider::hetzner::ssh::AGENT;
-use crate::store::Store;
-use crate::ui::progress::Progress;
-use crate::ui::{Ui, counted, note};
+use crate::provider::hetzner::programs::{BinarySet, TargetPlatform};
+use crate::provider::hetzner::ssh::REMOTE_AGENT_PATH;
+use crate::store::RegistryClient;
+use crate::ui::progress::ProgressReporter;
+use crate::ui::{Ui, pluralize, print_stderr};
 
 /// Results of the preflight checks.
-pub(crate) struct Prepared {
-    supplies: Supplies,
+pub(crate) struct SshPreflight {
+    binary_set: BinarySet,
     /// Selected machines that host no node yet.
-    free: Vec<Machine>,
+    available_machines: Vec<SshMachine>,
 }
 
 /// The binaries of an upgrade: the complete set, and those that the operator specified.
-pub(crate) struct Newer {
-    supplies: Supplies,
-    orders: Vec<(&'static str, Shelved)>,
+pub(crate) struct SshUpgrade {
+    binary_set: BinarySet,
+    changed_binaries: Vec<(&'static str, Artifact)>,
 }
 
-impl Ledger for Machines {
-    fn read(&self) -> Result<Registry, Failure> {
-        self.registry()
+impl RegistryAccess for SshProvider {
+    fn read(&self) -> Result<Registry, CliError> {
+        self.read_registry()
     }
 
-    fn update(&self, change: Edit<'_>) -> Result<(), Failure> {
+    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
         self.store.update(change)
     }
 
-    fn forget_secrets(&self, forest: &ForestId) -> Result<(), Failure> {
-        self.store.forget_secrets(forest)
+    fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        self.store.delete_secrets(forest)
     }
 
     /// Does nothing, because binaries are stored on the machines and not on the share.
-    fn sweep(&self, _: &Registry, _: &ForestId, _: &[Shelved]) {}
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[Artifact]) {}
 }
 
-impl Provider for Machines {
-    type Programs = Option<Programs>;
-    type Prepared = Prepared;
-    type Newer = Newer;
+impl Provider for SshProvider {
+    type Binaries = Option<Binaries>;
+    type Preflight = SshPreflight;
+    type UpgradeBinaries = SshUpgrade;
 
-    const PLANTING: Duration = Duration::from_secs(300);
-    const RESTART: Duration = Duration::from_secs(300);
-    const KEEPS_DATA: bool = true;
+    const PROVISION_TIMEOUT: Duration = Duration::from_secs(300);
+    const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
+    const TEARDOWN_KEEPS_DATA: bool = true;
 
-    fn http(&self) -> &Http {
+    fn http(&self) -> &ProbeClient {
         &self.http
     }
 
-    fn store(&self) -> &Store {
+    fn registry_client(&self) -> &RegistryClient {
         &self.store
     }
 
-    fn hint(ip: IpAddr) -> String {
+    fn unreachable_hint(ip: IpAddr) -> String {
         format!("; to investigate, run: ssh root@{ip} systemctl status forest-agent")
     }
 
-    fn rest(forest: &ForestId) -> String {
+    fn interrupt_notice(forest: &ForestId) -> String {
         format!("the nodes already installed for {forest} keep running")
     }
 
     /// Returns the command as typed, because it may specify the machines.
-    fn resume(typed: String, _: &str) -> String {
-        typed
+    fn resume_command(command_line: String, _: &str) -> String {
+        command_line
     }
 
     /// Takes no lock. Any CLI host may work on the forest, and the registry record coordinates them.
-    fn hold(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, Failure> {
+    fn lock(&self, _: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
         if is_new {
-            self.make_directories()?;
+            self.create_share_directories()?;
         }
         Ok(None)
     }
 
     /// Locates nodes. The local inventory takes precedence over self-reported addresses, which are used only for health
     /// queries.
-    async fn locate(&self, registry: &Registry, plan: &Plan) -> Located {
-        let (kept, entries) = (self.known.of(plan).machines, registry.entries(&plan.id));
+    async fn locate(&self, registry: &Registry, plan: &SshForestPlan) -> LocatedNodes {
+        let (machines, entries) = (self.inventories.load(plan).machines, registry.entries(&plan.id));
         let (mut targets, mut absent) = (Vec::new(), Vec::new());
         for node in &plan.members {
-            let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(Target::of);
-            match (kept.get(node.as_str()), entry) {
-                (Some(machine), Some(target)) => targets.push(Target { ip: machine.ip, ..target }),
-                (Some(machine), None) => targets.push(Target::at(node.clone(), machine.ip)),
+            let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
+            match (machines.get(node.as_str()), entry) {
+                (Some(machine), Some(target)) => targets.push(ProbeTarget { ip: machine.ip, ..target }),
+                (Some(machine), None) => targets.push(ProbeTarget::with_default_ports(node.clone(), machine.ip)),
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {
                     let error =
                         "the node is not in this machine's SSH inventory and has not registered itself".to_owned();
-                    absent.push(Absent { node_id: node.to_string(), error });
+                    absent.push(AbsentNode { node_id: node.to_string(), error });
                 }
             }
         }
-        let is_stray = |id: &String| plan.members.iter().all(|node| node.as_str() != id);
-        let strays = entries.into_iter().map(|entry| entry.id).filter(is_stray);
+        let is_orphan = |id: &String| plan.members.iter().all(|node| node.as_str() != id);
+        let orphan_ids = entries.into_iter().map(|entry| entry.id).filter(is_orphan);
         let hosts =
-            kept.iter().filter_map(|(node, machine)| Some((node.parse().ok()?, Host::told(machine.ip))));
-        let (orphans, hosts) = (strays.map(|id| Orphan { kind: "entry", id }).collect(), Ok(hosts.collect()));
-        Located { targets, absent, orphans, hosts }
+            machines.iter().filter_map(|(node, machine)| Some((node.parse().ok()?, TrustedHost::from_provider(machine.ip))));
+        let (orphans, hosts) = (orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect(), Ok(hosts.collect()));
+        LocatedNodes { targets, absent, orphans, hosts }
     }
 
-    fn agent(&self, plan: &Plan, node: &NodeId, _: Host, words: &[&str]) -> Result<Command, Failure> {
-        let machine = self.machine(plan, |(known, _)| known == node.as_str())?;
-        Ok(self.login.command(
-            &machine.to,
+    fn agent_command(&self, plan: &SshForestPlan, node: &NodeId, _: TrustedHost, agent_args: &[&str]) -> Result<Command, CliError> {
+        let machine = self.find_machine(plan, |(id, _)| id == node.as_str())?;
+        Ok(self.ssh.command(
+            &machine.destination,
             &["-o", "ClearAllForwardings=yes"],
-            &[&[AGENT], words, &["--json"]].concat(),
+            &[&[REMOTE_AGENT_PATH], agent_args, &["--json"]].concat(),
         ))
     }
 
-    fn tunnel(&self, plan: &Plan, host: Host, forward: &str) -> Result<Option<Command>, Failure> {
-        let machine = self.machine(plan, |(_, machine)| machine.ip == host.ip())?;
+    fn tunnel_command(&self, plan: &SshForestPlan, host: TrustedHost, forward: &str) -> Result<Option<Command>, CliError> {
+        let machine = self.find_machine(plan, |(_, machine)| machine.ip == host.ip())?;
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
-        Ok(Some(self.login.command(&machine.to, &options, &[])))
+        Ok(Some(self.ssh.command(&machine.destination, &options, &[])))
     }
 
-    async fn logs(
+    async fn stream_logs(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        span: Span,
-        tell: &mut dyn FnMut(Line) -> Result<bool, Failure>,
-    ) -> Result<(), Failure> {
-        let command = |node: &NodeId, words: &[&str]| {
-            let machine = self.machine(&forest.plan, |(known, _)| known == node.as_str())?;
-            Ok((machine.ip, self.login.command(&machine.to, &[], words)))
+        range: LogQuery,
+        on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
+    ) -> Result<(), CliError> {
+        let command = |node: &NodeId, agent_args: &[&str]| {
+            let machine = self.find_machine(&forest.record, |(id, _)| id == node.as_str())?;
+            Ok((machine.ip, self.ssh.command(&machine.destination, &[], agent_args)))
         };
-        journal::read(command, nodes, span, tell).await
+        journal::stream_journals(command, nodes, range, on_line).await
     }
 
     async fn prepare(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&Plan>,
-        more: usize,
-        named: &args::Programs,
+        plan: Option<&SshForestPlan>,
+        new_nodes: usize,
+        binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
-    ) -> Result<Prepared, Failure> {
+    ) -> Result<SshPreflight, CliError> {
         // An interrupted `plant` resumes with the machines that it already has.
-        let begun = if plan.is_none() { find_plan(registry, forest) } else { None };
-        let new = if begun.is_some() { 0 } else { more };
-        let (free, architecture) = self.choose(plan.or(begun.as_ref()), new, named).await?;
-        let wanted = Wanted { architecture, image: String::new() };
-        let supplies = Supplies::find(named, &self.engine, wanted, &self.env, downloader).await?;
-        let said = plan.and_then(|plan| plan.programs.as_ref());
-        if said.is_some_and(|said| more > 0 && said.engine != supplies.record().engine) {
-            let Some(server) = &named.engine_binary else {
+        let interrupted_plan = if plan.is_none() { find_plan(registry, forest) } else { None };
+        let nodes_to_add = if interrupted_plan.is_some() { 0 } else { new_nodes };
+        let (available, architecture) = self.select_machines(plan.or(interrupted_plan.as_ref()), nodes_to_add, binary_args).await?;
+        let platform = TargetPlatform { architecture, image: String::new() };
+        let binary_set = BinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
+        let recorded = plan.and_then(|plan| plan.binaries.as_ref());
+        if recorded.is_some_and(|recorded| new_nodes > 0 && recorded.engine != binary_set.to_record().engine) {
+            let Some(server) = &binary_args.engine_binary else {
                 let message = format!(
                     "the nodes of {forest} run a different engine binary than the one found on this \
                      machine; choose the binary for new nodes with --engine-binary FILE"
                 );
-                return Err(Failure::new(Reason::ProgramMissing, message));
+                return Err(CliError::new(Reason::BinaryMissing, message));
             };
-            engines::may_join(registry, forest, server).await?;
+            engines::check_join_version(registry, forest, server).await?;
         }
-        Ok(Prepared { supplies, free })
+        Ok(SshPreflight { binary_set, available_machines: available })
     }
 
-    fn notes<'a>(&self, _: &'a Prepared) -> &'a [String] {
+    fn notes<'a>(&self, _: &'a SshPreflight) -> &'a [String] {
         &[]
     }
 
-    fn request(
+    fn plant_request(
         &self,
         _: &Registry,
         _: &ForestId,
-        prepared: &Prepared,
-    ) -> Result<Request<Option<Programs>>, Failure> {
-        Ok(Request {
-            provider: PROVIDER,
+        preflight: &SshPreflight,
+    ) -> Result<PlantRequest<Option<Binaries>>, CliError> {
+        Ok(PlantRequest {
+            provider: PROVIDER_NAME,
             location: "own".to_owned(),
             count: 1,
-            planting: format!("{:016x}", rand::random::<u64>()),
+            provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
-            programs: Some(prepared.supplies.record()),
-            monitoring: Monitoring::Open,
-            gifts: Gifts::default(),
+            binaries: Some(preflight.binary_set.to_record()),
+            monitoring: MonitoringAccess::Open,
+            launch_options: LaunchOptions::default(),
         })
     }
 
-    async fn is_free(&self, _: &Plan, _: &[NodeId]) -> Result<(), Failure> {
+    async fn check_available(&self, _: &SshForestPlan, _: &[NodeId]) -> Result<(), CliError> {
         Ok(())
     }
 
-    fn preview(&self, _: &Plan, _: &Prepared) -> Result<Option<(Value, String)>, Failure> {
+    fn preview(&self, _: &SshForestPlan, _: &SshPreflight) -> Result<Option<(Value, String)>, CliError> {
         Ok(None)
     }
 
     async fn provision(
         &self,
-        plan: &mut Plan,
+        plan: &mut SshForestPlan,
         nodes: &[NodeId],
-        prepared: &Prepared,
-        brought: &Brought,
-        progress: &mut Progress,
-    ) -> Result<Vec<Awaited>, Failure> {
-        let (mut kept, mut free) = (self.known.of(plan), prepared.free.iter());
+        preflight: &SshPreflight,
+        launch_inputs: &LaunchInputs,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<AwaitedNode>, CliError> {
+        let (mut inventory, mut available) = (self.inventories.load(plan), preflight.available_machines.iter());
         for node in nodes {
-            if !kept.machines.contains_key(node.as_str()) {
-                let machine = free.next().ok_or_else(|| unknown(node))?;
-                kept.machines.insert(node.to_string(), machine.clone());
+            if !inventory.machines.contains_key(node.as_str()) {
+                let machine = available.next().ok_or_else(|| not_in_inventory_error(node))?;
+                inventory.machines.insert(node.to_string(), machine.clone());
             }
         }
-        if !brought.gifts.is_none() {
-            kept.gifts = brought.gifts.clone();
-        } else if !kept.gifts.files.is_empty() {
+        if !launch_inputs.launch_options.is_empty() {
+            inventory.launch_options = launch_inputs.launch_options.clone();
+        } else if !inventory.launch_options.files.is_empty() {
             let message = format!(
                 "{} was planted with engine files (--file), and copying them to new nodes is not supported \
                  yet",
                 plan.id
             );
-            return Err(Failure::new(Reason::NotSupported, message));
+            return Err(CliError::new(Reason::NotSupported, message));
         }
         // Save the inventory before changing any machine.
-        self.known.keep(plan, &kept)?;
-        if !brought.values.is_empty() {
-            self.store.put_variables(&plan.id, &brought.values)?;
+        self.inventories.save(plan, &inventory)?;
+        if !launch_inputs.values.is_empty() {
+            self.store.set_variables(&plan.id, &launch_inputs.values)?;
         }
-        let programs = prepared.supplies.record();
-        let mut files = brought.contents.clone();
-        for program in programs.all() {
-            files.push((program.clone(), prepared.supplies.bytes(program, progress).await?));
+        let binaries = preflight.binary_set.to_record();
+        let mut files = launch_inputs.contents.clone();
+        for binary in binaries.all() {
+            files.push((binary.clone(), preflight.binary_set.load_contents(binary, progress).await?));
         }
         let install = async |node: &NodeId| {
-            let (machine, settings) =
-                (&kept.machines[node.as_str()], self.settings(plan, node, &programs, &kept.gifts)?);
-            self.install(&machine.to, (&plan.planting, &settings), &programs.agent, &files).await?;
-            Ok::<_, Failure>(Awaited { target: Target::at(node.clone(), machine.ip), agent: None })
+            let (machine, config) =
+                (&inventory.machines[node.as_str()], self.agent_config(plan, node, &binaries, &inventory.launch_options)?);
+            self.install(&machine.destination, (&plan.provisioning_id, &config), &binaries.agent, &files).await?;
+            Ok::<_, CliError>(AwaitedNode { target: ProbeTarget::with_default_ports(node.clone(), machine.ip), agent: None })
         };
-        let what = format!("installing on {}", counted(nodes.len(), "machine"));
-        progress.at(&what, "copying binaries");
+        let task = format!("installing on {}", pluralize(nodes.len(), "machine"));
+        progress.set_status(&task, "copying binaries");
         let installed = try_join_all(nodes.iter().map(install)).await;
-        progress.end(&what, if installed.is_ok() { "done" } else { "failed" });
+        progress.finish(&task, if installed.is_ok() { "done" } else { "failed" });
         installed
     }
 
     /// Returns the unreachable nodes. They are then reinstalled, which starts them.
-    async fn repair(&self, forest: &ForestId, _: &args::Programs, _: &Ui) -> Result<Vec<NodeId>, Failure> {
-        let registry = self.registry()?;
-        let plan = Plan::live(&registry, forest)?;
-        let silent = self.http.silent(self.locate(&registry, &plan).await.targets).await;
-        Ok(silent.into_iter().map(|target| target.node).collect())
+    async fn repair(&self, forest: &ForestId, _: &args::BinaryArgs, _: &Ui) -> Result<Vec<NodeId>, CliError> {
+        let registry = self.read_registry()?;
+        let plan = SshForestPlan::require_live(&registry, forest)?;
+        let unreachable = self.http.filter_unreachable(self.locate(&registry, &plan).await.targets).await;
+        Ok(unreachable.into_iter().map(|target| target.node).collect())
     }
 
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
     /// engine if it returns.
-    async fn destroy(&self, plan: &Plan, node: &NodeId) -> Result<(), Failure> {
-        let mut kept = self.known.of(plan);
-        let Some(machine) = kept.machines.remove(node.as_str()) else { return Ok(()) };
-        match self.uninstall(&machine.to, node.as_str(), false).await {
-            Err(failure) if failure.reason == Reason::SshFailed => left_alone(&machine, &failure),
-            ended => ended?,
+    async fn destroy_node(&self, plan: &SshForestPlan, node: &NodeId) -> Result<(), CliError> {
+        let mut inventory = self.inventories.load(plan);
+        let Some(machine) = inventory.machines.remove(node.as_str()) else { return Ok(()) };
+        match self.uninstall(&machine.destination, node.as_str(), false).await {
+            Err(failure) if failure.reason == Reason::SshFailed => warn_machine_skipped(&machine, &failure),
+            result => result?,
         }
-        self.known.keep(plan, &kept)
+        self.inventories.save(plan, &inventory)
     }
 
     /// Uninstalls all nodes. A node that is missing from the local inventory fails unless forced, because it would keep
     /// running untracked.
-    async fn fell(
+    async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &Plan,
-        how: Taking,
-        progress: &mut Progress,
-    ) -> Result<Vec<Fate>, Failure> {
-        let machines = self.known.of(plan).machines;
+        plan: &SshForestPlan,
+        options: DestroyOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let machines = self.inventories.load(plan).machines;
         let entries = registry.entries(&plan.id);
-        let strangers = entries.iter().filter(|entry| !how.force && !machines.contains_key(&entry.id));
-        let strangers = strangers.filter_map(|entry| {
+        let untracked = entries.iter().filter(|entry| !options.force && !machines.contains_key(&entry.id));
+        let untracked = untracked.filter_map(|entry| {
             let node: NodeId = entry.id.parse().ok()?;
-            let Failure { reason, message, .. } = unknown(&node);
-            let failure = Failure::new(reason, format!("{message}, or pass --force to abandon the node"));
+            let CliError { reason, message, .. } = not_in_inventory_error(&node);
+            let failure = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
             Some((node, entry.ip.clone(), Err(failure)))
         });
-        let end = async |(node, machine): (&String, &Machine)| {
-            let end = match self.uninstall(&machine.to, node, how.data).await {
-                Err(failure) if failure.reason == Reason::SshFailed && how.force => {
-                    left_alone(machine, &failure);
+        let outcome = async |(node, machine): (&String, &SshMachine)| {
+            let outcome = match self.uninstall(&machine.destination, node, options.delete_data).await {
+                Err(failure) if failure.reason == Reason::SshFailed && options.force => {
+                    warn_machine_skipped(machine, &failure);
                     Ok(())
                 }
                 Err(failure) if failure.reason == Reason::SshFailed => {
                     let message =
                         format!("{}; if the machine is permanently down, pass --force to abandon it", failure.message);
-                    Err(Failure::new(failure.reason, message))
+                    Err(CliError::new(failure.reason, message))
                 }
-                ended => ended,
+                result => result,
             };
-            Some((node.parse().ok()?, machine.ip.to_string(), end))
+            Some((node.parse().ok()?, machine.ip.to_string(), outcome))
         };
-        progress.at(plan.id.as_str(), "uninstalling forest-agent from the machines");
-        let ends = join_all(machines.iter().map(end)).await;
-        let fates: Vec<Fate> = ends.into_iter().flatten().chain(strangers).collect();
-        let is_done = fates.iter().all(|(_, _, end)| end.is_ok());
-        progress.end(plan.id.as_str(), if is_done { "removed" } else { "not fully removed" });
-        Ok(fates)
+        progress.set_status(plan.id.as_str(), "uninstalling forest-agent from the machines");
+        let outcomes = join_all(machines.iter().map(outcome)).await;
+        let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().flatten().chain(untracked).collect();
+        let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
+        progress.finish(plan.id.as_str(), if is_done { "removed" } else { "not fully removed" });
+        Ok(node_outcomes)
     }
 
-    async fn forget(&self, plan: &Plan) -> Result<(), Failure> {
-        self.known.forget(plan);
+    async fn clean_up_after_teardown(&self, plan: &SshForestPlan) -> Result<(), CliError> {
+        self.inventories.delete(plan);
         Ok(())
     }
 
-    async fn endow(
+    async fn set_env(
         &self,
-        plan: &Plan,
+        plan: &SshForestPlan,
         values: &[(String, Secret)],
-        _: &mut Progress,
-    ) -> Result<String, Failure> {
-        Ok(taken_over(&plan.gifts, values))
+        _: &mut ProgressReporter,
+    ) -> Result<String, CliError> {
+        Ok(restart_instructions(&plan.launch_options, values))
     }
 
-    async fn newer(&self, plan: &Plan, files: Files<'_>) -> Result<Newer, Failure> {
-        let before = plan.programs.as_ref().ok_or_else(|| {
-            Failure::new(Reason::NotSupported, format!(
+    async fn inspect_upgrade(&self, plan: &SshForestPlan, files: UpgradePaths<'_>) -> Result<SshUpgrade, CliError> {
+        let current = plan.binaries.as_ref().ok_or_else(|| {
+            CliError::new(Reason::NotSupported, format!(
                 "the registry does not record which binaries the nodes of {} run", plan.id))
         })?;
-        let architecture = Architecture::of_name(&before.architecture).ok_or_else(|| {
-            Failure::new(
-                Reason::ProgramArchitecture,
+        let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
+            CliError::new(
+                Reason::BinaryArchitecture,
                 format!("forest {} has an unsupported architecture in its registry record", plan.id),
             )
         })?;
-        let wanted = Wanted { architecture, image: String::new() };
-        let supplies = Supplies::newer(before, files.agent, files.engine, wanted)?;
-        let programs = supplies.record();
-        let agent = files.agent.map(|_| ("agent", programs.agent));
-        let orders = agent.into_iter().chain(files.engine.map(|_| ("engine", programs.engine))).collect();
-        Ok(Newer { supplies, orders })
+        let platform = TargetPlatform { architecture, image: String::new() };
+        let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
+        let binaries = binary_set.to_record();
+        let agent = files.agent.map(|_| ("agent", binaries.agent));
+        let changed_binaries = agent.into_iter().chain(files.engine.map(|_| ("engine", binaries.engine))).collect();
+        Ok(SshUpgrade { binary_set, changed_binaries })
     }
 
-    async fn supply(
+    async fn upload(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         nodes: &[&NodeId],
-        newer: &Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<Option<Programs>, Failure> {
+        upgrade: &SshUpgrade,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<Option<Binaries>, CliError> {
         for node in nodes {
-            let downloads = self.upload(&forest.plan, node, newer, progress).await?;
+            let downloads = self.copy_upgrade_binaries(&forest.record, node, upgrade, progress).await?;
             forest.check_upgrade(node, &downloads, restart, progress).await?;
         }
-        Ok(Some(newer.supplies.record()))
+        Ok(Some(upgrade.binary_set.to_record()))
     }
 
-    async fn go_over(
+    async fn upgrade_node(
         &self,
-        forest: &Forest<'_, Self>,
+        forest: &LocatedForest<'_, Self>,
         node: &NodeId,
-        newer: &Newer,
-        restart: Restart,
-        progress: &mut Progress,
-    ) -> Result<(), Failure> {
-        let programs = self.upload(&forest.plan, node, newer, progress).await?;
-        forest.go_over(node, &programs, restart, progress).await
+        upgrade: &SshUpgrade,
+        restart: RestartOptions,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let binaries = self.copy_upgrade_binaries(&forest.record, node, upgrade, progress).await?;
+        forest.run_agent_upgrade(node, &binaries, restart, progress).await
     }
 }
 
-impl Machines {
+impl SshProvider {
     /// Copies the ordered binaries to a node's machine unless it has them. Returns each as the name of its
     /// `forest-agent upgrade` option and its location on the machine.
-    async fn upload(
+    async fn copy_upgrade_binaries(
         &self,
-        plan: &Plan,
+        plan: &SshForestPlan,
         node: &NodeId,
-        newer: &Newer,
-        progress: &mut Progress,
-    ) -> Result<Vec<(&'static str, Download)>, Failure> {
-        let to = self.machine(plan, |(known, _)| known == node.as_str())?.to;
-        let mut programs = Vec::new();
-        for (part, program) in &newer.orders {
-            self.put(&to, &program.file, &newer.supplies.bytes(program, progress).await?).await?;
-            programs.push((*part, program.lying_in(SHELF)?));
+        upgrade: &SshUpgrade,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
+        let destination = self.find_machine(plan, |(id, _)| id == node.as_str())?.destination;
+        let mut binaries = Vec::new();
+        for (option, binary) in &upgrade.changed_binaries {
+            self.upload_binary(&destination, &binary.file, &upgrade.binary_set.load_contents(binary, progress).await?).await?;
+            binaries.push((*option, binary.to_download(REMOTE_ARTIFACT_DIR)?));
         }
-        Ok(programs)
+        Ok(binaries)
     }
 
     /// Looks up a node's machine in the local inventory.
-    fn machine(&self, plan: &Plan, is_it: impl Fn(&(String, Machine)) -> bool) -> Result<Machine, Failure> {
-        let found = self.known.of(plan).machines.into_iter().find(is_it);
-        found.map(|(_, machine)| machine).ok_or_else(|| {
+    fn find_machine(&self, plan: &SshForestPlan, predicate: impl Fn(&(String, SshMachine)) -> bool) -> Result<SshMachine, CliError> {
+        let entry = self.inventories.load(plan).machines.into_iter().find(predicate);
+        entry.map(|(_, machine)| machine).ok_or_else(|| {
             let message = format!(
                 "the node is not in this machine's SSH inventory for {}; run the command on the machine \
                  that planted the forest",
                 plan.id
             );
-            Failure::new(Reason::AgentUnreachable, message)
+            CliError::new(Reason::AgentUnreachable, message)
         })
     }
 }
 
-fn unknown(node: &NodeId) -> Failure {
+fn not_in_inventory_error(node: &NodeId) -> CliError {
     let message =
         format!("{node} is not in this machine's SSH inventory; run the command on the machine that planted \
                  the forest");
-    Failure::new(Reason::AgentUnreachable, message)
+    CliError::new(Reason::AgentUnreachable, message)
 }
 
-fn left_alone(machine: &Machine, why: &Failure) {
-    let to = &machine.to;
-    note(&format!("note: {}; if {to} comes back, run on that machine: forest-agent uninstall", why.message), "\n");
+fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
+    let destination = &machine.destination;
+    print_stderr(&format!("note: {}; if {destination} comes back, run on that machine: forest-agent uninstall", error.message), "\n");
 }

@@ -2,190 +2,190 @@ use jiff::Timestamp;
 
 use super::*;
 use crate::registry::document::join;
-use crate::registry::fs::FsDoor;
-use crate::registry::sweep::sweep;
-use crate::registry::waiter::{TakeError, take};
+use crate::registry::fs::FsBackend;
+use crate::registry::sweep::remove_leftovers;
+use crate::registry::waiter::{AcquireError, acquire};
 use crate::testing::VirtualClock;
 
-struct Bench {
+struct LeaseFixture {
     dir: tempfile::TempDir,
-    door: FsDoor,
+    backend: FsBackend,
     clock: VirtualClock,
-    limits: Limits,
+    timeouts: RegistryTimeouts,
 }
 
-impl Bench {
+impl LeaseFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let door = FsDoor::open(dir.path(), None).unwrap();
-        Self { dir, door, clock: VirtualClock::new(Timestamp::now()), limits: Limits::default() }
+        let backend = FsBackend::open(dir.path(), None).unwrap();
+        Self { dir, backend, clock: VirtualClock::new(Timestamp::now()), timeouts: RegistryTimeouts::default() }
     }
 
-    fn cx<'a>(&'a self, owner: &'a Owner) -> Context<'a> {
-        let Self { door, clock, limits, .. } = self;
-        Context { door, clock, owner, limits, deadline: clock.boottime() + limits.give_up }
+    fn cx<'a>(&'a self, owner: &'a ProcessIdentity) -> UpdateContext<'a> {
+        let Self { backend, clock, timeouts, .. } = self;
+        UpdateContext { backend, clock, owner, timeouts, deadline: clock.boottime() + timeouts.overall }
     }
 
     fn names(&self, path: &str) -> Vec<String> {
-        self.door.list(path).unwrap()
+        self.backend.list(path).unwrap()
     }
 
     /// Creates the lease directory of a dead holder, containing these files.
-    fn leave(&self, names: &[&str]) {
-        self.door.mkdir(LEASE).unwrap();
+    fn create_abandoned_lease(&self, names: &[&str]) {
+        self.backend.mkdir(LEASE_DIR).unwrap();
         for name in names {
-            self.door.write_new(&join(LEASE, name), b"").unwrap();
+            self.backend.write_new(&join(LEASE_DIR, name), b"").unwrap();
         }
     }
 }
 
-fn elsewhere(label: &str) -> Owner {
-    Owner { boot_id: label.to_owned(), ..Owner::current(label) }
+fn remote_owner(label: &str) -> ProcessIdentity {
+    ProcessIdentity { boot_id: label.to_owned(), ..ProcessIdentity::current(label) }
 }
 
 /// Waits for the lease and never cancels the wait.
-fn wait(cx: Context<'_>) -> Result<Lease<'_>, TakeError> {
-    take(cx, &mut || false).map(|lease| lease.expect("the wait is never cancelled"))
+fn wait_for_lease(cx: UpdateContext<'_>) -> Result<Lease<'_>, AcquireError> {
+    acquire(cx, &mut || false).map(|lease| lease.expect("the wait is never cancelled"))
 }
 
-fn taken<'a>(result: Result<Lease<'a>, TakeError>) -> Lease<'a> {
+fn expect_acquired<'a>(result: Result<Lease<'a>, AcquireError>) -> Lease<'a> {
     result.unwrap_or_else(|err| panic!("failed to acquire the lease: {err:?}"))
 }
 
 #[test]
 fn released_lease_leaves_no_files() {
-    let bench = Bench::new();
-    let me = Owner::current("me");
-    let lease = taken(wait(bench.cx(&me)));
-    assert!(lease.stands().unwrap());
-    let mut names = bench.names(LEASE);
+    let fixture = LeaseFixture::new();
+    let owner = ProcessIdentity::current("me");
+    let lease = expect_acquired(wait_for_lease(fixture.cx(&owner)));
+    assert!(lease.is_held().unwrap());
+    let mut names = fixture.names(LEASE_DIR);
     names.sort();
     assert_eq!(names, ["", ".good", ".json"].map(|suffix| format!("{}{suffix}", lease.nonce)));
     lease.release();
-    assert_eq!(bench.names(""), [""; 0]);
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn waiter_times_out_and_names_the_holder() {
-    let mut bench = Bench::new();
+    let mut fixture = LeaseFixture::new();
     // Keep the lease from becoming stale, to simulate a live holder that keeps reacquiring it.
-    bench.limits.stale = bench.limits.give_up * 2;
-    let (a, b) = (elsewhere("morpheus"), Owner::current("b"));
-    let _lease = taken(wait(bench.cx(&a)));
-    let Err(TakeError::Held(Some(holder))) = wait(bench.cx(&b)) else {
+    fixture.timeouts.stale_after = fixture.timeouts.overall * 2;
+    let (a, b) = (remote_owner("morpheus"), ProcessIdentity::current("b"));
+    let _lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
+    let Err(AcquireError::Held(Some(holder))) = wait_for_lease(fixture.cx(&b)) else {
         panic!("the waiter must time out");
     };
     assert!(holder.to_string().starts_with("morpheus on "), "{holder}");
     assert!(holder.to_string().contains(&format!("(pid {}) since 20", std::process::id())), "{holder}");
-    assert_eq!(bench.names(""), [LEASE]);
+    assert_eq!(fixture.names(""), [LEASE_DIR]);
 }
 
 #[test]
 fn cancelled_waiter_returns_immediately_and_leaves_no_files() {
-    let bench = Bench::new();
-    let (a, b) = (elsewhere("a"), elsewhere("b"));
-    let lease = taken(wait(bench.cx(&a)));
-    let mut looks = 0..3;
-    assert!(take(bench.cx(&b), &mut || looks.next().is_none()).unwrap().is_none());
-    assert!(bench.clock.boottime() < Duration::from_secs(1));
+    let fixture = LeaseFixture::new();
+    let (a, b) = (remote_owner("a"), remote_owner("b"));
+    let lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
+    let mut polls = 0..3;
+    assert!(acquire(fixture.cx(&b), &mut || polls.next().is_none()).unwrap().is_none());
+    assert!(fixture.clock.boottime() < Duration::from_secs(1));
     lease.release();
-    assert_eq!(bench.names(""), [""; 0]);
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn stale_lease_is_broken_and_its_holder_is_fenced() {
-    let bench = Bench::new();
-    let (a, b) = (elsewhere("a"), elsewhere("b"));
-    let slept = taken(wait(bench.cx(&a)));
-    let begun = bench.clock.boottime();
-    let lease = taken(wait(bench.cx(&b)));
-    assert!(bench.clock.boottime() - begun >= bench.limits.stale);
+    let fixture = LeaseFixture::new();
+    let (a, b) = (remote_owner("a"), remote_owner("b"));
+    let stale_lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
+    let start = fixture.clock.boottime();
+    let lease = expect_acquired(wait_for_lease(fixture.cx(&b)));
+    assert!(fixture.clock.boottime() - start >= fixture.timeouts.stale_after);
 
-    assert!(!slept.stands().unwrap());
-    assert_eq!(bench.door.stage(&slept.json(), b"x").unwrap_err().kind, Kind::NotFound);
-    slept.release();
-    assert!(lease.stands().unwrap());
-    assert_eq!(bench.names(LEASE).len(), 3);
+    assert!(!stale_lease.is_held().unwrap());
+    assert_eq!(fixture.backend.stage(&stale_lease.staged_document_path(), b"x").unwrap_err().kind, BackendErrorKind::NotFound);
+    stale_lease.release();
+    assert!(lease.is_held().unwrap());
+    assert_eq!(fixture.names(LEASE_DIR).len(), 3);
     lease.release();
-    assert_eq!(bench.names(""), [""; 0]);
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn lease_of_a_dead_local_process_is_broken_immediately() {
-    let bench = Bench::new();
-    let me = Owner::current("me");
-    let gone = Owner { pid_start: me.pid_start + 1, ..me.clone() };
-    let _dead = taken(wait(bench.cx(&gone)));
-    let lease = taken(wait(bench.cx(&me)));
-    assert!(bench.clock.boottime() < Duration::from_secs(1));
+    let fixture = LeaseFixture::new();
+    let owner = ProcessIdentity::current("me");
+    let dead_owner = ProcessIdentity { pid_start: owner.pid_start + 1, ..owner.clone() };
+    let _dead = expect_acquired(wait_for_lease(fixture.cx(&dead_owner)));
+    let lease = expect_acquired(wait_for_lease(fixture.cx(&owner)));
+    assert!(fixture.clock.boottime() < Duration::from_secs(1));
     lease.release();
-    assert_eq!(bench.names(""), [""; 0]);
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn a_lease_without_its_nonce_is_free() {
     let nonce = new_nonce();
     let json = format!("{nonce}.json");
-    for left in [&[][..], &[json.as_str()], &["stray", json.as_str()]] {
-        let bench = Bench::new();
-        bench.leave(left);
-        let me = Owner::current("me");
-        taken(wait(bench.cx(&me))).release();
-        assert!(bench.clock.boottime() < Duration::from_secs(1));
-        assert_eq!(bench.names(""), [""; 0]);
+    for leftovers in [&[][..], &[json.as_str()], &["stray", json.as_str()]] {
+        let fixture = LeaseFixture::new();
+        fixture.create_abandoned_lease(leftovers);
+        let owner = ProcessIdentity::current("me");
+        expect_acquired(wait_for_lease(fixture.cx(&owner))).release();
+        assert!(fixture.clock.boottime() < Duration::from_secs(1));
+        assert_eq!(fixture.names(""), [""; 0]);
     }
 }
 
 #[test]
 fn stray_directory_in_the_lease_is_removed_with_it() {
-    let bench = Bench::new();
-    bench.leave(&["stray.json"]);
-    bench.door.mkdir(&join(LEASE, "dir")).unwrap();
-    bench.door.write_new(&join(LEASE, "dir/file"), b"").unwrap();
-    let me = Owner::current("me");
-    taken(wait(bench.cx(&me))).release();
-    assert_eq!(bench.names(""), [""; 0]);
+    let fixture = LeaseFixture::new();
+    fixture.create_abandoned_lease(&["stray.json"]);
+    fixture.backend.mkdir(&join(LEASE_DIR, "dir")).unwrap();
+    fixture.backend.write_new(&join(LEASE_DIR, "dir/file"), b"").unwrap();
+    let owner = ProcessIdentity::current("me");
+    expect_acquired(wait_for_lease(fixture.cx(&owner))).release();
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn leftovers_of_dead_holders_are_removed_once_old() {
-    let (bench, me) = (Bench::new(), Owner::current("me"));
-    bench.door.mkdir(&format!("{GONE}a")).unwrap();
-    bench.door.write_new(&format!("{GONE}a/file"), b"").unwrap();
-    bench.door.write_new(&format!("{PREPARED}b"), b"").unwrap();
-    sweep(&bench.cx(&me), None);
-    assert_eq!(bench.names("").len(), 2, "recent leftovers are kept");
+    let (fixture, owner) = (LeaseFixture::new(), ProcessIdentity::current("me"));
+    fixture.backend.mkdir(&format!("{MOVED_OUT_PREFIX}a")).unwrap();
+    fixture.backend.write_new(&format!("{MOVED_OUT_PREFIX}a/file"), b"").unwrap();
+    fixture.backend.write_new(&format!("{PREPARED_PREFIX}b"), b"").unwrap();
+    remove_leftovers(&fixture.cx(&owner), None);
+    assert_eq!(fixture.names("").len(), 2, "recent leftovers are kept");
     // File times come from the real clock, which keeps running, so leave a margin.
-    bench.clock.advance(bench.limits.stranded * 2);
-    sweep(&bench.cx(&me), None);
-    assert_eq!(bench.names(""), [""; 0]);
+    fixture.clock.advance(fixture.timeouts.leftover_ttl * 2);
+    remove_leftovers(&fixture.cx(&owner), None);
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn lease_with_an_unreadable_record_is_held_until_stale() {
-    let bench = Bench::new();
-    bench.leave(&[&new_nonce()]);
-    let me = Owner::current("me");
-    taken(wait(bench.cx(&me))).release();
-    assert!(bench.clock.boottime() >= bench.limits.stale);
-    assert_eq!(bench.names(""), [""; 0]);
+    let fixture = LeaseFixture::new();
+    fixture.create_abandoned_lease(&[&new_nonce()]);
+    let owner = ProcessIdentity::current("me");
+    expect_acquired(wait_for_lease(fixture.cx(&owner))).release();
+    assert!(fixture.clock.boottime() >= fixture.timeouts.stale_after);
+    assert_eq!(fixture.names(""), [""; 0]);
 }
 
 #[test]
 fn lease_is_invalid_after_the_hold_time() {
-    let bench = Bench::new();
-    let me = Owner::current("me");
-    let lease = taken(wait(bench.cx(&me)));
-    bench.clock.advance(bench.limits.hold);
-    assert!(!lease.stands().unwrap());
+    let fixture = LeaseFixture::new();
+    let owner = ProcessIdentity::current("me");
+    let lease = expect_acquired(wait_for_lease(fixture.cx(&owner)));
+    fixture.clock.advance(fixture.timeouts.lease_hold);
+    assert!(!lease.is_held().unwrap());
     lease.release();
-    assert!(std::fs::read_dir(bench.dir.path()).unwrap().next().is_none());
+    assert!(std::fs::read_dir(fixture.dir.path()).unwrap().next().is_none());
 }
 
 #[test]
 fn lease_record_round_trips_through_json() {
-    let record = Record { owner: Owner::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
+    let record = LeaseRecord { owner: ProcessIdentity::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
     let text = serde_json::to_string(&record).unwrap();
     assert!(text.starts_with(r#"{"owner":"me","host":"#), "{text}");
-    assert_eq!(serde_json::from_str::<Record>(&text).unwrap(), record);
+    assert_eq!(serde_json::from_str::<LeaseRecord>(&text).unwrap(), record);
 }

@@ -1,7 +1,7 @@
 use super::*;
-use crate::registry::document::Document as _;
+use crate::registry::document::SharedDocument as _;
 
-fn parse(text: &str) -> Result<Registry, Corrupt> {
+fn parse(text: &str) -> Result<Registry, CorruptDocument> {
     Registry::parse(text.as_bytes())
 }
 
@@ -24,7 +24,7 @@ fn missing_and_null_parts_are_empty() {
 
 #[test]
 fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
-    for (text, words) in [
+    for (text, expected) in [
         ("", "invalid JSON: EOF"),
         ("{\"nodes\":", "invalid JSON: EOF"),
         ("\u{0}\u{1}", "invalid JSON: expected value"),
@@ -43,7 +43,7 @@ fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
         (r#"{"nodes":{"a":[{"id":"x","metadata":{"k":true}}]}}"#, "nodes.a[0].metadata.k must be a string, but is a boolean"),
     ] {
         let err = parse(text).unwrap_err().to_string();
-        assert!(err.contains(words), "{text}: {err}");
+        assert!(err.contains(expected), "{text}: {err}");
     }
 }
 
@@ -52,7 +52,7 @@ fn entry_exposes_its_ports_and_instance() {
     let text = r#"{"nodes":{"grove":[{"id":"a","ip":"::1"},
         {"id":"b","metadata":{"health_port":"9","cluster_port":"x","monitor_port":"0","instance":"i"}}]}}"#;
     let entries = parse(text).unwrap().entries(&"grove".parse().unwrap());
-    let ports = |entry: &Entry| (entry.monitor_port(), entry.health_port());
+    let ports = |entry: &NodeEntry| (entry.monitor_port(), entry.health_port());
     assert_eq!((ports(&entries[0]), entries[0].instance()), ((8222, 8223), None));
     assert_eq!((ports(&entries[1]), entries[1].instance()), ((8222, 9), Some("i")));
     assert_eq!(entries[1].forest_id, "grove");
@@ -70,6 +70,6 @@ fn every_node_includes_nodes_with_a_tombstone() {
     let text = r#"{"forests": {"grove": {"removed": {"n9": "2026-11-22T20:00:00Z"}}},
         "nodes": {"grove": [{"id": "n1", "ip": "::1"}], "wood": null}}"#;
     let registry = Registry::parse(text.as_bytes()).unwrap();
-    assert_eq!(registry.every_node().into_iter().collect::<Vec<_>>(), ["n1", "n9"]);
-    assert!(Registry::empty().every_node().is_empty());
+    assert_eq!(registry.all_node_ids().into_iter().collect::<Vec<_>>(), ["n1", "n9"]);
+    assert!(Registry::empty().all_node_ids().is_empty());
 }

@@ -6,63 +6,63 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Clock as _, Document, Door, Files, FsDoor, Limits, Owner, Queue, Registry, SystemClock, read,
+    Clock as _, SharedDocument, Backend, DocumentPaths, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, read,
 };
-use forest_tests::apache::{Apache, Setup};
+use forest_tests::apache::{ApacheServer, ApacheOptions};
 
 use crate::bench::{Bench, mark, marked};
-use crate::webdav_common::dav::Dav;
+use crate::webdav_common::dav::WebDavFixture;
 
 /// Delay between reads, so that the readers leave CPU time for the writers.
-const BETWEEN_READS: Duration = Duration::from_millis(3);
+const READ_INTERVAL: Duration = Duration::from_millis(3);
 
 /// Returns registry timeouts that are so generous that only a hang reaches them.
-fn patient() -> Limits {
+fn generous_timeouts() -> RegistryTimeouts {
     let long = Duration::from_secs(600);
     // Waiting writers retry more often than in production, to keep the test short.
-    Limits { give_up: long, queue_wait: long, retry_max: Duration::from_millis(100), ..Limits::default() }
+    RegistryTimeouts { overall: long, queue_wait: long, retry_max: Duration::from_millis(100), ..RegistryTimeouts::default() }
 }
 
-pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
-    let apache = Apache::start(setup);
-    let bench = Dav::new(&apache, &Arc::new(apache.client()));
-    let (dir, limits) = (bench.dir(), patient());
-    let queue = Arc::new(Queue::new(dir.join("queue.lock")));
-    let file_door = || Box::new(FsDoor::open(&dir, Some(Arc::clone(&queue))).unwrap());
-    mark(&*bench.door(), &SystemClock, &Owner::current("first"), &limits, "first").unwrap();
+pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, updates: usize) {
+    let apache = ApacheServer::start(options);
+    let fixture = WebDavFixture::new(&apache, &Arc::new(apache.client()));
+    let (dir, limits) = (fixture.dir(), generous_timeouts());
+    let queue = Arc::new(UpdateQueue::new(dir.join("queue.lock")));
+    let file_backend = || Box::new(FsBackend::open(&dir, Some(Arc::clone(&queue))).unwrap());
+    mark(&*fixture.door(), &SystemClock, &ProcessIdentity::current("first"), &limits, "first").unwrap();
 
     let (done, reads) = (AtomicBool::new(false), [AtomicUsize::new(0), AtomicUsize::new(0)]);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
-                let bytes = bench.get("registry.json").expect("registry.json was temporarily missing");
+                let bytes = fixture.get("registry.json").expect("registry.json was temporarily missing");
                 Registry::parse(&bytes).expect("read a partly written registry.json");
                 reads[0].fetch_add(1, Ordering::SeqCst);
-                SystemClock.sleep(BETWEEN_READS);
+                SystemClock.sleep(READ_INTERVAL);
             }
         });
         // A GET may return a torn file, in which case the read is retried.
         scope.spawn(|| {
-            let door = apache.door(&bench.path());
+            let backend = apache.backend(&fixture.registry_path());
             while !done.load(Ordering::SeqCst) {
-                read::<Registry>(&door, &SystemClock, &limits, &Files::default()).expect("failed to read the registry over WebDAV");
+                read::<Registry>(&backend, &SystemClock, &limits, &DocumentPaths::default()).expect("failed to read the registry over WebDAV");
                 reads[1].fetch_add(1, Ordering::SeqCst);
-                SystemClock.sleep(BETWEEN_READS);
+                SystemClock.sleep(READ_INTERVAL);
             }
         });
-        let (limits, bench, apache, file_door) = (&limits, &bench, &apache, &file_door);
-        let write = move |door: Box<dyn Door>, name: String| {
-            let owner = Owner::current(&name);
+        let (limits, fixture, apache, file_backend) = (&limits, &fixture, &apache, &file_backend);
+        let write = move |backend: Box<dyn Backend>, name: String| {
+            let owner = ProcessIdentity::current(&name);
             for update in 0..updates {
-                mark(&*door, &SystemClock, &owner, limits, &format!("{name}-{update}")).unwrap();
+                mark(&*backend, &SystemClock, &owner, limits, &format!("{name}-{update}")).unwrap();
             }
         };
         let writers: Vec<_> = (0..writers)
             .flat_map(|n| {
                 [
                     // Each writer has its own HTTP client, as a separate CLI host would.
-                    scope.spawn(move || write(Box::new(apache.door(&bench.path())), format!("dav{n}"))),
-                    scope.spawn(move || write(file_door(), format!("file{n}"))),
+                    scope.spawn(move || write(Box::new(apache.backend(&fixture.registry_path())), format!("dav{n}"))),
+                    scope.spawn(move || write(file_backend(), format!("file{n}"))),
                 ]
             })
             .collect();
@@ -71,12 +71,12 @@ pub(crate) fn contend(setup: Setup, writers: usize, updates: usize) {
         results.into_iter().for_each(|result| result.expect("a writer thread panicked"));
     });
 
-    let registry = bench.registry();
-    let of = |door: &'static str| {
-        (0..writers).flat_map(move |n| (0..updates).map(move |update| format!("{door}{n}-{update}")))
+    let registry = fixture.registry();
+    let names_for = |backend: &'static str| {
+        (0..writers).flat_map(move |n| (0..updates).map(move |update| format!("{backend}{n}-{update}")))
     };
-    let lost: Vec<String> = of("dav").chain(of("file")).filter(|name| !marked(&registry, name)).collect();
+    let lost: Vec<String> = names_for("dav").chain(names_for("file")).filter(|name| !marked(&registry, name)).collect();
     assert!(lost.is_empty(), "lost updates: {lost:?}");
     assert!(reads.iter().all(|reads| reads.load(Ordering::SeqCst) > 0), "{reads:?}");
-    assert_eq!(bench.leftovers(), [""; 0]);
+    assert_eq!(fixture.leftovers(), [""; 0]);
 }

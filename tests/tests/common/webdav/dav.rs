@@ -4,58 +4,58 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use forest_core::registry::{Door, FsDoor, Op};
-use forest_tests::apache::Apache;
-use morpheus::testing::webdav::{Answer, Client, Http, HttpError, Request};
+use forest_core::registry::{Backend, FsBackend, BackendOp};
+use forest_tests::apache::ApacheServer;
+use morpheus::testing::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpError, HttpRequest};
 use tempfile::TempDir;
 
 use crate::bench::Bench;
 use crate::faulty::{Fault, Faulty, FaultyDoor};
 
 /// A private directory on an Apache server.
-pub(crate) struct Dav<'a> {
-    apache: &'a Apache,
-    client: Arc<Client>,
+pub(crate) struct WebDavFixture<'a> {
+    apache: &'a ApacheServer,
+    client: Arc<WebDavClient>,
     dir: TempDir,
 }
 
-impl<'a> Dav<'a> {
-    pub(crate) fn new(apache: &'a Apache, client: &Arc<Client>) -> Self {
+impl<'a> WebDavFixture<'a> {
+    pub(crate) fn new(apache: &'a ApacheServer, client: &Arc<WebDavClient>) -> Self {
         let dir = tempfile::Builder::new().prefix("bench").tempdir_in(apache.root()).unwrap();
         Self { apache, client: Arc::clone(client), dir }
     }
 
     /// Returns the registry's path relative to the server's root.
-    pub(crate) fn path(&self) -> String {
+    pub(crate) fn registry_path(&self) -> String {
         format!("{}/registry.json", self.dir.path().file_name().unwrap().to_str().unwrap())
     }
 
-    pub(crate) fn over(&self, http: impl Http + 'static) -> Box<dyn Door> {
-        Box::new(self.apache.door_over(&self.path(), http))
+    pub(crate) fn backend_with_transport(&self, http: impl HttpTransport + 'static) -> Box<dyn Backend> {
+        Box::new(self.apache.backend_with_transport(&self.registry_path(), http))
     }
 }
 
-impl Bench for Dav<'_> {
-    fn door(&self) -> Box<dyn Door> {
-        self.over(Arc::clone(&self.client))
+impl Bench for WebDavFixture<'_> {
+    fn backend(&self) -> Box<dyn Backend> {
+        self.backend_with_transport(Arc::clone(&self.client))
     }
 
     /// Returns the file system backend, which nodes use.
-    fn other(&self) -> Box<dyn Door> {
-        Box::new(FsDoor::open(&self.dir(), None).unwrap())
+    fn other_backend(&self) -> Box<dyn Backend> {
+        Box::new(FsBackend::open(&self.dir(), None).unwrap())
     }
 
     /// Injects the fault into one HTTP request. A backend call may make several requests.
-    fn faulty<'a>(&'a self, at: usize, fault: Fault, watch: &'a (dyn Fn() + Sync)) -> Box<dyn Faulty + 'a> {
+    fn faulty_backend<'a>(&'a self, fault_index: usize, fault: Fault, watch: &'a (dyn Fn() + Sync)) -> Box<dyn Faulty + 'a> {
         let http = Arc::new(FaultyHttp {
             inner: Arc::clone(&self.client),
-            at,
+            fault_index,
             fault,
             calls: AtomicUsize::new(0),
             dead: AtomicBool::new(false),
             op: OnceLock::new(),
         });
-        let backend = FaultyDoor::new(self.over(Arc::clone(&http)), usize::MAX, Fault::Refused, watch);
+        let backend = FaultyDoor::new(self.backend_with_transport(Arc::clone(&http)), usize::MAX, Fault::Refused, watch);
         Box::new(FaultyDav { backend, http })
     }
 
@@ -70,39 +70,39 @@ struct FaultyDav<'a> {
 }
 
 impl Faulty for FaultyDav<'_> {
-    fn door(&self) -> &dyn Door {
+    fn backend(&self) -> &dyn Backend {
         &self.backend
     }
 
-    fn op(&self) -> Option<Op> {
+    fn faulted_op(&self) -> Option<BackendOp> {
         self.http.op.get().copied()
     }
 
-    fn struck(&self) -> bool {
-        self.http.calls.load(Ordering::SeqCst) > self.http.at
+    fn was_triggered(&self) -> bool {
+        self.http.calls.load(Ordering::SeqCst) > self.http.fault_index
     }
 }
 
 /// An HTTP client that injects a fault into one request.
 struct FaultyHttp {
-    inner: Arc<Client>,
-    at: usize,
+    inner: Arc<WebDavClient>,
+    fault_index: usize,
     fault: Fault,
     calls: AtomicUsize,
     dead: AtomicBool,
-    op: OnceLock<Op>,
+    op: OnceLock<BackendOp>,
 }
 
-impl Http for FaultyHttp {
-    fn send(&self, request: Request) -> Result<Answer, HttpError> {
-        let status = |status| Ok(Answer { status, ..Answer::default() });
+impl HttpTransport for FaultyHttp {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let status = |status| Ok(HttpResponse { status, ..HttpResponse::default() });
         // Simulates a dead process: its requests have no effect and fail permanently.
         let dead = || status(400);
-        let lost = || Err(HttpError::Lost("injected".to_owned()));
+        let lost = || Err(HttpError::NoResponse("injected".to_owned()));
         if self.dead.load(Ordering::SeqCst) {
             return dead();
         }
-        if self.calls.fetch_add(1, Ordering::SeqCst) != self.at {
+        if self.calls.fetch_add(1, Ordering::SeqCst) != self.fault_index {
             return self.inner.send(request);
         }
         let _ = self.op.set(backend_op(&request));
@@ -113,9 +113,9 @@ impl Http for FaultyHttp {
             Fault::DeadAfter => self.inner.send(request).and_then(|_| dead()),
             Fault::LostBefore => lost(),
             Fault::LostAfter => self.inner.send(request).and_then(|_| lost()),
-            Fault::Torn if request.method == "GET" => self.inner.send(request).map(|mut answer| {
-                answer.body.truncate(answer.body.len() / 2);
-                answer
+            Fault::Torn if request.method == "GET" => self.inner.send(request).map(|mut response| {
+                response.body.truncate(response.body.len() / 2);
+                response
             }),
             _ => self.inner.send(request),
         }
@@ -123,18 +123,18 @@ impl Http for FaultyHttp {
 }
 
 /// Returns the backend operation that a request belongs to.
-fn backend_op(request: &Request) -> Op {
+fn backend_op(request: &HttpRequest) -> BackendOp {
     let header =
-        |name: &str| request.headers.iter().find(|(found, _)| *found == name).map(|(_, text)| &**text);
+        |name: &str| request.headers.iter().find(|(header_name, _)| *header_name == name).map(|(_, text)| &**text);
     match request.method {
-        "PUT" if request.url.path().ends_with("/registry.json") => Op::Publish,
-        "PUT" if header("If-Match").is_some() => Op::Stage,
-        "PUT" => Op::WriteNew,
-        "MOVE" if header("Overwrite") == Some("T") => Op::Publish,
-        "MOVE" => Op::MoveNew,
-        "MKCOL" => Op::Mkdir,
-        "DELETE" => Op::Remove,
-        "PROPFIND" => Op::List,
-        _ => Op::Read,
+        "PUT" if request.url.path().ends_with("/registry.json") => BackendOp::Publish,
+        "PUT" if header("If-Match").is_some() => BackendOp::Stage,
+        "PUT" => BackendOp::WriteNew,
+        "MOVE" if header("Overwrite") == Some("T") => BackendOp::Publish,
+        "MOVE" => BackendOp::MoveNew,
+        "MKCOL" => BackendOp::Mkdir,
+        "DELETE" => BackendOp::Remove,
+        "PROPFIND" => BackendOp::List,
+        _ => BackendOp::Read,
     }
 }

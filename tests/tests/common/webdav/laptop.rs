@@ -2,24 +2,24 @@
 
 use std::process::Command;
 
-use forest_tests::apache::{Apache, PASSWORD, USER};
+use forest_tests::apache::{ApacheServer, PASSWORD, USER};
 use forest_tests::bounded;
-use forest_tests::node::built;
+use forest_tests::node::built_binary;
 use serde_json::Value;
 use tempfile::TempDir;
 
 /// A CLI host whose config points to a registry on a WebDAV server.
-pub(crate) struct Laptop {
+pub(crate) struct WebDavCli {
     pub(crate) home: TempDir,
     pub(crate) certificate: Option<std::path::PathBuf>,
 }
 
-impl Laptop {
-    pub(crate) fn new(apache: &Apache, path: &str) -> Self {
-        Self::at(&apache.url(path))
+impl WebDavCli {
+    pub(crate) fn new(apache: &ApacheServer, path: &str) -> Self {
+        Self::for_url(&apache.url(path))
     }
 
-    pub(crate) fn at(url: &str) -> Self {
+    pub(crate) fn for_url(url: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let config = format!(
             "registry:\n  type: storagebox\n  url: {url}\n  username: {USER}\n  password: \"${{STORAGEBOX_PASSWORD}}\"\n"
@@ -28,22 +28,22 @@ impl Laptop {
         Self { home, certificate: None }
     }
 
-    pub(crate) fn says(&self, password: &str, args: &[&str]) -> (Option<i32>, Value) {
-        let mut command = Command::new(built("morpheus"));
+    pub(crate) fn run_json(&self, password: &str, args: &[&str]) -> (Option<i32>, Value) {
+        let mut command = Command::new(built_binary("morpheus"));
         command.args(args).arg("--json").env_clear().current_dir(self.home.path());
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
         command.env("STORAGEBOX_PASSWORD", password);
         command.envs(self.certificate.as_ref().map(|file| ("SSL_CERT_FILE", file)));
-        let output = bounded::output(&mut command);
-        let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
-        assert!(!out.contains(PASSWORD) && !err.contains(PASSWORD), "{out}{err}");
-        let json = serde_json::from_str(&out).unwrap_or_else(|_| panic!("{out}{err}"));
+        let output = bounded::run_with_timeout(&mut command);
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
+        assert!(!stdout.contains(PASSWORD) && !stderr.contains(PASSWORD), "{stdout}{stderr}");
+        let json = serde_json::from_str(&stdout).unwrap_or_else(|_| panic!("{stdout}{stderr}"));
         (output.status.code(), json)
     }
 
     /// Runs `list`, asserts that it fails, and returns the reason code.
-    pub(crate) fn refused(&self, password: &str) -> String {
-        let (code, json) = self.says(password, &["list"]);
+    pub(crate) fn list_failure_reason(&self, password: &str) -> String {
+        let (code, json) = self.run_json(password, &["list"]);
         assert_eq!(code, Some(1), "{json}");
         json["error"]["reason"].as_str().expect("the error has no reason code").to_owned()
     }

@@ -4,65 +4,65 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use async_nats::jetstream::{self, Context};
-use forest_agent::testing::child::Command;
+use forest_agent::testing::child::ChildCommand;
 use forest_tests::nats;
-use forest_tests::nimsforest::Record;
+use forest_tests::nimsforest::NimsForestEventLog;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::nimsforest::{stand_in, start};
-use super::stand_in::says;
+use super::nimsforest::{fake_command, start};
+use super::stand_in::wait_for_log_line;
 use super::*;
 
 /// Connects to JetStream on the server that currently runs in `fixture`.
-async fn jetstream(place: &Place) -> Context {
-    let seen = until(&mut probe(), &place.target(None), |seen| seen.varz.is_ok()).await;
-    let at = place.at(seen.varz.unwrap().port);
-    jetstream::new(async_nats::connect(format!("nats://{at}")).await.unwrap())
+async fn jetstream(fixture: &EngineFixture) -> Context {
+    let observed = probe_until(&mut probe(), &fixture.target(None), |observed| observed.varz.is_ok()).await;
+    let address = fixture.address(observed.varz.unwrap().port);
+    jetstream::new(async_nats::connect(format!("nats://{address}")).await.unwrap())
 }
 
-async fn ask(jetstream: &Context, question: &str) -> Value {
-    jetstream.request(question.to_owned(), &json!({})).await.unwrap()
+async fn api_request(jetstream: &Context, subject: &str) -> Value {
+    jetstream.request(subject.to_owned(), &json!({})).await.unwrap()
 }
 
 async fn consumers(jetstream: &Context, stream: &str) -> Vec<String> {
-    let names = ask(jetstream, &format!("CONSUMER.NAMES.{stream}")).await;
+    let names = api_request(jetstream, &format!("CONSUMER.NAMES.{stream}")).await;
     serde_json::from_value(names["consumers"].clone()).unwrap()
 }
 
 /// Publishes `{"data":7}` in the format of NimsForest's sources: base64 inside a JSON envelope.
-async fn send(jetstream: &Context, subject: &'static str) {
+async fn publish_sample(jetstream: &Context, subject: &'static str) {
     let message = json!({ "subject": subject, "data": "eyJkYXRhIjo3fQ==" }).to_string();
     jetstream.publish(subject, message.into()).await.unwrap().await.unwrap();
 }
 
-fn record(place: &Place) -> Record {
-    Record::read(&place.store().join("stand-in.jsonl"))
+fn read_record(fixture: &EngineFixture) -> NimsForestEventLog {
+    NimsForestEventLog::read(&fixture.store().join("stand-in.jsonl"))
 }
 
-async fn reaches_soil(place: &Place) {
-    let begun = Instant::now();
-    while !record(place).stored().contains(&7) {
-        assert!(begun.elapsed() < HANG, "{:?}", record(place));
+async fn wait_until_stored_in_soil(fixture: &EngineFixture) {
+    let started_at = Instant::now();
+    while !read_record(fixture).stored_numbers().contains(&7) {
+        assert!(started_at.elapsed() < EXIT_TIMEOUT, "{:?}", read_record(fixture));
         sleep(Duration::from_millis(20)).await;
     }
 }
 
-async fn operational(place: &Place) -> Running {
+async fn start_until_operational(fixture: &EngineFixture) -> ChildGuard {
     // Clear the log so that the output of a previous run cannot match.
-    write(&place.path("log"), "");
-    let mut running = start(place, &[]);
-    says(&mut running, "fully operational").await;
+    write(&fixture.path("log"), "");
+    let mut running = start(fixture, &[]);
+    wait_for_log_line(&mut running, "fully operational").await;
     running
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
-    let place = Place::new();
-    let _running = operational(&place).await;
-    let jetstream = jetstream(&place).await;
-    let config = async |name| ask(&jetstream, &format!("STREAM.INFO.{name}")).await["config"].take();
+    let fixture = EngineFixture::new();
+    let _running = start_until_operational(&fixture).await;
+    let jetstream = jetstream(&fixture).await;
+    let config = async |name| api_request(&jetstream, &format!("STREAM.INFO.{name}")).await["config"].take();
     let river = config("RIVER").await;
     assert_eq!(
         (&river["retention"], &river["max_msgs"]),
@@ -79,7 +79,7 @@ async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
         observers.iter().all(|name| name.starts_with("observer-")) && observers.len() == 2,
         "{observers:?}"
     );
-    let decomposer = ask(&jetstream, "CONSUMER.INFO.HUMUS.decomposer").await;
+    let decomposer = api_request(&jetstream, "CONSUMER.INFO.HUMUS.decomposer").await;
     assert_eq!(decomposer["push_bound"], true, "{decomposer:#}");
     for (key, value) in [
         ("ack_wait", json!(30_000_000_000_u64)),
@@ -88,105 +88,105 @@ async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
     ] {
         assert_eq!(decomposer["config"][key], value, "{key}");
     }
-    send(&jetstream, "river.general.test").await;
-    reaches_soil(&place).await;
-    assert_eq!(record(&place).taken()[&7], 1);
-    assert_eq!(ask(&jetstream, "STREAM.INFO.RIVER").await["state"]["messages"], 0);
+    publish_sample(&jetstream, "river.general.test").await;
+    wait_until_stored_in_soil(&fixture).await;
+    assert_eq!(read_record(&fixture).consumed_counts()[&7], 1);
+    assert_eq!(api_request(&jetstream, "STREAM.INFO.RIVER").await["state"]["messages"], 0);
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn leftover_observer_consumers_fail_every_restart_until_deleted() {
-    let place = Place::new();
+    let fixture = EngineFixture::new();
     for signal in [Signal::TERM, Signal::KILL] {
-        let mut running = operational(&place).await;
+        let mut running = start_until_operational(&fixture).await;
         running.signal(signal);
-        running.ended().await;
+        running.wait_for_exit().await;
         // After SIGKILL, the inner server keeps its port briefly after the fake has exited.
-        until(&mut probe(), &place.target(None), |seen| seen.varz.is_err()).await;
+        probe_until(&mut probe(), &fixture.target(None), |observed| observed.varz.is_err()).await;
         for _ in 0..2 {
-            let mut again = start(&place, &[]);
-            let fault = fault_of(EngineKind::Nimsforest, &mut again).await;
+            let mut restarted = start(&fixture, &[]);
+            let fault = diagnose_exit(EngineKind::Nimsforest, &mut restarted).await;
             assert!(fault.message.contains("filtered consumer not unique on workqueue stream"), "{fault}");
         }
         // Start a standby server on the same store to delete the consumers.
-        let _plain = plain(&place).await;
-        let jetstream = jetstream(&place).await;
+        let _standby = start_standby_server(&fixture).await;
+        let jetstream = jetstream(&fixture).await;
         for name in consumers(&jetstream, "RIVER").await {
-            ask(&jetstream, &format!("CONSUMER.DELETE.RIVER.{name}")).await;
+            api_request(&jetstream, &format!("CONSUMER.DELETE.RIVER.{name}")).await;
         }
         assert_eq!(consumers(&jetstream, "HUMUS").await, ["decomposer"]);
     }
-    let _running = operational(&place).await;
-    assert_eq!(record(&place).lives().len(), 7);
-    assert_eq!(record(&place).overlaps(), [""; 0]);
+    let _running = start_until_operational(&fixture).await;
+    assert_eq!(read_record(&fixture).runs().len(), 7);
+    assert_eq!(read_record(&fixture).overlaps(), [""; 0]);
 }
 
 /// Starts a standby nats-server of the same version on the same store.
-async fn plain(place: &Place) -> Running {
+async fn start_standby_server(fixture: &EngineFixture) -> ChildGuard {
     let config = format!(
         "server_name: grove-node-1\nlisten: \"{}:-1\"\nhttp: \"{}\"\njetstream {{ store_dir: {:?} }}\n",
-        place.ip,
-        place.at(MONITOR),
-        place.store()
+        fixture.ip,
+        fixture.address(MONITOR_PORT),
+        fixture.store()
     );
-    write(&place.path("plain.conf"), &config);
-    let command = Command::new(nats::oldest_supported()).args(["-c".into(), place.path("plain.conf")]);
-    let running = Running::start(&command, &place.path("plain.log")).unwrap();
-    until(&mut probe(), &place.target(None), |seen| seen.round_trip.is_ok() || seen.varz.is_ok()).await;
+    write(&fixture.path("plain.conf"), &config);
+    let command = ChildCommand::new(nats::oldest_supported()).args(["-c".into(), fixture.path("plain.conf")]);
+    let running = ChildGuard::start(&command, &fixture.path("plain.log")).unwrap();
+    probe_until(&mut probe(), &fixture.target(None), |observed| observed.round_trip.is_ok() || observed.varz.is_ok()).await;
     running
 }
 
 /// Sends a POST request and returns the raw response.
-fn post(at: SocketAddr, path: &str, body: &str) -> String {
-    let mut stream = TcpStream::connect(at).unwrap();
+fn post(address: SocketAddr, path: &str, body: &str) -> String {
+    let mut stream = TcpStream::connect(address).unwrap();
     write!(stream, "POST {path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn forest_yaml_components_run_or_are_skipped_with_a_warning() {
-    let place = Place::new();
+    let fixture = EngineFixture::new();
     let text = "sources: { shop: { type: http_webhook, path: /shop, publishes: river.shop.order } }\n\
                 trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";
-    write(&place.path("forest.yaml"), text);
-    write(&place.path("shop.lua"), "");
-    let (api, webhooks) = (place.at(8080), place.at(8081));
-    let configured = |key: &str| {
-        let mut command = stand_in(&place, &[("ANTHROPIC_API_KEY", key)]);
-        command.env.push(("FOREST_CONFIG".into(), place.path("forest.yaml").into()));
+    write(&fixture.path("forest.yaml"), text);
+    write(&fixture.path("shop.lua"), "");
+    let (api, webhooks) = (fixture.address(8080), fixture.address(8081));
+    let start_configured = |key: &str| {
+        let mut command = fake_command(&fixture, &[("ANTHROPIC_API_KEY", key)]);
+        command.env.push(("FOREST_CONFIG".into(), fixture.path("forest.yaml").into()));
         command.env.push(("NIMSFOREST_API".into(), api.to_string().into()));
         command.env.push(("NIMSFOREST_WEBHOOK_ADDR".into(), webhooks.to_string().into()));
-        Running::start(&command, &place.path("log")).unwrap()
+        ChildGuard::start(&command, &fixture.path("log")).unwrap()
     };
-    let mut running = configured("");
-    says(&mut running, "fully operational").await;
-    assert!(running.lines().iter().any(|line| line.contains("no AI API key found")), "{:?}", running.lines());
+    let mut running = start_configured("");
+    wait_for_log_line(&mut running, "fully operational").await;
+    assert!(running.log_lines().iter().any(|line| line.contains("no AI API key found")), "{:?}", running.log_lines());
     assert!(post(webhooks, "/shop", r#"{"data":7}"#).starts_with("HTTP/1.0 200"));
-    reaches_soil(&place).await;
+    wait_until_stored_in_soil(&fixture).await;
     let health = forest_tests::http::get(api, "/health").unwrap();
     assert_eq!((health.code, health.json()), (200, json!({ "status": "ok" })));
     running.signal(Signal::TERM);
-    running.ended().await;
+    running.wait_for_exit().await;
 
     // Delete all observers except the one of the configured tree.
-    let plain = plain(&place).await;
-    let jetstream = jetstream(&place).await;
+    let standby = start_standby_server(&fixture).await;
+    let jetstream = jetstream(&fixture).await;
     for name in consumers(&jetstream, "RIVER").await {
-        let info = ask(&jetstream, &format!("CONSUMER.INFO.RIVER.{name}")).await;
+        let info = api_request(&jetstream, &format!("CONSUMER.INFO.RIVER.{name}")).await;
         if info["config"]["filter_subject"] != "river.shop.>" {
-            ask(&jetstream, &format!("CONSUMER.DELETE.RIVER.{name}")).await;
+            api_request(&jetstream, &format!("CONSUMER.DELETE.RIVER.{name}")).await;
         }
     }
-    drop(plain);
-    write(&place.path("log"), "");
-    let mut half = configured("a key");
-    says(&mut half, "fully operational").await;
-    let said = half.lines().join("\n");
-    assert!(said.contains("⚠️  Failed to start runtime forest: failed to start tree shop"), "{said}");
-    assert!(!said.contains("no AI API key found"), "{said}");
+    drop(standby);
+    write(&fixture.path("log"), "");
+    let mut degraded = start_configured("a key");
+    wait_for_log_line(&mut degraded, "fully operational").await;
+    let log = degraded.log_lines().join("\n");
+    assert!(log.contains("⚠️  Failed to start runtime forest: failed to start tree shop"), "{log}");
+    assert!(!log.contains("no AI API key found"), "{log}");
     assert!(TcpStream::connect(api).is_err() && TcpStream::connect(webhooks).is_err());
 }

@@ -9,32 +9,32 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_agent::testing::engine::diagnose::{Evidence, diagnose};
-use forest_agent::testing::engine::probe::{Probe, Target};
+use forest_agent::testing::engine::diagnose::{ExitEvidence, diagnose};
+use forest_agent::testing::engine::probe::{EngineProbe, ProbeTarget};
 use forest_agent::testing::fault::Fault;
-use forest_agent::testing::node::EngineObservation;
+use forest_agent::testing::node::EngineProbeResult;
 use forest_agent::testing::settings::EngineKind;
-use forest_tests::running::{HANG, Running};
+use forest_tests::running::{EXIT_TIMEOUT, ChildGuard};
 use tokio::time::{Instant, sleep};
 
-const CLIENT: u16 = 24222;
-const CLUSTER: u16 = 26222;
-const MONITOR: u16 = 28222;
+const CLIENT_PORT: u16 = 24222;
+const CLUSTER_PORT: u16 = 26222;
+const MONITOR_PORT: u16 = 28222;
 
 /// One node's files and addresses.
-struct Place {
+struct EngineFixture {
     dir: tempfile::TempDir,
     ip: IpAddr,
     /// Reserves `ip` against other tests.
-    _claim: UdpSocket,
+    _address_lock: UdpSocket,
 }
 
-impl Place {
+impl EngineFixture {
     fn new() -> Self {
-        let (ip, claim) = forest_tests::node::claim_address();
-        let place = Self { dir: tempfile::tempdir().unwrap(), ip: ip.into(), _claim: claim };
-        std::fs::create_dir(place.store()).unwrap();
-        place
+        let (ip, address_lock) = forest_tests::node::reserve_address();
+        let fixture = Self { dir: tempfile::tempdir().unwrap(), ip: ip.into(), _address_lock: address_lock };
+        std::fs::create_dir(fixture.store()).unwrap();
+        fixture
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -45,46 +45,46 @@ impl Place {
         self.path("store")
     }
 
-    fn at(&self, port: u16) -> SocketAddr {
+    fn address(&self, port: u16) -> SocketAddr {
         SocketAddr::new(self.ip, port)
     }
 
-    fn target(&self, client: Option<SocketAddr>) -> Target {
-        Target { node: "grove-node-1".parse().unwrap(), monitor: self.at(MONITOR), client }
+    fn target(&self, client: Option<SocketAddr>) -> ProbeTarget {
+        ProbeTarget { node: "grove-node-1".parse().unwrap(), monitor: self.address(MONITOR_PORT), client }
     }
 }
 
-fn probe() -> Probe {
-    Probe::new(Duration::from_secs(5)).unwrap()
+fn probe() -> EngineProbe {
+    EngineProbe::new(Duration::from_secs(5)).unwrap()
 }
 
 /// Probes until the result satisfies `condition`, and returns that result.
-async fn until(
-    probe: &mut Probe,
-    target: &Target,
-    wanted: impl Fn(&EngineObservation) -> bool,
-) -> EngineObservation {
-    let begun = Instant::now();
+async fn probe_until(
+    probe: &mut EngineProbe,
+    target: &ProbeTarget,
+    condition: impl Fn(&EngineProbeResult) -> bool,
+) -> EngineProbeResult {
+    let started_at = Instant::now();
     loop {
-        let seen = probe.look(target).await;
-        if wanted(&seen) {
-            return seen;
+        let observed = probe.run(target).await;
+        if condition(&observed) {
+            return observed;
         }
-        assert!(begun.elapsed() < HANG, "still {seen:#?}");
+        assert!(started_at.elapsed() < EXIT_TIMEOUT, "still {observed:#?}");
         sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// Waits for `running` to exit and returns the agent's diagnosis.
-async fn fault_of(kind: EngineKind, running: &mut Running) -> Fault {
-    let exit = running.ended().await;
-    let lines = running.lines();
-    diagnose(&Evidence {
+async fn diagnose_exit(kind: EngineKind, running: &mut ChildGuard) -> Fault {
+    let exit = running.wait_for_exit().await;
+    let lines = running.log_lines();
+    diagnose(&ExitEvidence {
         kind,
         exit: Some(&exit),
-        tail: &lines[lines.len().saturating_sub(20)..],
-        spawn: None,
-        holder: None,
+        log_tail: &lines[lines.len().saturating_sub(20)..],
+        spawn_failure: None,
+        port_owner: None,
     })
 }
 

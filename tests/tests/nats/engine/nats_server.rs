@@ -4,16 +4,16 @@ use std::ffi::OsStr;
 use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 
-use forest_agent::testing::child::Command;
-use forest_agent::testing::engine::diagnose::taken_port;
-use forest_agent::testing::engine::lame_duck::retire;
-use forest_agent::testing::engine::nats_config::{NatsConfig, Role};
-use forest_agent::testing::engine::nats_server::{FILE_NAME, check_config, command};
-use forest_agent::testing::engine::ports::{Holder, holder};
-use forest_agent::testing::jetstream::client::Api;
-use forest_agent::testing::node::Limits;
-use forest_agent::testing::node::verdict::{jetstream_check, nats_check};
-use forest_core::health::Status;
+use forest_agent::testing::child::ChildCommand;
+use forest_agent::testing::engine::diagnose::find_address_in_use;
+use forest_agent::testing::engine::lame_duck::shut_down;
+use forest_agent::testing::engine::nats_config::{NatsConfig, ServerRole};
+use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
+use forest_agent::testing::engine::ports::{PortOwner, find_owner};
+use forest_agent::testing::jetstream::client::NatsClient;
+use forest_agent::testing::node::JetStreamLimits;
+use forest_agent::testing::node::verdict::{check_jetstream, check_server};
+use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_tests::nats::server;
 use futures::StreamExt as _;
@@ -22,78 +22,78 @@ use serde_json::Value;
 
 use super::*;
 
-fn config_in(place: &Place, store: &Path) -> PathBuf {
+fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
     let config = NatsConfig {
         name: "grove-node-1",
-        role: Role::Engine { monitor: place.at(MONITOR), takes_streams: true, has_door: false },
-        client: place.at(CLIENT),
+        role: ServerRole::Engine { monitor: fixture.address(MONITOR_PORT), accepts_streams: true, has_client_gate: false },
+        client_listen: fixture.address(CLIENT_PORT),
         store_dir: store,
-        limits: Limits { max_memory: 32 << 20, max_file: 64 << 20 },
+        limits: JetStreamLimits { max_memory: 32 << 20, max_file: 64 << 20 },
         cluster: None,
     };
-    let path = place.path(FILE_NAME);
+    let path = fixture.path(CONFIG_FILE_NAME);
     write(&path, &config.render().text());
     path
 }
 
-fn start(server: &Path, place: &Place) -> Running {
-    let config = config_in(place, &place.store());
-    Running::start(&command(server, &config, &place.store()), &place.path("log")).unwrap()
+fn start(server: &Path, fixture: &EngineFixture) -> ChildGuard {
+    let config = write_config(fixture, &fixture.store());
+    ChildGuard::start(&command(server, &config, &fixture.store()), &fixture.path("log")).unwrap()
 }
 
 /// Starts the server with a handwritten config.
-fn start_with(server: &Path, place: &Place, config: &str) -> Running {
-    let path = place.path("other.conf");
+fn start_with(server: &Path, fixture: &EngineFixture, config: &str) -> ChildGuard {
+    let path = fixture.path("other.conf");
     write(&path, config);
-    Running::start(&command(server, &path, &place.store()), &place.path("log")).unwrap()
+    ChildGuard::start(&command(server, &path, &fixture.store()), &fixture.path("log")).unwrap()
 }
 
-fn well(seen: &EngineObservation) -> bool {
-    nats_check(seen).status == Status::Pass && jetstream_check(seen).status == Status::Pass
+fn is_healthy(observed: &EngineProbeResult) -> bool {
+    check_server(observed).status == HealthStatus::Pass && check_jetstream(observed).status == HealthStatus::Pass
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn server_passes_both_checks_with_the_generated_config() {
     let server = server();
-    let place = Place::new();
-    let target = place.target(Some(place.at(CLIENT)));
-    check_config(&Command::new(&server), &config_in(&place, &place.store())).await.unwrap();
-    let mut running = start(&server, &place);
-    let seen = until(&mut probe(), &target, well).await;
-    assert!(nats_check(&seen).value.as_f64().unwrap() > 0.0);
-    let jetstream = jetstream_check(&seen);
+    let fixture = EngineFixture::new();
+    let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
+    check_config(&ChildCommand::new(&server), &write_config(&fixture, &fixture.store())).await.unwrap();
+    let mut running = start(&server, &fixture);
+    let observed = probe_until(&mut probe(), &target, is_healthy).await;
+    assert!(check_server(&observed).value.as_f64().unwrap() > 0.0);
+    let jetstream = check_jetstream(&observed);
     assert_eq!(jetstream.value, Value::Null);
-    assert!(jetstream.text.contains("standalone") && jetstream.text.contains("of 64 MiB on disk"));
-    assert!(place.store().join("jetstream").is_dir());
-    assert!(running.runs());
+    assert!(jetstream.message.contains("standalone") && jetstream.message.contains("of 64 MiB on disk"));
+    assert!(fixture.store().join("jetstream").is_dir());
+    assert!(running.is_running());
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn store_path_with_special_characters_cannot_inject_config() {
     let server = server();
-    let place = Place::new();
-    let odd = OsStr::from_bytes(b"a\"b\\c\nhttp: 1 } $HOME #'\xc3\xa9\xff\t");
-    let store = place.store().join(odd);
-    check_config(&Command::new(&server), &config_in(&place, &store)).await.unwrap();
-    let config = config_in(&place, &store);
-    let _running = Running::start(&command(&server, &config, &place.store()), &place.path("log")).unwrap();
-    until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
+    let fixture = EngineFixture::new();
+    let odd_name = OsStr::from_bytes(b"a\"b\\c\nhttp: 1 } $HOME #'\xc3\xa9\xff\t");
+    let store = fixture.store().join(odd_name);
+    check_config(&ChildCommand::new(&server), &write_config(&fixture, &store)).await.unwrap();
+    let config = write_config(&fixture, &store);
+    let _running = ChildGuard::start(&command(&server, &config, &fixture.store()), &fixture.path("log")).unwrap();
+    probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;
     assert!(store.join("jetstream").is_dir());
-    assert_eq!(std::fs::read_dir(place.store()).unwrap().count(), 1);
+    assert_eq!(std::fs::read_dir(fixture.store()).unwrap().count(), 1);
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn config_is_valid_for_random_store_paths() {
     let server = server();
-    let place = Place::new();
+    let fixture = EngineFixture::new();
     for _ in 0..24 {
         let name: Vec<u8> = (0..40).map(|_| rand::random_range(1..=u8::MAX)).collect();
-        let store = place.path("x").join(OsStr::from_bytes(&name));
-        let checked = check_config(&Command::new(&server), &config_in(&place, &store)).await;
-        assert_eq!(checked, Ok(()), "{store:?}");
+        let store = fixture.path("x").join(OsStr::from_bytes(&name));
+        let result = check_config(&ChildCommand::new(&server), &write_config(&fixture, &store)).await;
+        assert_eq!(result, Ok(()), "{store:?}");
     }
 }
 
@@ -101,14 +101,14 @@ async fn config_is_valid_for_random_store_paths() {
 #[ignore = "needs nats-server: make test"]
 async fn invalid_config_is_reported_with_the_server_error_message() {
     let server = server();
-    let place = Place::new();
-    let path = place.path("bad.conf");
+    let fixture = EngineFixture::new();
+    let path = fixture.path("bad.conf");
     write(&path, "jetstreem: { x: 1 }\n");
-    let fault = check_config(&Command::new(&server), &path).await.unwrap_err();
+    let fault = check_config(&ChildCommand::new(&server), &path).await.unwrap_err();
     assert_eq!(fault.reason, Reason::EngineConfigRefused);
     assert!(fault.message.contains("unknown field \"jetstreem\""), "{fault}");
-    let mut running = start_with(&server, &place, "jetstreem: { x: 1 }\n");
-    let fault = fault_of(EngineKind::NatsServer, &mut running).await;
+    let mut running = start_with(&server, &fixture, "jetstreem: { x: 1 }\n");
+    let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
     assert_eq!(fault.reason, Reason::EngineConfigRefused, "{fault}");
 }
 
@@ -116,47 +116,47 @@ async fn invalid_config_is_reported_with_the_server_error_message() {
 #[ignore = "needs nats-server: make test"]
 async fn probe_reconnects_to_a_restarted_server() {
     let server = server();
-    let place = Place::new();
-    let target = place.target(Some(place.at(CLIENT)));
+    let fixture = EngineFixture::new();
+    let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
     let mut probe = probe();
-    let mut first = start(&server, &place);
-    until(&mut probe, &target, well).await;
+    let mut first = start(&server, &fixture);
+    probe_until(&mut probe, &target, is_healthy).await;
     first.signal(Signal::KILL);
-    first.ended().await;
-    let seen = probe.look(&target).await;
-    assert_eq!(nats_check(&seen).reason, Some(Reason::NatsUnreachable));
-    let _second = start(&server, &place);
-    until(&mut probe, &target, well).await;
+    first.wait_for_exit().await;
+    let observed = probe.run(&target).await;
+    assert_eq!(check_server(&observed).reason, Some(Reason::NatsUnreachable));
+    let _second = start(&server, &fixture);
+    probe_until(&mut probe, &target, is_healthy).await;
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn probe_reports_a_frozen_server_as_unreachable_until_it_resumes() {
     let server = server();
-    let place = Place::new();
-    let target = place.target(Some(place.at(CLIENT)));
-    let mut probe = Probe::new(Duration::from_millis(500)).unwrap();
-    let running = start(&server, &place);
-    until(&mut probe, &target, well).await;
+    let fixture = EngineFixture::new();
+    let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
+    let mut probe = EngineProbe::new(Duration::from_millis(500)).unwrap();
+    let running = start(&server, &fixture);
+    probe_until(&mut probe, &target, is_healthy).await;
     running.signal(Signal::STOP);
-    let unreachable = |seen: &EngineObservation| nats_check(seen).reason == Some(Reason::NatsUnreachable);
-    until(&mut probe, &target, unreachable).await;
+    let unreachable = |observed: &EngineProbeResult| check_server(observed).reason == Some(Reason::NatsUnreachable);
+    probe_until(&mut probe, &target, unreachable).await;
     running.signal(Signal::CONT);
-    until(&mut probe, &target, well).await;
+    probe_until(&mut probe, &target, is_healthy).await;
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn server_with_another_name_is_reported_as_wrong_server() {
     let server = server();
-    let place = Place::new();
-    let _running = start(&server, &place);
-    let mut target = place.target(Some(place.at(CLIENT)));
+    let fixture = EngineFixture::new();
+    let _running = start(&server, &fixture);
+    let mut target = fixture.target(Some(fixture.address(CLIENT_PORT)));
     target.node = "grove-node-2".parse().unwrap();
-    let seen = until(&mut probe(), &target, |seen| seen.varz.is_ok()).await;
-    let verdict = nats_check(&seen);
-    assert_eq!(verdict.reason, Some(Reason::NatsWrongServer));
-    assert!(verdict.text.contains("grove-node-1") && verdict.text.contains("grove-node-2"));
+    let observed = probe_until(&mut probe(), &target, |observed| observed.varz.is_ok()).await;
+    let check = check_server(&observed);
+    assert_eq!(check.reason, Some(Reason::NatsWrongServer));
+    assert!(check.message.contains("grove-node-1") && check.message.contains("grove-node-2"));
 }
 
 #[tokio::test]
@@ -164,30 +164,30 @@ async fn server_with_another_name_is_reported_as_wrong_server() {
 async fn jetstream_check_distinguishes_disabled_from_leaderless() {
     let server = server();
     for (extra, reason) in
-        [(String::new(), Reason::JetstreamDisabled), (clustered_with_nobody(), Reason::JetstreamNoLeader)]
+        [(String::new(), Reason::JetstreamDisabled), (peerless_cluster_config(), Reason::JetstreamNoLeader)]
     {
-        let place = Place::new();
+        let fixture = EngineFixture::new();
         let config = format!(
             "server_name: grove-node-1\nlisten: \"{}\"\nhttp: \"{}\"\n{}",
-            place.at(CLIENT),
-            place.at(MONITOR),
-            extra.replace("STORE", place.store().to_str().unwrap()).replace("IP", &place.ip.to_string()),
+            fixture.address(CLIENT_PORT),
+            fixture.address(MONITOR_PORT),
+            extra.replace("STORE", fixture.store().to_str().unwrap()).replace("IP", &fixture.ip.to_string()),
         );
-        let _running = start_with(&server, &place, &config);
-        let mut probe = Probe::new(Duration::from_millis(500)).unwrap();
-        let target = place.target(Some(place.at(CLIENT)));
-        let seen = until(&mut probe, &target, |seen| {
-            nats_check(seen).status == Status::Pass && jetstream_check(seen).reason == Some(reason)
+        let _running = start_with(&server, &fixture, &config);
+        let mut probe = EngineProbe::new(Duration::from_millis(500)).unwrap();
+        let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
+        let observed = probe_until(&mut probe, &target, |observed| {
+            check_server(observed).status == HealthStatus::Pass && check_jetstream(observed).reason == Some(reason)
         })
         .await;
-        assert!(seen.api.is_err());
+        assert!(observed.api.is_err());
     }
 }
 
-fn clustered_with_nobody() -> String {
+fn peerless_cluster_config() -> String {
     format!(
         "jetstream {{ store_dir: \"STORE\" }}\n\
-         cluster {{ name: grove, listen: \"IP:{CLUSTER}\", routes: [\"nats://127.0.0.1:1\"] }}\n"
+         cluster {{ name: grove, listen: \"IP:{CLUSTER_PORT}\", routes: [\"nats://127.0.0.1:1\"] }}\n"
     )
 }
 
@@ -195,15 +195,15 @@ fn clustered_with_nobody() -> String {
 #[ignore = "needs nats-server: make test"]
 async fn port_conflict_is_diagnosed_with_the_owning_process() {
     let server = server();
-    for port in [CLIENT, MONITOR] {
-        let place = Place::new();
-        let _socket = TcpListener::bind(place.at(port)).unwrap();
-        let mut running = start(&server, &place);
-        let fault = fault_of(EngineKind::NatsServer, &mut running).await;
+    for port in [CLIENT_PORT, MONITOR_PORT] {
+        let fixture = EngineFixture::new();
+        let _socket = TcpListener::bind(fixture.address(port)).unwrap();
+        let mut running = start(&server, &fixture);
+        let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
         assert_eq!(fault.reason, Reason::EnginePortTaken, "{fault}");
-        let taken = taken_port(&running.lines()).unwrap();
-        assert_eq!((taken.ip, taken.port), (Some(place.ip), port));
-        let Some(Holder::Process { pid, .. }) = holder(taken.ip, taken.port) else {
+        let conflict = find_address_in_use(&running.log_lines()).unwrap();
+        assert_eq!((conflict.ip, conflict.port), (Some(fixture.ip), port));
+        let Some(PortOwner::Process { pid, .. }) = find_owner(conflict.ip, conflict.port) else {
             panic!("the test process should own the port")
         };
         assert_eq!(pid, std::process::id());
@@ -214,12 +214,12 @@ async fn port_conflict_is_diagnosed_with_the_owning_process() {
 #[ignore = "needs nats-server: make test"]
 async fn unusable_store_directory_is_diagnosed() {
     let server = server();
-    let place = Place::new();
-    write(&place.path("file"), "");
-    let config = config_in(&place, &place.path("file"));
-    let spec = Command { cwd: place.store(), ..command(&server, &config, Path::new("/")) };
-    let mut running = Running::start(&spec, &place.path("log")).unwrap();
-    let fault = fault_of(EngineKind::NatsServer, &mut running).await;
+    let fixture = EngineFixture::new();
+    write(&fixture.path("file"), "");
+    let config = write_config(&fixture, &fixture.path("file"));
+    let spec = ChildCommand { cwd: fixture.store(), ..command(&server, &config, Path::new("/")) };
+    let mut running = ChildGuard::start(&spec, &fixture.path("log")).unwrap();
+    let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
     assert_eq!(fault.reason, Reason::EngineStore, "{fault}");
     assert!(fault.message.contains("not a directory"), "{fault}");
 }
@@ -228,36 +228,36 @@ async fn unusable_store_directory_is_diagnosed() {
 #[ignore = "needs nats-server: make test"]
 async fn non_local_listen_address_is_diagnosed() {
     let server = server();
-    let place = Place::new();
-    let mut running = start_with(&server, &place, "listen: \"192.0.2.1:24222\"\n");
-    let fault = fault_of(EngineKind::NatsServer, &mut running).await;
+    let fixture = EngineFixture::new();
+    let mut running = start_with(&server, &fixture, "listen: \"192.0.2.1:24222\"\n");
+    let fault = diagnose_exit(EngineKind::NatsServer, &mut running).await;
     assert_eq!(fault.reason, Reason::EngineListen, "{fault}");
 }
 
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
-    let place = Place::new();
-    let (program, log) = (place.path("starts"), place.path("log"));
+    let fixture = EngineFixture::new();
+    let (binary, log) = (fixture.path("starts"), fixture.path("log"));
     // The script ignores the first two signals, like a server that is still starting.
     let body = "count=0\ntrap 'count=$((count + 1)); [ $count = 3 ] && echo Entering lame duck mode && exit 0' USR2\n\
                 echo starting\nwhile :; do sleep 0.05; done\n";
-    forest_tests::programs::script(&program, &format!("#!/bin/sh\n{body}"));
-    let spec = Command::new(program);
-    let mut starts = Running::start(&spec, &log).unwrap();
-    while starts.lines().is_empty() {
+    forest_tests::programs::write_script(&binary, &format!("#!/bin/sh\n{body}"));
+    let spec = ChildCommand::new(binary);
+    let mut starting_server = ChildGuard::start(&spec, &log).unwrap();
+    while starting_server.log_lines().is_empty() {
         sleep(Duration::from_millis(20)).await;
     }
-    assert!(retire(starts.pid(), &log).await);
-    starts.ended().await;
+    assert!(shut_down(starting_server.pid(), &log).await);
+    starting_server.wait_for_exit().await;
     let server = server();
-    let mut running = start(&server, &place);
+    let mut running = start(&server, &fixture);
     // Left alone, a server in lame duck mode would disconnect its clients one by one over 30 seconds.
-    until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
-    let clients = [(); 20].map(|()| std::net::TcpStream::connect(place.at(CLIENT)).unwrap());
-    let retired = tokio::time::timeout(Duration::from_secs(15), retire(running.pid(), &log)).await;
-    assert_eq!(retired, Ok(true), "{:#?}", running.lines());
-    running.ended().await;
+    probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;
+    let clients = [(); 20].map(|()| std::net::TcpStream::connect(fixture.address(CLIENT_PORT)).unwrap());
+    let retired = tokio::time::timeout(Duration::from_secs(15), shut_down(running.pid(), &log)).await;
+    assert_eq!(retired, Ok(true), "{:#?}", running.log_lines());
+    running.wait_for_exit().await;
     drop(clients);
 }
 
@@ -265,44 +265,44 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn request_waits_for_the_full_timeout_given_by_the_caller() {
-    let place = Place::new();
-    let mut running = start(&server(), &place);
-    until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
-    let api = Api::connect(place.at(CLIENT), HANG).await.unwrap();
-    let mut questions = api.client().subscribe("slow").await.unwrap();
-    let answers = async {
-        let question = questions.next().await.unwrap();
+    let fixture = EngineFixture::new();
+    let mut running = start(&server(), &fixture);
+    probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;
+    let api = NatsClient::connect(fixture.address(CLIENT_PORT), EXIT_TIMEOUT).await.unwrap();
+    let mut requests = api.client().subscribe("slow").await.unwrap();
+    let responder = async {
+        let request = requests.next().await.unwrap();
         sleep(Duration::from_secs(11)).await;
-        api.client().publish(question.reply.unwrap(), "{\"state\": 1}".into()).await.unwrap();
+        api.client().publish(request.reply.unwrap(), "{\"state\": 1}".into()).await.unwrap();
     };
-    let (answer, ()) = tokio::join!(api.request("slow", "".into(), HANG), answers);
-    assert_eq!(answer.unwrap()["state"], 1);
+    let (response, ()) = tokio::join!(api.request("slow", "".into(), EXIT_TIMEOUT), responder);
+    assert_eq!(response.unwrap()["state"], 1);
     running.signal(Signal::KILL);
-    running.ended().await;
+    running.wait_for_exit().await;
 }
 
 /// This happens with the chunk subject of a restore when the stream is placed on another server.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn request_is_delivered_once_when_the_subscriber_appears_late() {
-    let place = Place::new();
-    let mut running = start(&server(), &place);
-    until(&mut probe(), &place.target(Some(place.at(CLIENT))), well).await;
-    let api = Api::connect(place.at(CLIENT), HANG).await.unwrap();
-    let listens_late = async {
+    let fixture = EngineFixture::new();
+    let mut running = start(&server(), &fixture);
+    probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;
+    let api = NatsClient::connect(fixture.address(CLIENT_PORT), EXIT_TIMEOUT).await.unwrap();
+    let late_subscriber = async {
         // This request uses the same connection, so it arrives after the first attempt.
-        let unheard = api.request("late", "".into(), HANG).await.unwrap_err();
-        assert!(unheard.why.contains("no responders"), "{unheard}");
+        let error = api.request("late", "".into(), EXIT_TIMEOUT).await.unwrap_err();
+        assert!(error.cause.contains("no responders"), "{error}");
         let mut chunks = api.client().subscribe("late").await.unwrap();
-        let chunk = tokio::time::timeout(HANG, chunks.next()).await.unwrap().unwrap();
+        let chunk = tokio::time::timeout(EXIT_TIMEOUT, chunks.next()).await.unwrap().unwrap();
         api.client().publish(chunk.reply.unwrap(), chunk.payload).await.unwrap();
         chunks
     };
-    let (answer, mut chunks) =
-        tokio::join!(biased; api.request_announced("late", "7".into(), HANG), listens_late);
-    assert_eq!(answer.unwrap(), 7);
+    let (response, mut chunks) =
+        tokio::join!(biased; api.request_retrying_no_responders("late", "7".into(), EXIT_TIMEOUT), late_subscriber);
+    assert_eq!(response.unwrap(), 7);
     api.client().publish("late", "end".into()).await.unwrap();
     assert_eq!(chunks.next().await.unwrap().payload, "end");
     running.signal(Signal::KILL);
-    running.ended().await;
+    running.wait_for_exit().await;
 }

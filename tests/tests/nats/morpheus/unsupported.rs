@@ -5,34 +5,34 @@ use forest_tests::{bounded, nats};
 use serde_json::{Value, json};
 
 use crate::common::incompatible::assert_explains_unsupported;
-use crate::common::laptop::Laptop;
+use crate::common::laptop::LocalCli;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn plant_refuses_an_unsupported_server_before_it_creates_anything() {
-    let mut laptop = Laptop::new();
-    laptop.engine = laptop.state.path().join("old-server");
-    nats::write_unsupported(&laptop.engine);
+    let mut cli = LocalCli::new();
+    cli.engine = cli.state.path().join("old-server");
+    nats::write_unsupported(&cli.engine);
 
-    let (code, result) = laptop.run(&["plant", "local", "small", "--name", "grove"]);
+    let (code, result) = cli.run(&["plant", "local", "small", "--name", "grove"]);
 
     assert_eq!(code, Some(1), "{result:#}");
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
     assert_explains_unsupported(&result["error"]["message"]);
-    assert_eq!(laptop.done(&["list"])["forests"], json!([]));
-    assert_eq!(laptop.processes(), []);
+    assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
+    assert_eq!(cli.processes(), []);
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn check_reports_a_configured_server_that_is_unsupported() {
-    let laptop = Laptop::new();
-    let binary = laptop.state.path().join("nats-server");
+    let cli = LocalCli::new();
+    let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
     std::fs::write(&binary, build_info).unwrap();
-    std::fs::write(laptop.config(), format!("engine: {{ binary: {} }}\n", binary.display())).unwrap();
+    std::fs::write(cli.config_path(), format!("engine: {{ binary: {} }}\n", binary.display())).unwrap();
 
-    let (_, result) = laptop.run(&["check", "config", "--config", &laptop.config()]);
+    let (_, result) = cli.run(&["check", "config", "--config", &cli.config_path()]);
 
     let checks = result["checks"].as_array().unwrap();
     let check = checks.iter().find(|check| check["name"] == "engine.binary").unwrap();
@@ -43,20 +43,20 @@ fn check_reports_a_configured_server_that_is_unsupported() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn plant_refuses_an_unsupported_download_before_it_creates_anything() {
-    let laptop = Laptop::new();
-    let binary = laptop.state.path().join("nats-server");
+    let cli = LocalCli::new();
+    let binary = cli.state.path().join("nats-server");
     let build_info = format!("mod\tgithub.com/nats-io/nats-server/v2\tv{}\t\n", nats::UNSUPPORTED_VERSION);
     std::fs::write(&binary, &build_info).unwrap();
-    let sha256 = Sha256::of(&build_info);
+    let sha256 = Sha256::digest(&build_info);
     let config = format!("engine: {{ download_url: 'file://{}', sha256: '{sha256}' }}\n", binary.display());
-    std::fs::write(laptop.config(), config).unwrap();
+    std::fs::write(cli.config_path(), config).unwrap();
 
-    let mut plant = laptop.plain(&["plant", "local", "small", "--name", "grove", "--json", "--yes"]);
-    let output = bounded::output(plant.args(["--config", &laptop.config()]));
+    let mut plant = cli.raw_command(&["plant", "local", "small", "--name", "grove", "--json", "--yes"]);
+    let output = bounded::run_with_timeout(plant.args(["--config", &cli.config_path()]));
 
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");
     assert_explains_unsupported(&result["error"]["message"]);
-    assert_eq!(laptop.done(&["list"])["forests"], json!([]));
-    assert_eq!(laptop.processes(), []);
+    assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
+    assert_eq!(cli.processes(), []);
 }

@@ -7,27 +7,27 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
-use forest_tests::client::Client as Local;
-use forest_tests::client::make;
+use forest_tests::client::JetStreamClient as Local;
+use forest_tests::client::create_stream_with_retry;
 use forest_tests::process::signal;
-use forest_tests::wait::until;
+use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use crate::common::laptop::{Laptop, names};
+use crate::common::laptop::{LocalCli, numbered_node_ids};
 use crate::common::schema;
 
-const PATIENCE: Duration = forest_tests::wait::PATIENCE;
+const WAIT_TIMEOUT: Duration = forest_tests::wait::WAIT_TIMEOUT;
 
 /// A context file of the `nats` CLI.
-struct Context(Value);
+struct NatsContext(Value);
 
-impl Context {
-    fn of(laptop: &Laptop, name: &str) -> Self {
-        let path = laptop.state.path().join("config/nats/context").join(format!("{name}.json"));
+impl NatsContext {
+    fn load(cli: &LocalCli, name: &str) -> Self {
+        let path = cli.state.path().join("config/nats/context").join(format!("{name}.json"));
         Self(serde_json::from_slice(&fs::read(path).unwrap()).unwrap())
     }
 
@@ -36,8 +36,8 @@ impl Context {
     }
 
     /// Connects with this context. The user's NKey is sent only if `use_key` is true.
-    async fn connect(&self, key: bool) -> Result<Client, async_nats::ConnectError> {
-        let options = match key {
+    async fn connect(&self, use_key: bool) -> Result<Client, async_nats::ConnectError> {
+        let options = match use_key {
             true => {
                 ConnectOptions::with_nkey(fs::read_to_string(self.text("nkey")).unwrap().trim().to_owned())
             }
@@ -55,8 +55,8 @@ impl Context {
     }
 }
 
-fn fronts(laptop: &Laptop) -> Vec<u32> {
-    let all = laptop.processes().into_iter().filter(|(_, command)| command.contains("front.conf"));
+fn ingress_pids(cli: &LocalCli) -> Vec<u32> {
+    let all = cli.processes().into_iter().filter(|(_, command)| command.contains("front.conf"));
     all.map(|(pid, _)| pid).collect()
 }
 
@@ -69,29 +69,29 @@ async fn publish(client: &Client, subject: &'static str) {
             Err(_) => true,
         } {}
     };
-    timeout(PATIENCE, publish).await.expect("the publish should be acknowledged in time");
+    timeout(WAIT_TIMEOUT, publish).await.expect("the publish should be acknowledged in time");
 }
 
 /// Plants the one-node forest `grove`.
-fn one_node_forest() -> Laptop {
-    let laptop = Laptop::new();
-    laptop.done(&["plant", "local", "small", "--name", "grove"]);
-    laptop
+fn one_node_forest() -> LocalCli {
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    cli
 }
 
 /// Runs `user add` with `flags` and returns its JSON output.
-fn add_user(laptop: &Laptop, name: &str, flags: &[&str]) -> Value {
-    let added = laptop.done(&[&["user", "add", "grove", name], flags].concat());
-    schema::check("user-add", &added);
+fn add_user(cli: &LocalCli, name: &str, flags: &[&str]) -> Value {
+    let added = cli.run_ok(&[&["user", "add", "grove", name], flags].concat());
+    schema::assert_matches_schema("user-add", &added);
     added
 }
 
-async fn connect_as(laptop: &Laptop, name: &str) -> Client {
-    Context::of(laptop, &format!("grove.{name}")).connect(true).await.unwrap()
+async fn connect_as(cli: &LocalCli, name: &str) -> Client {
+    NatsContext::load(cli, &format!("grove.{name}")).connect(true).await.unwrap()
 }
 
 async fn next_message(subscriber: &mut Subscriber) -> Message {
-    timeout(PATIENCE, subscriber.next()).await.expect("a message should arrive in time").unwrap()
+    timeout(WAIT_TIMEOUT, subscriber.next()).await.expect("a message should arrive in time").unwrap()
 }
 
 /// Sends a request on `work` with the subject `reply`, lets `worker` answer it, and returns whether the answer arrived.
@@ -124,24 +124,24 @@ async fn reply_is_delivered(requester: &Client, worker: &Client, reply: &'static
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn limited_user_can_reply_only_to_the_inboxes_granted_by_respond() {
-    let laptop = one_node_forest();
-    add_user(&laptop, "app", &[]);
-    add_user(&laptop, "worker", &["--subscribe", "work", "--publish", "done"]);
+    let cli = one_node_forest();
+    add_user(&cli, "app", &[]);
+    add_user(&cli, "worker", &["--subscribe", "work", "--publish", "done"]);
     Runtime::new().unwrap().block_on(async {
-        let app = connect_as(&laptop, "app").await;
-        let worker = connect_as(&laptop, "worker").await;
+        let app = connect_as(&cli, "app").await;
+        let worker = connect_as(&cli, "worker").await;
         assert!(!reply_is_delivered(&app, &worker, "canary").await);
         assert!(!reply_is_delivered(&app, &worker, "_INBOX.1").await);
 
-        add_user(&laptop, "worker", &["--respond"]);
+        add_user(&cli, "worker", &["--respond"]);
         assert!(reply_is_delivered(&app, &worker, "_INBOX.1").await);
         assert!(!reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
         assert!(!reply_is_delivered(&app, &worker, "canary").await);
 
-        add_user(&laptop, "worker", &["--respond=_INBOX_shop"]);
+        add_user(&cli, "worker", &["--respond=_INBOX_shop"]);
         assert!(reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
 
-        add_user(&laptop, "worker", &["--no-respond"]);
+        add_user(&cli, "worker", &["--no-respond"]);
         assert!(!reply_is_delivered(&app, &worker, "_INBOX_shop.1").await);
     });
 }
@@ -149,28 +149,28 @@ fn limited_user_can_reply_only_to_the_inboxes_granted_by_respond() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn user_add_without_flags_keeps_the_key_and_the_permissions() {
-    let laptop = one_node_forest();
-    add_user(&laptop, "shop", &["--publish", "orders.>", "--respond"]);
-    let before = laptop.done(&["user", "show", "grove", "shop"]);
-    schema::check("user-show", &before);
+    let cli = one_node_forest();
+    add_user(&cli, "shop", &["--publish", "orders.>", "--respond"]);
+    let before = cli.run_ok(&["user", "show", "grove", "shop"]);
+    schema::assert_matches_schema("user-show", &before);
 
-    let added = add_user(&laptop, "shop", &[]);
+    let added = add_user(&cli, "shop", &[]);
 
     let expected =
         json!({"unrestricted": false, "publish": ["orders.>"], "subscribe": [], "respond": ["_INBOX"]});
     assert_eq!(added["permissions"], expected);
-    assert_eq!(laptop.done(&["user", "show", "grove", "shop"]), before);
-    assert_eq!(Context::of(&laptop, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
+    assert_eq!(cli.run_ok(&["user", "show", "grove", "shop"]), before);
+    assert_eq!(NatsContext::load(&cli, "grove.shop").text("inbox_prefix"), "_INBOX_shop");
 }
 
 /// Publishes to `news` and `hello` as `limited`, and returns the first of these subjects that `client` receives.
-async fn heard_of(client: &Client, limited: &Client) -> String {
+async fn first_delivered_subject(client: &Client, limited: &Client) -> String {
     // The wildcard also matches server advisories and replies to other clients.
-    let is_said = |message: &Message| future::ready(["news", "hello"].contains(&message.subject.as_str()));
-    let mut said = client.subscribe(">").await.unwrap().filter(is_said);
+    let is_test_subject = |message: &Message| future::ready(["news", "hello"].contains(&message.subject.as_str()));
+    let mut messages = client.subscribe(">").await.unwrap().filter(is_test_subject);
     client.flush().await.unwrap();
     // Publish repeatedly, because interest takes a moment to reach the other servers.
-    let say = async {
+    let publisher = async {
         loop {
             for subject in ["news", "hello"] {
                 limited.publish(subject, "x".into()).await.unwrap();
@@ -178,96 +178,96 @@ async fn heard_of(client: &Client, limited: &Client) -> String {
             sleep(Duration::from_millis(100)).await;
         }
     };
-    let heard = tokio::select! {
-        () = say => unreachable!("the publish loop never returns"),
-        heard = timeout(PATIENCE, said.next()) => heard.unwrap().unwrap(),
+    let message = tokio::select! {
+        () = publisher => unreachable!("the publish loop never returns"),
+        message = timeout(WAIT_TIMEOUT, messages.next()) => message.unwrap().unwrap(),
     };
-    heard.subject.to_string()
+    message.subject.to_string()
 }
 
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
-    let laptop = Laptop::new();
-    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-    assert_eq!(laptop.members("grove"), names("grove", 1..=3));
-    let engines = laptop.engines();
-    assert_eq!(fronts(&laptop), [0; 0]);
-    let local = Local::connect(&laptop.addresses("grove", 4222));
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
+    let engines = cli.engine_pids();
+    assert_eq!(ingress_pids(&cli), [0; 0]);
+    let local = Local::connect(&cli.addresses("grove", 4222));
     local.run(|js| async move {
         let (name, subjects) = ("orders".to_owned(), vec!["orders.>".to_owned()]);
         let config = stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() };
-        make(&js, config).await;
+        create_stream_with_retry(&js, config).await;
     });
 
-    schema::check("user-add", &laptop.done(&["user", "add", "grove", "app"]));
-    laptop.done(&["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"]);
-    let listed = laptop.done(&["user", "list", "grove"]);
-    schema::check("user-list", &listed);
+    schema::assert_matches_schema("user-add", &cli.run_ok(&["user", "add", "grove", "app"]));
+    cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"]);
+    let listed = cli.run_ok(&["user", "list", "grove"]);
+    schema::assert_matches_schema("user-list", &listed);
     assert_eq!(listed["users"][1]["permissions"]["publish"][0], "orders.>", "{listed:#}");
-    assert_eq!(fronts(&laptop).len(), 3);
-    laptop.went_on(&engines);
+    assert_eq!(ingress_pids(&cli).len(), 3);
+    cli.assert_engines_not_restarted(&engines);
 
-    let (app, shop) = (Context::of(&laptop, "grove.app"), Context::of(&laptop, "grove.shop"));
+    let (app, shop) = (NatsContext::load(&cli, "grove.app"), NatsContext::load(&cli, "grove.shop"));
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         assert!(app.connect(false).await.is_err(), "connecting without a key should fail");
         let (client, limited) = (app.connect(true).await.unwrap(), shop.connect(true).await.unwrap());
         publish(&client, "orders.new").await;
         publish(&limited, "orders.new").await;
-        assert_eq!(heard_of(&client, &limited).await, "hello", "a publish to a forbidden subject should not be delivered");
+        assert_eq!(first_delivered_subject(&client, &limited).await, "hello", "a publish to a forbidden subject should not be delivered");
         // The limited user cannot receive other users' replies either.
-        let mut others = limited.subscribe("_INBOX.>").await.unwrap();
+        let mut foreign_inboxes = limited.subscribe("_INBOX.>").await.unwrap();
         limited.flush().await.unwrap();
         client.publish("_INBOX.of.app", "x".into()).await.unwrap();
         client.flush().await.unwrap();
-        assert!(timeout(Duration::from_millis(300), others.next()).await.is_err());
+        assert!(timeout(Duration::from_millis(300), foreign_inboxes.next()).await.is_err());
 
         // When its ingress server is killed, the client reconnects to another one until it is back.
-        for pid in fronts(&laptop) {
+        for pid in ingress_pids(&cli) {
             signal(pid, Signal::KILL);
             publish(&client, "orders.new").await;
         }
-        until("all three ingress servers are running again", || (fronts(&laptop).len() == 3).then_some(()));
-        laptop.done(&["rotate-secrets", "grove"]);
+        wait_until("all three ingress servers are running again", || (ingress_pids(&cli).len() == 3).then_some(()));
+        cli.run_ok(&["rotate-secrets", "grove"]);
         publish(&client, "orders.new").await;
 
         // An agent restart does not restart the ingress server.
-        let before = fronts(&laptop);
+        let before = ingress_pids(&cli);
         let kill_agents = || {
-            let agents = laptop.processes().into_iter().filter(|(_, command)| command.contains("agent.yaml"));
+            let agents = cli.processes().into_iter().filter(|(_, command)| command.contains("agent.yaml"));
             agents.for_each(|(pid, _)| signal(pid, Signal::KILL));
         };
         kill_agents();
         // Without a reachable agent the ingress addresses are unknown, so the existing context file is kept.
-        let told = shop.0.clone();
-        let again = ["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"];
-        let (code, failed) = laptop.run(&again);
+        let context_before = shop.0.clone();
+        let add_args = ["user", "add", "grove", "shop", "--publish", "orders.>", "--publish", "hello"];
+        let (code, failed) = cli.run(&add_args);
         assert_eq!((code, &failed["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{failed:#}");
-        assert_eq!(Context::of(&laptop, "grove.shop").0, told);
-        laptop.done(&["grow", "grove", "--repair"]);
-        laptop.well("grove", 3);
-        assert_eq!(fronts(&laptop), before);
+        assert_eq!(NatsContext::load(&cli, "grove.shop").0, context_before);
+        cli.run_ok(&["grow", "grove", "--repair"]);
+        cli.wait_until_healthy("grove", 3);
+        assert_eq!(ingress_pids(&cli), before);
         // `user remove` fails if no agent can disconnect the user.
         kill_agents();
-        let (code, left) = laptop.run(&["user", "remove", "grove", "shop"]);
-        assert!(code.is_some_and(|code| code > 0), "{left:#}");
-        laptop.done(&["grow", "grove", "--repair"]);
-        laptop.done(&["user", "add", "grove", "shop", "--publish", "orders.>"]);
+        let (code, remove_result) = cli.run(&["user", "remove", "grove", "shop"]);
+        assert!(code.is_some_and(|code| code > 0), "{remove_result:#}");
+        cli.run_ok(&["grow", "grove", "--repair"]);
+        cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>"]);
         let limited = shop.connect(true).await.unwrap();
 
-        schema::check("user-remove", &laptop.done(&["user", "remove", "grove", "app"]));
+        schema::assert_matches_schema("user-remove", &cli.run_ok(&["user", "remove", "grove", "app"]));
         assert!(!Path::new(app.text("nkey")).exists());
         let closed = async {
             while client.connection_state() == async_nats::connection::State::Connected {
                 sleep(Duration::from_millis(50)).await;
             }
         };
-        timeout(PATIENCE, closed).await.expect("the revoked user should be disconnected");
+        timeout(WAIT_TIMEOUT, closed).await.expect("the revoked user should be disconnected");
         publish(&limited, "orders.new").await;
     });
-    laptop.done(&["user", "remove", "grove", "shop"]);
-    until("all ingress servers have stopped", || fronts(&laptop).is_empty().then_some(()));
-    laptop.went_on(&engines);
-    laptop.done(&["teardown", "grove"]);
+    cli.run_ok(&["user", "remove", "grove", "shop"]);
+    wait_until("all ingress servers have stopped", || ingress_pids(&cli).is_empty().then_some(()));
+    cli.assert_engines_not_restarted(&engines);
+    cli.run_ok(&["teardown", "grove"]);
 }

@@ -5,42 +5,42 @@ use std::path::PathBuf;
 
 use forest_core::id::ForestId;
 use forest_core::registry::{
-    Files, FsDoor, Limits, Owner, ReadError, Registry, SystemClock, UpdateError, UpdateOptions, read, update,
+    DocumentPaths, FsBackend, RegistryTimeouts, ProcessIdentity, DocumentReadError, Registry, SystemClock, UpdateError, UpdateOptions, read, update,
 };
-use morpheus::testing::args::Monitoring;
-use morpheus::testing::forest::gifts::Gifts;
-use morpheus::testing::forest::provider::{Edit, Ledger, change};
-use morpheus::testing::forest::record::{self, Request, Worker};
-use morpheus::testing::forest::shelf::{Programs, Shelved};
+use morpheus::testing::args::MonitoringAccess;
+use morpheus::testing::forest::gifts::LaunchOptions;
+use morpheus::testing::forest::provider::{RegistryEdit, RegistryAccess, update_record};
+use morpheus::testing::forest::record::{self, PlantRequest, RecordWriter};
+use morpheus::testing::forest::shelf::{Binaries, Artifact};
 use morpheus::testing::forest::teardown::teardown as torn_down;
-use morpheus::testing::provider::hetzner::fell::fell_all;
-use morpheus::testing::provider::hetzner::forest::{Cloud, Kit};
-use morpheus::testing::provider::hetzner::record::Plan;
+use morpheus::testing::provider::hetzner::fell::destroy_forest;
+use morpheus::testing::provider::hetzner::forest::{ServerProvisioner, ServerTemplate};
+use morpheus::testing::provider::hetzner::record::HetznerForestPlan;
 use tempfile::TempDir;
 
 use super::*;
 
 /// A temporary directory that acts as the share.
-struct Shelf(TempDir);
+struct TempShare(TempDir);
 
-impl Shelf {
+impl TempShare {
     fn new() -> Self {
-        let shelf = Self(tempfile::tempdir().unwrap());
-        std::fs::create_dir(shelf.0.path().join("secrets")).unwrap();
-        shelf
+        let share = Self(tempfile::tempdir().unwrap());
+        std::fs::create_dir(share.0.path().join("secrets")).unwrap();
+        share
     }
 
-    fn door(&self) -> FsDoor {
-        FsDoor::open(self.0.path(), None).unwrap()
+    fn backend(&self) -> FsBackend {
+        FsBackend::open(self.0.path(), None).unwrap()
     }
 
-    fn secrets(&self) -> PathBuf {
+    fn cluster_record_path(&self) -> PathBuf {
         self.0.path().join("secrets/grove.json")
     }
 
     /// Writes the cluster record and a registry entry, as an agent would.
-    fn agents_write(&self) {
-        std::fs::write(self.secrets(), "{}").unwrap();
+    fn simulate_agent_writes(&self) {
+        std::fs::write(self.cluster_record_path(), "{}").unwrap();
         self.update(&mut |registry| {
             let text = r#"{"id":"grove-node-1","ip":"2001:db8::1","forest_id":"grove"}"#;
             let mut value: serde_json::Value = serde_json::from_str(&render(registry)).unwrap();
@@ -51,123 +51,123 @@ impl Shelf {
         .unwrap();
     }
 
-    fn plan(&self) -> Option<Plan> {
-        Plan::find(&Ledger::read(self).unwrap(), &grove())
+    fn plan(&self) -> Option<HetznerForestPlan> {
+        HetznerForestPlan::find(&RegistryAccess::read(self).unwrap(), &forest_id())
     }
 
     #[track_caller]
-    fn is_empty(&self) {
-        let registry = Ledger::read(self).unwrap();
-        assert_eq!((registry.forest(&grove()), registry.entries(&grove()).len()), (None, 0));
-        assert!(!self.secrets().exists());
+    fn assert_empty(&self) {
+        let registry = RegistryAccess::read(self).unwrap();
+        assert_eq!((registry.forest(&forest_id()), registry.entries(&forest_id()).len()), (None, 0));
+        assert!(!self.cluster_record_path().exists());
     }
 }
 
 fn render(registry: &Registry) -> String {
-    forest_core::registry::Document::render(registry)
+    forest_core::registry::SharedDocument::render(registry)
 }
 
 fn parse(text: &str) -> Registry {
-    forest_core::registry::Document::parse(text.as_bytes()).unwrap()
+    forest_core::registry::SharedDocument::parse(text.as_bytes()).unwrap()
 }
 
-impl Ledger for Shelf {
-    fn read(&self) -> Result<Registry, Failure> {
-        match read(&self.door(), &SystemClock, &Limits::default(), &Files::default()) {
+impl RegistryAccess for TempShare {
+    fn read(&self) -> Result<Registry, CliError> {
+        match read(&self.backend(), &SystemClock, &RegistryTimeouts::default(), &DocumentPaths::default()) {
             Ok(snapshot) => Ok(snapshot.doc),
-            Err(ReadError::Missing(_)) => Ok(parse("{}")),
-            Err(err) => Err(Failure::new(err.reason(), err.to_string())),
+            Err(DocumentReadError::Missing(_)) => Ok(parse("{}")),
+            Err(err) => Err(CliError::new(err.reason(), err.to_string())),
         }
     }
 
-    fn update(&self, change: Edit<'_>) -> Result<(), Failure> {
+    fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
         let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
-        let owner = Owner::current("morpheus");
-        match update(&self.door(), &SystemClock, &owner, &Limits::default(), &options, change) {
+        let owner = ProcessIdentity::current("morpheus");
+        match update(&self.backend(), &SystemClock, &owner, &RegistryTimeouts::default(), &options, change) {
             Ok(_) => Ok(()),
             Err(UpdateError::Change(failure)) => Err(failure),
             Err(err) => panic!("{err}"),
         }
     }
 
-    fn forget_secrets(&self, _: &ForestId) -> Result<(), Failure> {
-        let _ = std::fs::remove_file(self.secrets());
+    fn delete_secrets(&self, _: &ForestId) -> Result<(), CliError> {
+        let _ = std::fs::remove_file(self.cluster_record_path());
         Ok(())
     }
 
-    fn sweep(&self, _: &Registry, _: &ForestId, _: &[Shelved]) {}
+    fn delete_unused_artifacts(&self, _: &Registry, _: &ForestId, _: &[Artifact]) {}
 }
 
-fn grove() -> ForestId {
+fn forest_id() -> ForestId {
     "grove".parse().unwrap()
 }
 
 /// Runs the steps of `plant`, except the wait for health. `command` is the id that distinguishes one invocation from
 /// another.
-async fn plant(fake: &FakeHetzner, shelf: &Shelf, offers: &[Offer], command: &str) -> Result<(), Failure> {
+async fn plant(fake: &FakeHetzner, share: &TempShare, offers: &[ServerOffer], command: &str) -> Result<(), CliError> {
     let api = client(fake);
-    let cloud = Cloud { api: &api, ledger: shelf };
-    let (location, planting) = ("fsn1".to_owned(), command.to_owned());
-    let request = Request::<Option<Programs>> {
+    let cloud = ServerProvisioner { api: &api, registry_access: share };
+    let (location, provisioning) = ("fsn1".to_owned(), command.to_owned());
+    let request = PlantRequest::<Option<Binaries>> {
         provider: "hetzner",
         count: 2,
         location,
-        planting,
+        provisioning,
         network: None,
-        programs: None,
-        monitoring: Monitoring::Open,
-        gifts: Gifts::default(),
+        binaries: None,
+        monitoring: MonitoringAccess::Open,
+        launch_options: LaunchOptions::default(),
     };
     let (plan, nodes) =
-        change(shelf, |registry| record::plant(registry, &grove(), &request, &Worker::current()))?;
-    made(&cloud, &plan, nodes, offers).await
+        update_record(share, |registry| record::plant(registry, &forest_id(), &request, &RecordWriter::current()))?;
+    create_servers(&cloud, &plan, nodes, offers).await
 }
 
-async fn grow(fake: &FakeHetzner, shelf: &Shelf, offers: &[Offer], count: u8) -> Result<(), Failure> {
+async fn grow(fake: &FakeHetzner, share: &TempShare, offers: &[ServerOffer], count: u8) -> Result<(), CliError> {
     let api = client(fake);
-    let cloud = Cloud { api: &api, ledger: shelf };
-    let (plan, nodes) = more(shelf, count)?;
-    made(&cloud, &plan, nodes, offers).await
+    let cloud = ServerProvisioner { api: &api, registry_access: share };
+    let (plan, nodes) = record_growth(share, count)?;
+    create_servers(&cloud, &plan, nodes, offers).await
 }
 
 /// Adds `count` nodes to the forest record.
-fn more(shelf: &Shelf, count: u8) -> Result<(Plan, Vec<NodeId>), Failure> {
-    change(shelf, |registry| record::grow(registry, &grove(), count, &Worker::current()))
+fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestPlan, Vec<NodeId>), CliError> {
+    update_record(share, |registry| record::grow(registry, &forest_id(), count, &RecordWriter::current()))
 }
 
-async fn made(cloud: &Cloud<'_>, plan: &Plan, nodes: Vec<NodeId>, offers: &[Offer]) -> Result<(), Failure> {
-    let key = Some(PublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
-    let kit = Kit { offers, key, instructions: &|_: &NodeId| Secret::from("#cloud-config\n"), ipv4: false };
-    cloud.raise(plan, nodes, &kit, LONG, &mut Progress::silent()).await.map(drop)
+async fn create_servers(cloud: &ServerProvisioner<'_>, plan: &HetznerForestPlan, nodes: Vec<NodeId>, offers: &[ServerOffer]) -> Result<(), CliError> {
+    let key = Some(SshPublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
+    let template = ServerTemplate { offers, key, user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"), ipv4: false };
+    cloud.create_servers(plan, nodes, &template, WAIT_TIMEOUT, &mut ProgressReporter::silent()).await.map(drop)
 }
 
-async fn teardown(fake: &FakeHetzner, shelf: &Shelf) -> Result<(), Failure> {
+async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError> {
     let api = client(fake);
-    let fell = async |registry: &Registry, plan: &Plan| fell_all(&api, registry, plan, LONG).await;
-    torn_down(shelf, &grove(), fell).await.map(drop)
+    let destroy = async |registry: &Registry, plan: &HetznerForestPlan| destroy_forest(&api, registry, plan, WAIT_TIMEOUT).await;
+    torn_down(share, &forest_id(), destroy).await.map(drop)
 }
 
 #[tokio::test]
 async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
-    let offers = choice().await;
+    let offers = server_offers().await;
     let mut calls = 0;
     loop {
-        let (fake, shelf) = (FakeHetzner::start(), Shelf::new());
-        let planting = killed_after(&fake, calls, plant(&fake, &shelf, &offers, "first")).await;
-        plant(&fake, &shelf, &offers, "second").await.unwrap();
-        is_whole(&fake, 2);
-        let plan = shelf.plan().unwrap();
-        assert_eq!((plan.members.len(), plan.next_node, plan.planting.as_str()), (2, 3, "first"));
-        shelf.agents_write();
-        let falling = killed_after(&fake, calls, teardown(&fake, &shelf)).await;
-        if falling {
-            assert!(shelf.plan().is_some(), "the forest record should outlive the forest's resources");
-            teardown(&fake, &shelf).await.unwrap();
+        let (fake, share) = (FakeHetzner::start(), TempShare::new());
+        let plant_killed = killed_after(&fake, calls, plant(&fake, &share, &offers, "first")).await;
+        plant(&fake, &share, &offers, "second").await.unwrap();
+        assert_complete(&fake, 2);
+        let plan = share.plan().unwrap();
+        assert_eq!((plan.members.len(), plan.next_node, plan.provisioning_id.as_str()), (2, 3, "first"));
+        share.simulate_agent_writes();
+        let teardown_killed = killed_after(&fake, calls, teardown(&fake, &share)).await;
+        if teardown_killed {
+            assert!(share.plan().is_some(), "the forest record should outlive the forest's resources");
+            teardown(&fake, &share).await.unwrap();
         }
-        is_empty(&fake);
-        shelf.is_empty();
-        assert_eq!(teardown(&fake, &shelf).await.unwrap_err().reason, Reason::ForestUnknown);
-        if !planting && !falling {
+        assert_no_resources(&fake);
+        share.assert_empty();
+        assert_eq!(teardown(&fake, &share).await.unwrap_err().reason, Reason::ForestUnknown);
+        if !plant_killed && !teardown_killed {
             break;
         }
         calls += 1;
@@ -177,99 +177,99 @@ async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
 
 #[tokio::test]
 async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
-    let (fake, shelf, offers) = (FakeHetzner::start(), Shelf::new(), choice().await);
+    let (fake, share, offers) = (FakeHetzner::start(), TempShare::new(), server_offers().await);
     let (one, other) =
-        tokio::join!(plant(&fake, &shelf, &offers, "one"), plant(&fake, &shelf, &offers, "other"));
+        tokio::join!(plant(&fake, &share, &offers, "one"), plant(&fake, &share, &offers, "other"));
     one.unwrap();
     other.unwrap();
-    is_whole(&fake, 2);
-    let (one, other) = tokio::join!(grow(&fake, &shelf, &offers, 2), grow(&fake, &shelf, &offers, 2));
+    assert_complete(&fake, 2);
+    let (one, other) = tokio::join!(grow(&fake, &share, &offers, 2), grow(&fake, &share, &offers, 2));
     one.unwrap();
     other.unwrap();
-    is_whole(&fake, 6);
-    assert_eq!(shelf.plan().unwrap().next_node, 7);
-    teardown(&fake, &shelf).await.unwrap();
-    is_empty(&fake);
-    shelf.is_empty();
+    assert_complete(&fake, 6);
+    assert_eq!(share.plan().unwrap().next_node, 7);
+    teardown(&fake, &share).await.unwrap();
+    assert_no_resources(&fake);
+    share.assert_empty();
 }
 
 /// A second CLI starts a teardown after each API call of `plant`, and both commands run to completion.
 #[tokio::test]
 async fn teardown_during_plant_leaves_no_resources() {
-    let offers = choice().await;
-    let (mut calls, mut cut) = (0, 0);
+    let offers = server_offers().await;
+    let (mut calls, mut interrupted) = (0, 0);
     loop {
-        let (fake, shelf) = (FakeHetzner::start(), Shelf::new());
-        let planting = plant(&fake, &shelf, &offers, "one");
-        let tearing = async {
-            while fake.world().requests < calls || shelf.plan().is_none() {
+        let (fake, share) = (FakeHetzner::start(), TempShare::new());
+        let plant_task = plant(&fake, &share, &offers, "one");
+        let teardown_task = async {
+            while fake.project().request_count < calls || share.plan().is_none() {
                 tokio::task::yield_now().await;
-                if whole(&fake) {
+                if both_servers_run(&fake) {
                     break;
                 }
             }
-            let made = whole(&fake);
-            teardown(&fake, &shelf).await.map(|()| made)
+            let was_complete = both_servers_run(&fake);
+            teardown(&fake, &share).await.map(|()| was_complete)
         };
-        let (planted, made) = tokio::join!(planting, tearing);
-        let made = made.unwrap();
+        let (planted, was_complete) = tokio::join!(plant_task, teardown_task);
+        let was_complete = was_complete.unwrap();
         if let Err(err) = planted {
-            assert_eq!((err.reason, err.exit() as u8), (Reason::TornDown, 1), "after {calls} API calls: {err}");
+            assert_eq!((err.reason, err.exit_kind() as u8), (Reason::TornDown, 1), "after {calls} API calls: {err}");
             assert!(err.message.contains("forest grove was torn down by another command"), "{err}");
-            cut += 1;
+            interrupted += 1;
         }
-        is_empty(&fake);
-        shelf.is_empty();
-        if made {
+        assert_no_resources(&fake);
+        share.assert_empty();
+        if was_complete {
             break;
         }
         calls += 1;
     }
-    assert!(calls >= 10 && cut >= 10, "{calls} API calls, {cut} plants interrupted");
+    assert!(calls >= 10 && interrupted >= 10, "{calls} API calls, {interrupted} plants interrupted");
 }
 
 /// Returns whether both servers are running.
-fn whole(fake: &FakeHetzner) -> bool {
-    let servers = fake.world().all("servers");
+fn both_servers_run(fake: &FakeHetzner) -> bool {
+    let servers = fake.project().resources("servers");
     servers.len() == 2 && servers.iter().all(|server| server["status"] == "running")
 }
 
 #[tokio::test]
 async fn server_is_deleted_if_its_node_is_removed_during_creation() {
-    let (fake, shelf, offers) = (FakeHetzner::start(), Shelf::new(), choice().await);
-    plant(&fake, &shelf, &offers, "one").await.unwrap();
+    let (fake, share, offers) = (FakeHetzner::start(), TempShare::new(), server_offers().await);
+    plant(&fake, &share, &offers, "one").await.unwrap();
     let api = client(&fake);
-    let cloud = Cloud { api: &api, ledger: &shelf };
-    let (plan, nodes) = more(&shelf, 1).unwrap();
-    let taking = async {
-        while fake.world().all("servers").len() < 3 {
+    let cloud = ServerProvisioner { api: &api, registry_access: &share };
+    let (plan, nodes) = record_growth(&share, 1).unwrap();
+    let removal = async {
+        while fake.project().resources("servers").len() < 3 {
             tokio::task::yield_now().await;
         }
-        let out = |registry: &Registry| {
+        let without_last_member = |registry: &Registry| {
             let mut value: serde_json::Value = serde_json::from_str(&render(registry)).unwrap();
             value["forests"]["grove"]["members"].as_array_mut().unwrap().pop();
             parse(&value.to_string())
         };
-        shelf.update(&mut |registry| Ok(Some(out(registry)))).unwrap();
+        share.update(&mut |registry| Ok(Some(without_last_member(registry)))).unwrap();
     };
-    let (grown, ()) = tokio::join!(made(&cloud, &plan, nodes, &offers), taking);
+    let (grown, ()) = tokio::join!(create_servers(&cloud, &plan, nodes, &offers), removal);
     let err = grown.unwrap_err();
     assert_eq!(err.reason, Reason::TornDown);
     assert!(err.message.contains("grove-node-3 of forest grove was taken out"), "{err}");
-    is_whole(&fake, 2);
+    assert_complete(&fake, 2);
 }
 
 #[tokio::test]
 async fn teardown_cleans_up_after_a_token_expired_during_plant() {
-    let (fake, shelf, offers) = (FakeHetzner::start(), Shelf::new(), choice().await);
-    fake.inject(Rule::next(Fault::Refuse(401, "unauthorized")).after(9).always());
-    let err = plant(&fake, &shelf, &offers, "one").await.unwrap_err();
+    let (fake, share, offers) = (FakeHetzner::start(), TempShare::new(), server_offers().await);
+    fake.inject(FaultRule::next_request(ApiFault::Reject(401, "unauthorized")).after(9).always());
+    let err = plant(&fake, &share, &offers, "one").await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerUnauthorized);
-    assert!(shelf.plan().is_some());
-    assert_eq!(teardown(&fake, &shelf).await.unwrap_err().reason, Reason::HetznerUnauthorized);
-    assert!(shelf.plan().is_some(), "a failed teardown should keep the forest record");
-    fake.world().rules.clear();
-    teardown(&fake, &shelf).await.unwrap();
-    is_empty(&fake);
-    shelf.is_empty();
+    assert!(share.plan().is_some());
+    assert_eq!(teardown(&fake, &share).await.unwrap_err().reason, Reason::HetznerUnauthorized);
+    assert!(share.plan().is_some(), "a failed teardown should keep the forest record");
+    fake.project().fault_rules.clear();
+    teardown(&fake, &share).await.unwrap();
+    assert_no_resources(&fake);
+    share.assert_empty();
 }

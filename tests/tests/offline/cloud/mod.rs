@@ -10,104 +10,104 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_tests::hetzner::{FakeHetzner, Fault, Rule, TOKEN};
-use morpheus::testing::config::Machine;
-use morpheus::testing::failure::Failure;
-use morpheus::testing::provider::hetzner::api::{Access, Hetzner, Timing};
-use morpheus::testing::provider::hetzner::fell::{drop_keys, fell};
-use morpheus::testing::provider::hetzner::labels::{Mark, rules};
-use morpheus::testing::provider::hetzner::offers::{Catalogue, Offer, offers};
-use morpheus::testing::provider::hetzner::plan::{PublicKey, Wish};
-use morpheus::testing::provider::hetzner::raise::Raising;
-use morpheus::testing::provider::hetzner::record::Standing;
-use morpheus::testing::ui::progress::Progress;
+use forest_tests::hetzner::{FakeHetzner, ApiFault, FaultRule, TOKEN};
+use morpheus::testing::config::MachineConfig;
+use morpheus::testing::failure::CliError;
+use morpheus::testing::provider::hetzner::api::{ApiCredentials, HetznerClient, ApiTiming};
+use morpheus::testing::provider::hetzner::fell::{delete_unused_ssh_keys, destroy_resources};
+use morpheus::testing::provider::hetzner::labels::{ForestLabels, firewall_rules};
+use morpheus::testing::provider::hetzner::offers::{ServerCatalogue, ServerOffer, rank_offers};
+use morpheus::testing::provider::hetzner::plan::{SshPublicKey, DesiredServers};
+use morpheus::testing::provider::hetzner::raise::ServerCreation;
+use morpheus::testing::provider::hetzner::record::MembershipStatus;
+use morpheus::testing::ui::progress::ProgressReporter;
 
-const LONG: Duration = Duration::from_secs(60);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn client(fake: &FakeHetzner) -> Hetzner {
+fn client(fake: &FakeHetzner) -> HetznerClient {
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let brief = Duration::from_millis(2);
-    let timing = Timing { request: LONG, wait: brief, longest_wait: brief, poll: brief, locked_wait: brief };
-    Hetzner::new(Access::new(&fake.endpoint(), TOKEN.into()).unwrap(), timing).unwrap()
+    let delay = Duration::from_millis(2);
+    let timing = ApiTiming { request_timeout: WAIT_TIMEOUT, min_retry_delay: delay, max_retry_delay: delay, poll_interval: delay, locked_retry_delay: delay };
+    HetznerClient::new(ApiCredentials::new(&fake.endpoint(), TOKEN.into()).unwrap(), timing).unwrap()
 }
 
-fn mark(planting: &str) -> Mark {
-    Mark { forest: "grove".parse().unwrap(), planting: planting.to_owned() }
+fn forest_labels(provisioning: &str) -> ForestLabels {
+    ForestLabels { forest: "grove".parse().unwrap(), instance_id: provisioning.to_owned() }
 }
 
-fn wish(nodes: usize) -> Wish {
-    Wish {
-        mark: mark("ours"),
+fn desired_servers(nodes: usize) -> DesiredServers {
+    DesiredServers {
+        forest_labels: forest_labels("ours"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: Some(PublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() }),
-        rules: rules(),
+        key: Some(SshPublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() }),
+        rules: firewall_rules(),
     }
 }
 
 /// Returns the server offers of a fresh fake, before any fault is injected.
-async fn choice() -> Vec<Offer> {
+async fn server_offers() -> Vec<ServerOffer> {
     let fake = FakeHetzner::start();
     let api = client(&fake);
-    let catalogue = Catalogue::fetch(&api, "debian-12").await.unwrap();
-    let machine = Machine {
+    let catalogue = ServerCatalogue::fetch(&api, "debian-12").await.unwrap();
+    let machine = MachineConfig {
         server_type: Some("cx23".to_owned()),
-        fallback: vec!["cpx22".to_owned()],
-        ..Machine::default()
+        fallback_types: vec!["cpx22".to_owned()],
+        ..MachineConfig::default()
     };
-    offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
+    rank_offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
 }
 
-async fn raise(fake: &FakeHetzner, wish: &Wish, offers: &[Offer]) -> Result<Vec<String>, Failure> {
+async fn create_servers(fake: &FakeHetzner, desired: &DesiredServers, offers: &[ServerOffer]) -> Result<Vec<String>, CliError> {
     let api = client(fake);
     let instructions = |node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
-    let standing = || Ok(Standing::Wanted);
-    let (instructions, standing) = (&instructions, &standing);
-    let raising = Raising { api: &api, wish, offers, instructions, ipv4: false, standing };
-    let servers = raising.run(LONG, &mut Progress::silent()).await?;
+    let standing = || Ok(MembershipStatus::AllMembers);
+    let (user_data_source, check_membership) = (&instructions, &standing);
+    let creation = ServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
+    let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;
     Ok(servers
         .into_iter()
         .map(|server| format!("{} {} {}", server.name, server.server_type.name, server.location.name))
         .collect())
 }
 
-async fn down(fake: &FakeHetzner) -> Result<(), Failure> {
+async fn destroy_all(fake: &FakeHetzner) -> Result<(), CliError> {
     let api = client(fake);
-    fell(&api, &mark("ours"), LONG).await?;
-    Ok(drop_keys(&api).await?)
+    destroy_resources(&api, &forest_labels("ours"), WAIT_TIMEOUT).await?;
+    Ok(delete_unused_ssh_keys(&api).await?)
 }
 
 #[track_caller]
-fn is_whole(fake: &FakeHetzner, nodes: usize) {
-    let world = fake.world();
-    let due: BTreeSet<String> = (1..=nodes).map(|n| format!("grove-node-{n}")).collect();
-    assert_eq!(world.names("servers"), due);
-    for server in world.all("servers") {
+fn assert_complete(fake: &FakeHetzner, nodes: usize) {
+    let world = fake.project();
+    let expected: BTreeSet<String> = (1..=nodes).map(|n| format!("grove-node-{n}")).collect();
+    assert_eq!(world.names("servers"), expected);
+    for server in world.resources("servers") {
         assert_eq!(server["status"], "running", "{server:#}");
         assert_eq!(server["labels"]["node"], server["name"]);
         assert_eq!(server["public_net"]["ipv4"], serde_json::Value::Null);
     }
     assert_eq!(world.names("firewalls"), BTreeSet::from(["morpheus-grove".to_owned()]));
     assert_eq!(world.names("placement_groups"), BTreeSet::from(["morpheus-grove-1".to_owned()]));
-    assert_eq!(world.all("placement_groups")[0]["servers"].as_array().unwrap().len(), nodes);
-    assert_eq!(world.all("ssh_keys").len(), 1);
+    assert_eq!(world.resources("placement_groups")[0]["servers"].as_array().unwrap().len(), nodes);
+    assert_eq!(world.resources("ssh_keys").len(), 1);
 }
 
 #[track_caller]
-fn is_empty(fake: &FakeHetzner) {
-    let world = fake.world();
-    let left = ["servers", "firewalls", "placement_groups", "ssh_keys"].map(|kind| world.names(kind));
-    assert_eq!(left, [const { BTreeSet::new() }; 4]);
+fn assert_no_resources(fake: &FakeHetzner) {
+    let world = fake.project();
+    let remaining = ["servers", "firewalls", "placement_groups", "ssh_keys"].map(|kind| world.names(kind));
+    assert_eq!(remaining, [const { BTreeSet::new() }; 4]);
 }
 
 /// Runs `work` until API call number `n` has taken effect, then drops it to simulate SIGKILL. Returns `false` if `work`
 /// finished first.
 async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
-    let before = fake.world().requests;
+    let before = fake.project().request_count;
     let skip = usize::try_from(n).unwrap();
-    fake.inject(Rule::next(Fault::HangAfter).after(skip));
-    fake.inject(Rule::next(Fault::Hang).after(skip).always());
+    fake.inject(FaultRule::next_request(ApiFault::HangAfterExecuting).after(skip));
+    fake.inject(FaultRule::next_request(ApiFault::Hang).after(skip).always());
     let reached = async {
-        while fake.world().requests <= before + n {
+        while fake.project().request_count <= before + n {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -115,42 +115,42 @@ async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
         _ = work => false,
         () = reached => true,
     };
-    fake.world().rules.clear();
+    fake.project().fault_rules.clear();
     killed
 }
 
 #[tokio::test]
 async fn creating_and_deleting_three_servers_is_idempotent() {
-    let (fake, offers) = (FakeHetzner::start(), choice().await);
-    let made = raise(&fake, &wish(3), &offers).await.unwrap();
-    assert_eq!(made, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 fsn1")));
-    is_whole(&fake, 3);
-    let before = fake.world().requests;
-    raise(&fake, &wish(3), &offers).await.unwrap();
-    assert_eq!(fake.world().requests, before + 4, "an idempotent rerun should only list each resource kind once");
-    for seen in fake.world().log.iter().filter(|seen| seen.method == "POST" && seen.path == "/servers") {
+    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
+    assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 fsn1")));
+    assert_complete(&fake, 3);
+    let before = fake.project().request_count;
+    create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
+    assert_eq!(fake.project().request_count, before + 4, "an idempotent rerun should only list each resource kind once");
+    for request in fake.project().request_log.iter().filter(|request| request.method == "POST" && request.path == "/servers") {
         assert_eq!(
-            seen.body["user_data"],
-            format!("#cloud-config\n# {}\n", seen.body["name"].as_str().unwrap())
+            request.body["user_data"],
+            format!("#cloud-config\n# {}\n", request.body["name"].as_str().unwrap())
         );
-        assert!(seen.body.get("datacenter").is_none(), "the Hetzner API no longer accepts `datacenter`");
+        assert!(request.body.get("datacenter").is_none(), "the Hetzner API no longer accepts `datacenter`");
     }
-    down(&fake).await.unwrap();
-    is_empty(&fake);
-    down(&fake).await.unwrap();
+    destroy_all(&fake).await.unwrap();
+    assert_no_resources(&fake);
+    destroy_all(&fake).await.unwrap();
 }
 
 #[tokio::test]
 async fn creation_completes_when_rerun_after_a_kill_at_any_call() {
-    let offers = choice().await;
+    let offers = server_offers().await;
     let mut calls = 0;
     loop {
         let fake = FakeHetzner::start();
-        let killed = killed_after(&fake, calls, raise(&fake, &wish(3), &offers)).await;
-        raise(&fake, &wish(3), &offers).await.unwrap();
-        is_whole(&fake, 3);
-        let made = fake.world().log.iter().filter(|seen| seen.method == "DELETE").count();
-        assert_eq!(made, 0, "the rerun should not delete any resource");
+        let killed = killed_after(&fake, calls, create_servers(&fake, &desired_servers(3), &offers)).await;
+        create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
+        assert_complete(&fake, 3);
+        let deletes = fake.project().request_log.iter().filter(|request| request.method == "DELETE").count();
+        assert_eq!(deletes, 0, "the rerun should not delete any resource");
         if !killed {
             break;
         }
@@ -161,14 +161,14 @@ async fn creation_completes_when_rerun_after_a_kill_at_any_call() {
 
 #[tokio::test]
 async fn teardown_completes_when_rerun_after_a_kill_at_any_call() {
-    let offers = choice().await;
+    let offers = server_offers().await;
     let mut calls = 0;
     loop {
         let fake = FakeHetzner::start();
-        raise(&fake, &wish(3), &offers).await.unwrap();
-        let killed = killed_after(&fake, calls, down(&fake)).await;
-        down(&fake).await.unwrap();
-        is_empty(&fake);
+        create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
+        let killed = killed_after(&fake, calls, destroy_all(&fake)).await;
+        destroy_all(&fake).await.unwrap();
+        assert_no_resources(&fake);
         if !killed {
             break;
         }
@@ -179,15 +179,15 @@ async fn teardown_completes_when_rerun_after_a_kill_at_any_call() {
 
 #[tokio::test]
 async fn lost_response_at_any_call_does_not_change_the_result() {
-    let offers = choice().await;
+    let offers = server_offers().await;
     for call in 0.. {
         let fake = FakeHetzner::start();
-        fake.inject(Rule::next(Fault::Lost).after(call));
-        raise(&fake, &wish(1), &offers).await.unwrap();
-        is_whole(&fake, 1);
-        down(&fake).await.unwrap();
-        is_empty(&fake);
-        if fake.world().rules[0].times > 0 {
+        fake.inject(FaultRule::next_request(ApiFault::LostResponse).after(call));
+        create_servers(&fake, &desired_servers(1), &offers).await.unwrap();
+        assert_complete(&fake, 1);
+        destroy_all(&fake).await.unwrap();
+        assert_no_resources(&fake);
+        if fake.project().fault_rules[0].times > 0 {
             assert!(call > 15, "{call} calls");
             break;
         }
@@ -196,75 +196,75 @@ async fn lost_response_at_any_call_does_not_change_the_result() {
 
 #[tokio::test]
 async fn sold_out_server_falls_back_to_another_location_or_type() {
-    let (fake, offers) = (FakeHetzner::start(), choice().await);
-    fake.world().sell_out_but("hel1");
-    let made = raise(&fake, &wish(3), &offers).await.unwrap();
-    assert_eq!(made, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 hel1")));
-    is_whole(&fake, 3);
+    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    fake.project().sell_out_except("hel1");
+    let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
+    assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 hel1")));
+    assert_complete(&fake, 3);
 
     // Only one server of the preferred type is in stock, so the second node uses the fallback type.
     let fake = FakeHetzner::start();
-    fake.world().stock.insert(("cx23".to_owned(), "fsn1".to_owned()), 1);
-    let mut made = raise(&fake, &wish(2), &offers).await.unwrap();
-    made.iter_mut().for_each(|text| *text = text.split_once(' ').unwrap().1.to_owned());
-    made.sort();
-    assert_eq!(made, ["cpx22 fsn1", "cx23 fsn1"]);
+    fake.project().capacity.insert(("cx23".to_owned(), "fsn1".to_owned()), 1);
+    let mut created = create_servers(&fake, &desired_servers(2), &offers).await.unwrap();
+    created.iter_mut().for_each(|text| *text = text.split_once(' ').unwrap().1.to_owned());
+    created.sort();
+    assert_eq!(created, ["cpx22 fsn1", "cx23 fsn1"]);
 
     let fake = FakeHetzner::start();
-    fake.world().sell_out_but("ash");
-    let err = raise(&fake, &wish(3), &offers).await.unwrap_err();
+    fake.project().sell_out_except("ash");
+    let err = create_servers(&fake, &desired_servers(3), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerUnavailable);
     assert!(err.message.contains("every machine that was asked for is sold out"), "{err}");
-    down(&fake).await.unwrap();
-    is_empty(&fake);
+    destroy_all(&fake).await.unwrap();
+    assert_no_resources(&fake);
 }
 
 #[tokio::test]
 async fn server_is_replaced_when_its_create_action_fails() {
-    let offers = choice().await;
-    for (code, due) in [("resource_unavailable", "cpx22"), ("server_error", "cx23")] {
+    let offers = server_offers().await;
+    for (code, expected) in [("resource_unavailable", "cpx22"), ("server_error", "cx23")] {
         let fake = FakeHetzner::start();
-        fake.world().failing_actions.push(("create_server", code));
-        let made = raise(&fake, &wish(1), &offers).await.unwrap();
-        assert_eq!(made, [format!("grove-node-1 {due} fsn1")]);
-        is_whole(&fake, 1);
+        fake.project().failing_actions.push(("create_server", code));
+        let created = create_servers(&fake, &desired_servers(1), &offers).await.unwrap();
+        assert_eq!(created, [format!("grove-node-1 {expected} fsn1")]);
+        assert_complete(&fake, 1);
     }
 }
 
 #[tokio::test]
 async fn concurrent_commands_create_each_resource_once() {
-    let (fake, offers) = (FakeHetzner::start(), choice().await);
-    let wish = wish(3);
-    let (one, other) = tokio::join!(raise(&fake, &wish, &offers), raise(&fake, &wish, &offers));
+    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let desired = desired_servers(3);
+    let (one, other) = tokio::join!(create_servers(&fake, &desired, &offers), create_servers(&fake, &desired, &offers));
     assert_eq!(one.unwrap(), other.unwrap());
-    is_whole(&fake, 3);
-    let (one, other) = tokio::join!(down(&fake), down(&fake));
+    assert_complete(&fake, 3);
+    let (one, other) = tokio::join!(destroy_all(&fake), destroy_all(&fake));
     one.unwrap();
     other.unwrap();
-    is_empty(&fake);
+    assert_no_resources(&fake);
 }
 
 #[tokio::test]
 async fn server_limit_is_reported_and_created_servers_are_kept() {
-    let (fake, offers) = (FakeHetzner::start(), choice().await);
-    fake.world().server_limit = 2;
-    let err = raise(&fake, &wish(3), &offers).await.unwrap_err();
+    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    fake.project().server_limit = 2;
+    let err = create_servers(&fake, &desired_servers(3), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerLimit);
     assert!(err.message.contains("Limits"), "{err}");
-    assert_eq!(fake.world().all("servers").len(), 2);
-    fake.world().server_limit = 3;
-    raise(&fake, &wish(3), &offers).await.unwrap();
-    is_whole(&fake, 3);
+    assert_eq!(fake.project().resources("servers").len(), 2);
+    fake.project().server_limit = 3;
+    create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
+    assert_complete(&fake, 3);
 }
 
 #[tokio::test]
 async fn resources_of_another_forest_with_the_same_name_are_not_touched() {
-    let (fake, offers) = (FakeHetzner::start(), choice().await);
-    let theirs = Wish { mark: mark("theirs"), ..wish(1) };
-    raise(&fake, &theirs, &offers).await.unwrap();
-    let err = raise(&fake, &wish(1), &offers).await.unwrap_err();
+    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let foreign = DesiredServers { forest_labels: forest_labels("theirs"), ..desired_servers(1) };
+    create_servers(&fake, &foreign, &offers).await.unwrap();
+    let err = create_servers(&fake, &desired_servers(1), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerNameTaken);
     assert!(err.message.contains("another forest grove: grove-node-1, morpheus-grove"), "{err}");
-    down(&fake).await.unwrap();
-    is_whole(&fake, 1);
+    destroy_all(&fake).await.unwrap();
+    assert_complete(&fake, 1);
 }

@@ -7,26 +7,26 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{Client, Publisher, make};
-use forest_tests::stored::numbers;
-use forest_tests::wait::{moment, until};
+use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry};
+use forest_tests::stored::stored_numbers;
+use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::common::chaos::{Victim, kill, rounds};
-use crate::common::cluster::Forest;
-use crate::common::streams::{config, raise};
+use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
+use crate::common::cluster::TestForest;
+use crate::common::streams::{replicated_stream_config, scale_up_streams};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn three_nodes_started_simultaneously_form_one_meta_group() {
-    rounds("simultaneous start", (3, 20), |_, server| {
-        let mut forest = Forest::new(server);
+    run_rounds("simultaneous start", (3, 20), |_, server| {
+        let mut forest = TestForest::new(server);
         for _ in 0..3 {
-            forest.plant();
+            forest.start_node();
         }
-        forest.until_well();
-        let founder = forest.record()["founder"].as_str().unwrap().to_owned();
+        forest.wait_until_healthy();
+        let founder = forest.cluster_record_json()["founder"].as_str().unwrap().to_owned();
         forest.stop();
         format!("one meta group, bootstrapped by {founder}")
     });
@@ -35,81 +35,81 @@ fn three_nodes_started_simultaneously_form_one_meta_group() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_agents_are_killed() {
-    killed(Victim::Agent);
+    grow_while_killing(KillTarget::Agent);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_engines_are_killed() {
-    killed(Victim::Engine);
+    grow_while_killing(KillTarget::Engine);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_the_witness_is_killed() {
-    killed(Victim::Witness);
+    grow_while_killing(KillTarget::Witness);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_hosts_are_killed() {
-    killed(Victim::Host);
+    grow_while_killing(KillTarget::Host);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn growth_loses_no_messages_when_all_processes_are_killed() {
-    killed(Victim::All);
+    grow_while_killing(KillTarget::All);
 }
 
-fn killed(victim: Victim) {
-    rounds(&format!("kill -9 of {victim:?}"), (3, 10), |seed, server| {
+fn grow_while_killing(victim: KillTarget) {
+    run_rounds(&format!("kill -9 of {victim:?}"), (3, 10), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut forest = Forest::grown(server, 1);
-        let client = Client::connect(&forest.clients());
+        let mut forest = TestForest::with_healthy_nodes(server, 1);
+        let client = JetStreamClient::connect(&forest.client_addresses());
         client.run(|js| async move {
             let config = stream::Config {
                 name: "orders".into(),
                 subjects: vec!["orders.>".into()],
                 ..Default::default()
             };
-            make(&js, config).await;
+            create_stream_with_retry(&js, config).await;
         });
-        let publisher = Publisher::start(forest.clients(), "orders.new");
-        let mut told = Vec::new();
-        let mut hurt = |forest: &mut Forest, times: u64| {
+        let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders.new");
+        let mut history = Vec::new();
+        let mut kill_randomly = |forest: &mut TestForest, times: u64| {
             for _ in 0..times {
                 let wait = Duration::from_millis(random.random_range(0..2500));
-                moment(wait);
-                told.push(format!("{} after {} ms", kill(forest, victim, &mut random), wait.as_millis()));
+                sleep_before_fault(wait);
+                history.push(format!("{} after {} ms", kill_and_restart(forest, victim, &mut random), wait.as_millis()));
             }
         };
         for times in [1 + seed % 3, 1 + seed / 3 % 3] {
-            forest.plant();
-            hurt(&mut forest, times);
+            forest.start_node();
+            kill_randomly(&mut forest, times);
         }
-        forest.until_well();
+        forest.wait_until_healthy();
         let mut publishers = vec![("orders", publisher)];
         // Replicated streams must not lose messages either.
-        until("a stream with three replicas is created", || {
-            client.run(|js| async move { js.create_stream(config("copies", 3)).await.ok().map(drop) })
+        wait_until("a stream with three replicas is created", || {
+            client.run(|js| async move { js.create_stream(replicated_stream_config("copies", 3)).await.ok().map(drop) })
         });
-        raise(&client, &["orders"], 3);
-        publishers.push(("copies", Publisher::start(forest.clients(), "copies.new")));
-        hurt(&mut forest, 2);
-        forest.until_well();
+        scale_up_streams(&client, &["orders"], 3);
+        publishers.push(("copies", BackgroundPublisher::start(forest.client_addresses(), "copies.new")));
+        kill_randomly(&mut forest, 2);
+        forest.wait_until_healthy();
         let (mut count, mut gap) = (0, Duration::ZERO);
         for (name, publisher) in publishers {
-            until(&format!("stream {name} accepts messages"), || (publisher.count() > 100).then_some(()));
+            wait_until(&format!("stream {name} accepts messages"), || (publisher.acknowledged_count() > 100).then_some(()));
             let published = publisher.stop();
-            let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, name).await });
+            let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, name).await });
             let lost: Vec<_> =
-                published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+                published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
             assert_eq!(lost, [&0; 0], "{victim:?}, round {seed}, {name}: acknowledged messages were lost");
             count += published.acknowledged.len();
             gap = gap.max(published.longest_gap);
         }
         forest.stop();
-        format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", told.join(", "))
+        format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }

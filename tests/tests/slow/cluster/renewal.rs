@@ -6,29 +6,29 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{Client, Publisher, make};
-use forest_tests::node::{Node, node};
-use forest_tests::stored::numbers;
-use forest_tests::wait::{rounds, until, until_value};
+use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::stored::stored_numbers;
+use forest_tests::wait::{round_count, wait_until, wait_for_value};
 use forest_tests::{http, nats, process};
 use rustix::process::Signal;
 
-use crate::common::cluster::Forest;
+use crate::common::cluster::TestForest;
 
 /// Acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes instead.
-const PATIENCE: Duration = Duration::from_secs(60);
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns all route connections as `(node id, route id)` pairs.
-fn routes(forest: &Forest) -> BTreeSet<(String, u64)> {
-    let of = |node: &Node| {
-        let told = http::get((node.ip, 8222).into(), "/routez").unwrap().json();
-        let rids = told["routes"].as_array().unwrap().iter().map(|route| route["rid"].as_u64().unwrap());
+fn routes(forest: &TestForest) -> BTreeSet<(String, u64)> {
+    let routes_of = |node: &Node| {
+        let routez = http::get((node.ip, 8222).into(), "/routez").unwrap().json();
+        let rids = routez["routes"].as_array().unwrap().iter().map(|route| route["rid"].as_u64().unwrap());
         rids.map(|rid| (node.id.clone(), rid)).collect::<Vec<_>>()
     };
-    forest.nodes.iter().flat_map(of).collect()
+    forest.nodes.iter().flat_map(routes_of).collect()
 }
 
-fn certificate(node: &Node) -> String {
+fn certificate_fingerprint(node: &Node) -> String {
     node.health()["certificate"]["fingerprint"].as_str().unwrap_or_default().to_owned()
 }
 
@@ -37,46 +37,46 @@ fn certificate(node: &Node) -> String {
 #[ignore = "slow: make test-full"]
 fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     let server = nats::server();
-    let mut forest = Forest::new(&server);
+    let mut forest = TestForest::new(&server);
     for n in 1..=3 {
-        let node = node(&format!("grove-node-{n}"), &server).registry(forest.registry());
+        let node = node_builder(&format!("grove-node-{n}"), &server).registry(forest.registry());
         forest.nodes.push(node.config("certificate_lifetime: 1m").start());
     }
-    forest.until_well();
-    Client::connect(&forest.clients()).run(|js| async move {
+    forest.wait_until_healthy();
+    JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
         let (name, subjects) = ("all".to_owned(), vec!["all".to_owned()]);
-        make(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
+        create_stream_with_retry(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
     });
-    let publisher = Publisher::patient(forest.clients(), "all", PATIENCE);
-    let stood = routes(&forest);
-    for _ in 0..rounds(1, 10) {
-        for (node, before) in forest.nodes.iter().map(|node| (node, certificate(node))).collect::<Vec<_>>() {
-            until_value("the node's certificate is renewed", || certificate(node), |now| *now != before);
+    let publisher = BackgroundPublisher::start_with_timeout(forest.client_addresses(), "all", ACK_TIMEOUT);
+    let routes_before = routes(&forest);
+    for _ in 0..round_count(1, 10) {
+        for (node, before) in forest.nodes.iter().map(|node| (node, certificate_fingerprint(node))).collect::<Vec<_>>() {
+            wait_for_value("the node's certificate is renewed", || certificate_fingerprint(node), |now| *now != before);
         }
     }
     // Each pair of servers has several routes, and some may have been opened after the first snapshot.
-    assert!(routes(&forest).is_superset(&stood), "{}: a route was closed", server.display());
+    assert!(routes(&forest).is_superset(&routes_before), "{}: a route was closed", server.display());
     let published = publisher.stop();
-    let kept = Client::connect(&forest.clients()).run(|js| async move { numbers(&js, "all").await });
+    let stored = JetStreamClient::connect(&forest.client_addresses()).run(|js| async move { stored_numbers(&js, "all").await });
     assert_eq!(published.sent, published.acknowledged.len());
-    assert!(published.acknowledged.iter().all(|number| kept.contains(number)), "an acknowledged message was lost");
+    assert!(published.acknowledged.iter().all(|number| stored.contains(number)), "an acknowledged message was lost");
     // A restarted server presents its latest certificate and is accepted.
     process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
-    forest.until_well();
+    forest.wait_until_healthy();
     forest.stop();
 }
 
 /// Returns the path of libfaketime.
-fn faketime() -> PathBuf {
-    let places = fs::read_dir("/usr/lib").unwrap().flatten();
-    let found = places.map(|place| place.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
-    found.expect("libfaketime should be installed; run make test-system")
+fn faketime_library() -> PathBuf {
+    let dirs = fs::read_dir("/usr/lib").unwrap().flatten();
+    let library = dirs.map(|dir| dir.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
+    library.expect("libfaketime should be installed; run make test-system")
 }
 
 /// Starts a node whose agent reads its clock offset from the file `clock`.
-fn dreamer(forest: &Forest, clock: &Path) -> Node {
-    let node = node("grove-node-2", &forest.server).registry(forest.registry());
-    let node = node.env("LD_PRELOAD", faketime().to_str().unwrap());
+fn node_with_fake_clock(forest: &TestForest, clock: &Path) -> Node {
+    let node = node_builder("grove-node-2", &forest.server).registry(forest.registry());
+    let node = node.env("LD_PRELOAD", faketime_library().to_str().unwrap());
     let node = node.env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()).env("FAKETIME_NO_CACHE", "1");
     node.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1").start()
 }
@@ -84,26 +84,26 @@ fn dreamer(forest: &Forest, clock: &Path) -> Node {
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
-    let mut forest = Forest::new(&nats::server());
+    let mut forest = TestForest::new(&nats::server());
     let clock = forest.share.path().join("clock");
     fs::write(&clock, "+23h").unwrap();
-    forest.plant();
-    let second = dreamer(&forest, &clock);
+    forest.start_node();
+    let second = node_with_fake_clock(&forest, &clock);
     forest.nodes.push(second);
-    forest.plant();
-    forest.until_well();
+    forest.start_node();
+    forest.wait_until_healthy();
     let hours = |node: &Node| {
         let time: jiff::Timestamp = node.check("nats:server")["time"].as_str().unwrap().parse().unwrap();
         time.duration_since(jiff::Timestamp::now()).as_hours()
     };
-    for (told, off) in [("-23h", -23..=-22), ("+23h", 22..=23), ("+0", 0..=0)] {
+    for (offset, expected_hours) in [("-23h", -23..=-22), ("+23h", 22..=23), ("+0", 0..=0)] {
         let before = routes(&forest);
-        fs::write(&clock, told).unwrap();
-        until("the agent uses the shifted clock", || off.contains(&hours(&forest.nodes[1])).then_some(()));
-        forest.until_well();
-        assert!(routes(&forest).is_superset(&before), "{told}: a route was closed");
+        fs::write(&clock, offset).unwrap();
+        wait_until("the agent uses the shifted clock", || expected_hours.contains(&hours(&forest.nodes[1])).then_some(()));
+        forest.wait_until_healthy();
+        assert!(routes(&forest).is_superset(&before), "{offset}: a route was closed");
         process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
-        forest.until_well();
+        forest.wait_until_healthy();
     }
     forest.stop();
 }

@@ -5,82 +5,82 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use forest_tests::cloud::Behind;
-use forest_tests::cloud::laptop::said;
-use forest_tests::wait::until_value;
+use forest_tests::cloud::ServerBacking;
+use forest_tests::cloud::laptop::run_command;
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, programs, stand_in};
 use serde_json::json;
 
-use crate::common::cloud::{behind, nothing_is_left, well};
-use crate::common::schema::check as fits;
+use crate::common::cloud::{cloud_with_backing, assert_no_leftovers, healthy_cloud};
+use crate::common::schema::assert_matches_schema as fits;
 
-const VALUE: &str = "canary-of-the-cli";
-const YAML: &str = "# canary-of-forest.yaml\ntreehouses: {}\n";
+const SECRET_VALUE: &str = "canary-of-the-cli";
+const FOREST_YAML: &str = "# canary-of-forest.yaml\ntreehouses: {}\n";
 
 /// Returns the names of the processes that have the value in their environment.
-fn programs_with_it() -> Vec<String> {
+fn processes_with_secret() -> Vec<String> {
     let pids = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
     let read = |dir: &Path, name| {
         String::from_utf8_lossy(&fs::read(dir.join(name)).unwrap_or_default()).into_owned()
     };
-    pids.filter(|dir| read(dir, "environ").contains(VALUE))
+    pids.filter(|dir| read(dir, "environ").contains(SECRET_VALUE))
         .map(|dir| read(&dir, "comm").trim().to_owned())
         .collect()
 }
 
-fn given(command: &mut Command) -> &mut Command {
-    command.env("KEY", VALUE)
+fn with_secret_env(command: &mut Command) -> &mut Command {
+    command.env("KEY", SECRET_VALUE)
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
-    let (cloud, laptop) = behind(Behind::Machine);
-    let path = laptop.path("programs");
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let path = cli.path("programs");
     fs::create_dir(&path).unwrap();
-    programs::copy(&nats::server(), &path.join("nats-server"));
-    fs::write(laptop.path("forest.yaml"), YAML).unwrap();
+    programs::copy_executable(&nats::server(), &path.join("nats-server"));
+    fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
     let args = ["small", "--name", "grove", "--env", "KEY", "--file", "forest.yaml"];
-    let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
+    let mut plant = cli.plant_command_with_option("--forest-binary", &stand_in::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    let dry = said(given(&mut plant).arg("--dry-run")).exits(0);
-    assert!(dry.out.contains("- KEY") && !dry.out.contains("canary-of"), "{}", dry.out);
-    let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
+    let dry = run_command(with_secret_env(&mut plant).arg("--dry-run")).assert_exit_code(0);
+    assert!(dry.stdout.contains("- KEY") && !dry.stdout.contains("canary-of"), "{}", dry.stdout);
+    let mut plant = cli.plant_command_with_option("--forest-binary", &stand_in::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    let planted = said(given(&mut plant)).exits(0);
+    let planted = run_command(with_secret_env(&mut plant)).assert_exit_code(0);
     assert!(!format!("{planted:?}").contains("canary-of"));
-    let told: String = cloud.api.world().log.iter().map(|seen| seen.body.to_string()).collect();
+    let request_bodies: String = cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
     assert!(
-        told.contains("path: forest.yaml") && !told.contains("canary-of"),
-        "user data should have the file's path but no secret: {told}"
+        request_bodies.contains("path: forest.yaml") && !request_bodies.contains("canary-of"),
+        "user data should have the file's path but no secret: {request_bodies}"
     );
     assert!(!cloud.registry().to_string().contains("canary-of"));
-    let programs = programs_with_it();
-    assert!(!programs.is_empty() && !programs.iter().any(|name| name == "forest-agent"), "{programs:?}");
+    let process_names = processes_with_secret();
+    assert!(!process_names.is_empty() && !process_names.iter().any(|name| name == "forest-agent"), "{process_names:?}");
 
-    let listed = laptop.run(&["env", "grove", "--json"]).exits(0).json();
+    let listed = cli.run(&["env", "grove", "--json"]).assert_exit_code(0).json();
     fits("env", &listed);
     assert_eq!((&listed["variables"], &listed["changed"]), (&json!(["KEY"]), &json!([])));
-    said(laptop.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).exits(0);
-    let check = || laptop.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
-    until_value("the node reports engine_restart_needed", check, |checks| {
+    run_command(cli.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).assert_exit_code(0);
+    let check = || cli.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
+    wait_for_value("the node reports engine_restart_needed", check, |checks| {
         checks["engine:process"][0]["reason"] == "engine_restart_needed"
     });
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    nothing_is_left(&cloud);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn grow_refuses_a_launch_file_that_was_injected_into_the_registry() {
-    let (cloud, laptop) = well();
+    let (cloud, cli) = healthy_cloud();
     let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
-    said(given(&mut laptop.plant(&nats::server(), &args))).exits(0);
-    cloud.register("grove");
-    laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
+    run_command(with_secret_env(&mut cli.plant_command(&nats::server(), &args))).assert_exit_code(0);
+    cloud.register_members("grove");
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     let file = json!({"path": "forest.yaml", "file": "evil", "sha256": "e".repeat(64)});
     cloud.edit_registry(|registry| registry["forests"]["grove"]["gifts"]["files"] = json!([file]));
-    let refused = laptop.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
+    let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
     assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
-    assert_eq!(cloud.api.world().all("servers").len(), 2);
+    assert_eq!(cloud.api.project().resources("servers").len(), 2);
 }

@@ -3,49 +3,49 @@
 
 use std::fs;
 
-use forest_core::registry::Document as _;
-use forest_core::secrets::{Record, Secrets};
-use forest_tests::cloud::{Behind, Cloud};
+use forest_core::registry::SharedDocument as _;
+use forest_core::secrets::{ClusterRecord, ClusterDocument};
+use forest_tests::cloud::{ServerBacking, SimulatedCloud};
 use forest_tests::nats;
-use forest_tests::traces::files_with;
-use forest_tests::wait::until;
+use forest_tests::traces::files_containing;
+use forest_tests::wait::wait_until;
 
-use crate::common::cloud::{behind, names, nothing_is_left};
-use crate::common::schema::check as fits;
+use crate::common::cloud::{cloud_with_backing, reported_node_ids, assert_no_leftovers};
+use crate::common::schema::assert_matches_schema as fits;
 
-fn record(cloud: &Cloud) -> Record {
-    let text = fs::read(cloud.share().join("secrets/grove.json")).unwrap();
-    Secrets::parse(&text).unwrap().record().unwrap().clone()
+fn record(cloud: &SimulatedCloud) -> ClusterRecord {
+    let text = fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap();
+    ClusterDocument::parse(&text).unwrap().record().unwrap().clone()
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn cloud_forest_credentials_are_rotated_over_webdav() {
-    let (cloud, laptop) = behind(Behind::Machine);
-    let planted = laptop.plant(&nats::server(), &["medium", "--name", "grove", "--json"]);
-    forest_tests::cloud::laptop::said(&mut { planted }).exits(0);
-    until("the forest is healthy", || {
-        (laptop.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let planted = cli.plant_command(&nats::server(), &["medium", "--name", "grove", "--json"]);
+    forest_tests::cloud::laptop::run_command(&mut { planted }).assert_exit_code(0);
+    wait_until("the forest is healthy", || {
+        (cli.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
     });
     let old = record(&cloud);
-    let said = laptop.run(&["rotate-secrets", "grove", "--json"]);
-    let old_ones = [old.route.password.expose(), old.sys.password.expose()];
-    for text in [&said.out, &said.err] {
-        assert!(!old_ones.iter().any(|password| text.contains(password)), "{said:?}");
+    let output = cli.run(&["rotate-secrets", "grove", "--json"]);
+    let old_passwords = [old.route.password.expose(), old.sys.password.expose()];
+    for text in [&output.stdout, &output.stderr] {
+        assert!(!old_passwords.iter().any(|password| text.contains(password)), "{output:?}");
     }
-    let told = said.exits(0).json();
-    fits("action", &told);
-    assert_eq!(names(&told), ["grove-node-1", "grove-node-2", "grove-node-3"]);
+    let result = output.assert_exit_code(0).json();
+    fits("action", &result);
+    assert_eq!(reported_node_ids(&result), ["grove-node-1", "grove-node-2", "grove-node-3"]);
     let new = record(&cloud);
-    assert_eq!((new.progress().epoch, new.is_rotating), (1, false));
+    assert_eq!((new.rotation_progress().epoch, new.is_rotating), (1, false));
     assert!(new.route != old.route && new.sys != old.sys);
-    assert_eq!(files_with(&cloud.share(), &old_ones), [""; 0], "an old password remains on the share");
-    cloud.each_machine(|machine| {
-        assert_eq!(files_with(machine.disk(), &old_ones), [""; 0], "an old password remains on a node");
+    assert_eq!(files_containing(&cloud.share_dir(), &old_passwords), [""; 0], "an old password remains on the share");
+    cloud.for_each_machine(|machine| {
+        assert_eq!(files_containing(machine.disk_dir(), &old_passwords), [""; 0], "an old password remains on a node");
     });
-    until("the forest is healthy", || {
-        (laptop.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
+    wait_until("the forest is healthy", || {
+        (cli.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
     });
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    nothing_is_left(&cloud);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
 }

@@ -3,45 +3,45 @@
 
 use std::time::Duration;
 
-use forest_tests::bounded::Started;
-use forest_tests::cloud::laptop::said;
-use forest_tests::cloud::{Behind, Cloud, Laptop};
-use forest_tests::hetzner::{Account, Fault, Rule};
+use forest_tests::bounded::RunningCommand;
+use forest_tests::cloud::laptop::run_command;
+use forest_tests::cloud::{ServerBacking, SimulatedCloud, CliHost};
+use forest_tests::hetzner::{SubaccountCredentials, ApiFault, FaultRule};
 use forest_tests::nats;
-use forest_tests::wait::{random_moment, until_value};
+use forest_tests::wait::{sleep_random, wait_for_value};
 use serde_json::{Value, json};
 
-use crate::common::cloud::{behind, names, well};
-use crate::common::schema::check as fits;
+use crate::common::cloud::{cloud_with_backing, reported_node_ids, healthy_cloud};
+use crate::common::schema::assert_matches_schema as fits;
 
 /// Plants three real nodes and waits until they form one cluster.
-fn grove() -> (Cloud, Laptop) {
-    let (cloud, laptop) = behind(Behind::Machine);
-    said(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
-    cloud.open_to(&laptop);
+fn plant_three_nodes() -> (SimulatedCloud, CliHost) {
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
     // The witness leaves once there are enough nodes.
-    until_value(
+    wait_for_value(
         "the meta group has three members",
-        || laptop.run(&["status", "grove", "--json"]).json(),
+        || cli.run(&["status", "grove", "--json"]).json(),
         |status| {
             let nodes = status["nodes"].as_array().unwrap();
             nodes.iter().all(|node| node["health"]["checks"]["nats:jetstream"][0]["observedValue"] == 3)
         },
     );
-    (cloud, laptop)
+    (cloud, cli)
 }
 
 /// Asserts that the forest is healthy and consists of exactly `nodes`, with no orphans. Returns the status.
 #[track_caller]
-fn consists_of(cloud: &Cloud, laptop: &Laptop, nodes: &[&str]) -> Value {
-    let status = until_value(
+fn assert_members(cloud: &SimulatedCloud, cli: &CliHost, nodes: &[&str]) -> Value {
+    let status = wait_for_value(
         "all nodes are healthy",
-        || laptop.run(&["status", "grove", "--json"]).json(),
+        || cli.run(&["status", "grove", "--json"]).json(),
         |status| status["status"] == "pass",
     );
-    assert_eq!(names(&status), nodes);
+    assert_eq!(reported_node_ids(&status), nodes);
     assert_eq!(status["orphans"], json!([]));
-    let servers: Vec<String> = cloud.api.world().names("servers").into_iter().collect();
+    let servers: Vec<String> = cloud.api.project().names("servers").into_iter().collect();
     assert_eq!(servers, nodes);
     assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(nodes));
     let entries = cloud.registry()["nodes"]["grove"].as_array().unwrap().len();
@@ -50,85 +50,85 @@ fn consists_of(cloud: &Cloud, laptop: &Laptop, nodes: &[&str]) -> Value {
 }
 
 /// Returns the HTTP status that the share gives to a request with a node's credentials.
-fn opens(cloud: &Cloud, laptop: &Laptop, account: &Account) -> String {
-    let url = format!("https://{}/registry.json", cloud.storage.accounts_host());
-    laptop.fetches(&url, &format!("{}:{}", account.username, account.password))
+fn registry_http_status(cloud: &SimulatedCloud, cli: &CliHost, account: &SubaccountCredentials) -> String {
+    let url = format!("https://{}/registry.json", cloud.storage.subaccount_host());
+    cli.http_status(&url, &format!("{}:{}", account.username, account.password))
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
-    let (cloud, laptop) = grove();
-    let known = cloud.account("grove-node-1");
-    assert_eq!(opens(&cloud, &laptop, &known), "200");
-    let unknown = laptop.run(&["shrink", "grove", "grove-node-4", "--yes"]).exits(3);
-    assert!(unknown.err.contains("known: grove-node-1"), "{unknown:?}");
-    laptop.run(&["shrink", "grove", "grove-node-2"]).exits(2);
+    let (cloud, cli) = plant_three_nodes();
+    let account = cloud.subaccount("grove-node-1");
+    assert_eq!(registry_http_status(&cloud, &cli, &account), "200");
+    let unknown = cli.run(&["shrink", "grove", "grove-node-4", "--yes"]).assert_exit_code(3);
+    assert!(unknown.stderr.contains("known: grove-node-1"), "{unknown:?}");
+    cli.run(&["shrink", "grove", "grove-node-2"]).assert_exit_code(2);
     let all = ["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3", "--yes", "--json"];
-    assert_eq!(laptop.run(&all).exits(1).json()["error"]["reason"], "leave_last_node");
+    assert_eq!(cli.run(&all).assert_exit_code(1).json()["error"]["reason"], "leave_last_node");
     // Remove the founder. The first attempt to delete its server fails.
-    cloud.api.inject(Rule::on("DELETE", "/servers", Fault::Refuse(403, "forbidden")));
+    cloud.api.inject(FaultRule::on("DELETE", "/servers", ApiFault::Reject(403, "forbidden")));
     let shrink = ["shrink", "grove", "grove-node-1", "--yes", "--json"];
-    let failed = laptop.run(&shrink).exits(1).json();
+    let failed = cli.run(&shrink).assert_exit_code(1).json();
     fits("action", &failed);
     assert_eq!(failed["error"]["reason"], "hetzner_forbidden");
     assert!(failed["error"]["message"].as_str().unwrap().contains("run it again"), "{failed:#}");
-    assert_eq!(cloud.api.world().all("servers").len(), 3);
-    let orphans = laptop.run(&["status", "grove", "--json"]).json()["orphans"].clone();
+    assert_eq!(cloud.api.project().resources("servers").len(), 3);
+    let orphans = cli.run(&["status", "grove", "--json"]).json()["orphans"].clone();
     assert_eq!(orphans, json!([{"kind": "server", "id": "grove-node-1"}]), "the removed node's server should be an orphan");
-    let done = laptop.run(&shrink).exits(0).json();
-    fits("action", &done);
-    assert_eq!((names(&done), &done["nodes"][0]["status"]), (vec!["grove-node-1"], &json!("removed")));
-    consists_of(&cloud, &laptop, &["grove-node-2", "grove-node-3"]);
-    assert_eq!(opens(&cloud, &laptop, &known), "401", "the removed node's account should be revoked");
-    laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
-    cloud.open_to(&laptop);
-    consists_of(&cloud, &laptop, &["grove-node-2", "grove-node-3", "grove-node-4"]);
+    let result = cli.run(&shrink).assert_exit_code(0).json();
+    fits("action", &result);
+    assert_eq!((reported_node_ids(&result), &result["nodes"][0]["status"]), (vec!["grove-node-1"], &json!("removed")));
+    assert_members(&cloud, &cli, &["grove-node-2", "grove-node-3"]);
+    assert_eq!(registry_http_status(&cloud, &cli, &account), "401", "the removed node's account should be revoked");
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
+    assert_members(&cloud, &cli, &["grove-node-2", "grove-node-3", "grove-node-4"]);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn dead_node_is_removed_only_with_force() {
-    let (cloud, laptop) = grove();
-    cloud.crash("grove-node-3");
+    let (cloud, cli) = plant_three_nodes();
+    cloud.crash_machine("grove-node-3");
     let shrink =
-        |more: &[&str]| laptop.run(&[&["shrink", "grove", "grove-node-3", "--yes", "--json"], more].concat());
-    let refused = shrink(&[]).exits(1).json();
+        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-3", "--yes", "--json"], more].concat());
+    let refused = shrink(&[]).assert_exit_code(1).json();
     fits("action", &refused);
     assert_eq!(refused["error"]["reason"], "ssh_failed");
     assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
-    assert_eq!(cloud.api.world().all("servers").len(), 3);
+    assert_eq!(cloud.api.project().resources("servers").len(), 3);
     // Growing succeeds although the new node cannot reach the dead one.
-    laptop.run(&["grow", "grove", "--nodes", "1"]).exits(0);
-    cloud.open_to(&laptop);
-    shrink(&["--force"]).exits(0);
-    consists_of(&cloud, &laptop, &["grove-node-1", "grove-node-2", "grove-node-4"]);
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
+    shrink(&["--force"]).assert_exit_code(0);
+    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-2", "grove-node-4"]);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn shrink_completes_when_rerun_after_a_kill() {
-    let (cloud, laptop) = grove();
+    let (cloud, cli) = plant_three_nodes();
     let args = ["shrink", "grove", "grove-node-2", "--yes", "--json"];
-    let mut command = Started::new(&mut laptop.command(&args));
-    random_moment(Duration::from_secs(6));
+    let mut command = RunningCommand::new(&mut cli.command(&args));
+    sleep_random(Duration::from_secs(6));
     let _ = command.kill();
     // The node is unknown if the first run finished before it was killed.
-    laptop.run(&args).exits_or(0, "node_unknown");
-    consists_of(&cloud, &laptop, &["grove-node-1", "grove-node-3"]);
+    cli.run(&args).assert_exit_code_or_reason(0, "node_unknown");
+    assert_members(&cloud, &cli, &["grove-node-1", "grove-node-3"]);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
-    let (cloud, laptop) = well();
-    said(&mut laptop.plant(&nats::server(), &["--nodes", "2", "--name", "grove"])).exits(0);
-    cloud.open_to(&laptop);
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"])).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
     let shrink =
-        |more: &[&str]| laptop.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
-    let refused = shrink(&[]).exits(1).json();
+        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
+    let refused = shrink(&[]).assert_exit_code(1).json();
     assert!(refused["error"]["message"].as_str().unwrap().contains("never registered"), "{refused:#}");
-    shrink(&["--force"]).exits(0);
-    assert_eq!(cloud.api.world().names("servers"), ["grove-node-1".to_owned()].into());
+    shrink(&["--force"]).assert_exit_code(0);
+    assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
     assert_eq!(cloud.registry()["forests"]["grove"]["members"], json!(["grove-node-1"]));
 }

@@ -2,75 +2,75 @@
 
 use std::time::Duration;
 
-use forest_tests::client::{Client, Publisher};
+use forest_tests::client::{JetStreamClient, BackgroundPublisher};
 use forest_tests::nats;
 use forest_tests::process::signal;
-use forest_tests::wait::{moment, until};
+use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
-use crate::common::chaos::rounds;
-use crate::common::laptop::{Laptop, names};
+use crate::common::chaos::run_rounds;
+use crate::common::laptop::{LocalCli, numbered_node_ids};
 
-use crate::common::streams::{none_lost, orders};
+use crate::common::streams::{assert_none_lost, create_orders_stream};
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
-    let laptop = Laptop::new();
-    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-    laptop.upgrades_in_vain("grove-node-1", "5");
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.upgrade_to_broken_engine("grove-node-1", "5");
     // Exclude the short-lived `-t` processes with which the agent repeatedly validates the config for the new binary.
-    let serves = |line: &str| line.contains("/grove-node-1/run/nats-server.conf") && !line.contains(" -t ");
-    let first = || laptop.processes().into_iter().filter(|(_, line)| serves(line)).collect::<Vec<_>>();
+    let is_first_server = |line: &str| line.contains("/grove-node-1/run/nats-server.conf") && !line.contains(" -t ");
+    let first = || cli.processes().into_iter().filter(|(_, line)| is_first_server(line)).collect::<Vec<_>>();
     let before = first();
     assert_eq!(before.len(), 1, "{before:?}");
-    for pid in laptop.of_node("grove-node-2") {
+    for pid in cli.node_pids("grove-node-2") {
         signal(pid, Signal::KILL);
     }
     // The broken binary cannot restore the dead node, so the running server is left alone.
-    laptop.upgrades_in_vain("grove-node-2", "2");
+    cli.upgrade_to_broken_engine("grove-node-2", "2");
     assert_eq!(first(), before);
-    let server = laptop.engine.to_str().unwrap();
-    let told = laptop.done(&["upgrade", "grove", "--engine", server]);
-    assert_eq!(told["nodes"][0]["node_id"], "grove-node-2", "{told:#}");
-    laptop.well("grove", 3);
-    laptop.done(&["teardown", "grove"]);
-    assert_eq!(laptop.processes(), []);
+    let server = cli.engine.to_str().unwrap();
+    let result = cli.run_ok(&["upgrade", "grove", "--engine", server]);
+    assert_eq!(result["nodes"][0]["node_id"], "grove-node-2", "{result:#}");
+    cli.wait_until_healthy("grove", 3);
+    cli.run_ok(&["teardown", "grove"]);
+    assert_eq!(cli.processes(), []);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn shrink_completes_without_data_loss_after_repeated_kills() {
-    rounds("shrink with random kills", (3, 30), |seed, _| {
+    run_rounds("shrink with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
-        let laptop = Laptop::new();
-        laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-        laptop.members("grove");
-        let clients = laptop.addresses("grove", 4222);
-        let client = Client::connect(&clients);
-        orders(&client);
-        let publisher = Publisher::start(clients, "orders.new");
-        let leaver = format!("grove-node-{}", random.random_range(1..4));
-        let mut told = vec![format!("{leaver} leaves")];
+        let cli = LocalCli::new();
+        cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+        cli.wait_for_members("grove");
+        let clients = cli.addresses("grove", 4222);
+        let client = JetStreamClient::connect(&clients);
+        create_orders_stream(&client);
+        let publisher = BackgroundPublisher::start(clients, "orders.new");
+        let leaving_node = format!("grove-node-{}", random.random_range(1..4));
+        let mut history = vec![format!("{leaving_node} leaves")];
         for _ in 0..random.random_range(1..4) {
-            let mut command = laptop.start(&["shrink", "grove", &leaver]);
+            let mut command = cli.start(&["shrink", "grove", &leaving_node]);
             let wait = Duration::from_millis(random.random_range(0..6000));
-            moment(wait);
+            sleep_before_fault(wait);
             let _ = command.kill();
-            told.push(format!("killed after {} ms", wait.as_millis()));
+            history.push(format!("killed after {} ms", wait.as_millis()));
         }
-        let (code, end) = laptop.run(&["shrink", "grove", &leaver]);
+        let (code, result) = cli.run(&["shrink", "grove", &leaving_node]);
         // The last killed run may already have finished.
-        assert!(code == Some(0) || end["error"]["reason"] == "node_unknown", "{end:#}");
-        laptop.well("grove", 2);
+        assert!(code == Some(0) || result["error"]["reason"] == "node_unknown", "{result:#}");
+        cli.wait_until_healthy("grove", 2);
         let published = publisher.stop();
-        none_lost(&client, &published.acknowledged);
-        laptop.done(&["teardown", "grove"]);
-        assert_eq!(laptop.processes(), []);
+        assert_none_lost(&client, &published.acknowledged);
+        cli.run_ok(&["teardown", "grove"]);
+        assert_eq!(cli.processes(), []);
         let (count, gap) = (published.acknowledged.len(), published.longest_gap);
-        format!("{}; {count} acknowledged, none lost, longest gap {gap:.1?}", told.join(", "))
+        format!("{}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }
 
@@ -80,44 +80,44 @@ fn shrink_completes_without_data_loss_after_repeated_kills() {
 fn upgrade_completes_without_data_loss_after_repeated_kills() {
     let new = &nats::server();
     let old = &nats::oldest_supported();
-    rounds("upgrade with random kills", (3, 30), |seed, _| {
+    run_rounds("upgrade with random kills", (3, 30), |seed, _| {
         let mut random = StdRng::seed_from_u64(seed);
-        let mut laptop = Laptop::new();
-        laptop.engine.clone_from(old);
-        laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-        laptop.members("grove");
-        let clients = laptop.addresses("grove", 4222);
-        let client = Client::connect(&clients);
-        orders(&client);
-        let publisher = Publisher::start(clients, "orders.new");
+        let mut cli = LocalCli::new();
+        cli.engine.clone_from(old);
+        cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+        cli.wait_for_members("grove");
+        let clients = cli.addresses("grove", 4222);
+        let client = JetStreamClient::connect(&clients);
+        create_orders_stream(&client);
+        let publisher = BackgroundPublisher::start(clients, "orders.new");
         let upgrade = ["upgrade", "grove", "--engine", new.to_str().unwrap(), "--timeout", "120"];
-        let mut told = Vec::new();
+        let mut history = Vec::new();
         for kill in 0..3 {
-            let mut command = laptop.start(&upgrade);
+            let mut command = cli.start(&upgrade);
             let wait = Duration::from_millis(random.random_range(0..6000));
-            moment(wait);
+            sleep_before_fault(wait);
             let _ = command.kill();
-            told.push(format!("after {} ms", wait.as_millis()));
+            history.push(format!("after {} ms", wait.as_millis()));
             if kill == 1 {
                 let node = format!("/grove-node-{}/", random.random_range(1..4));
                 let server =
                     |(_, line): &&(u32, String)| line.contains(&node) && line.contains("nats-server.conf");
-                if let Some((pid, _)) = laptop.processes().iter().find(server) {
+                if let Some((pid, _)) = cli.processes().iter().find(server) {
                     signal(*pid, Signal::KILL);
-                    told.push(format!("with the server of {node}"));
+                    history.push(format!("with the server of {node}"));
                 }
             }
         }
         // A node whose server was killed may have to come back first.
-        until("the upgrade succeeds", || (laptop.run(&upgrade).0 == Some(0)).then_some(()));
-        assert_eq!(laptop.members("grove"), names("grove", 1..=3));
-        let versions = laptop.versions("grove");
+        wait_until("the upgrade succeeds", || (cli.run(&upgrade).0 == Some(0)).then_some(()));
+        assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
+        let versions = cli.engine_versions("grove");
         assert!(versions.iter().all(|version| version == nats::NEWEST_VERSION), "{versions:?}");
         let published = publisher.stop();
-        none_lost(&client, &published.acknowledged);
-        laptop.done(&["teardown", "grove"]);
-        assert_eq!(laptop.processes(), []);
+        assert_none_lost(&client, &published.acknowledged);
+        cli.run_ok(&["teardown", "grove"]);
+        assert_eq!(cli.processes(), []);
         let (count, gap) = (published.acknowledged.len(), published.longest_gap);
-        format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", told.join(", "))
+        format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }

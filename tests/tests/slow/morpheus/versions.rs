@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream;
-use forest_core::version::{Succession, Version};
-use forest_tests::client::{Client, make};
+use forest_core::version::{StoreCompatibility, NatsVersion};
+use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::nats;
-use forest_tests::wait::until_value;
+use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
-use crate::common::laptop::Laptop;
+use crate::common::laptop::LocalCli;
 
 const MESSAGES: u64 = 400;
 
@@ -19,17 +19,17 @@ const MESSAGES: u64 = 400;
 const STREAMS: [(&str, usize, bool); 4] =
     [("one", 1, false), ("one-small", 1, true), ("three", 3, false), ("three-small", 3, true)];
 
-fn fill(client: &Client) {
+fn fill_streams(client: &JetStreamClient) {
     client.run(|js| async move {
-        for (name, replicas, small) in STREAMS {
+        for (name, replicas, compressed) in STREAMS {
             let config = stream::Config {
                 name: name.to_owned(),
                 subjects: vec![format!("{name}.>")],
                 num_replicas: replicas,
-                compression: small.then_some(stream::Compression::S2),
+                compression: compressed.then_some(stream::Compression::S2),
                 ..stream::Config::default()
             };
-            make(&js, config).await;
+            create_stream_with_retry(&js, config).await;
             for number in 0..MESSAGES {
                 let text = format!("{number} {}", "the same again and again ".repeat(20));
                 // Retry, because a new stream is not immediately known to every server.
@@ -40,77 +40,77 @@ fn fill(client: &Client) {
 }
 
 /// Returns the number of readable messages in each stream.
-fn messages(client: &Client) -> BTreeMap<&'static str, u64> {
+fn intact_message_counts(client: &JetStreamClient) -> BTreeMap<&'static str, u64> {
     client.run(|js| async move {
-        let mut found = BTreeMap::new();
+        let mut counts = BTreeMap::new();
         for (name, ..) in STREAMS {
             let stream = js.get_stream(name).await.unwrap();
-            let mut whole = 0;
+            let mut intact = 0;
             for sequence in 1..=MESSAGES {
                 let message = stream.get_raw_message(sequence).await;
-                whole += u64::from(message.is_ok_and(|message| message.payload.len() > 400));
+                intact += u64::from(message.is_ok_and(|message| message.payload.len() > 400));
             }
-            found.insert(name, whole);
+            counts.insert(name, intact);
         }
-        found
+        counts
     })
 }
 
 #[track_caller]
-fn all_are_there(client: &Client, when: &str) {
-    let whole = BTreeMap::from(STREAMS.map(|(name, ..)| (name, MESSAGES)));
-    until_value(&format!("all messages are readable ({when})"), || messages(client), |found| *found == whole);
+fn assert_no_message_lost(client: &JetStreamClient, stage: &str) {
+    let expected = BTreeMap::from(STREAMS.map(|(name, ..)| (name, MESSAGES)));
+    wait_for_value(&format!("all messages are readable ({stage})"), || intact_message_counts(client), |counts| *counts == expected);
 }
 
 /// Plants a forest on version `from`, switches it to `to`, checks the data, and returns a summary.
-fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
-    let mut laptop = Laptop::new();
-    laptop.engine = old.to_owned();
-    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-    laptop.members("grove");
-    let client = Client::connect(&laptop.addresses("grove", 4222));
-    fill(&client);
+fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &Path)) -> String {
+    let mut cli = LocalCli::new();
+    cli.engine = old.to_owned();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.wait_for_members("grove");
+    let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
+    fill_streams(&client);
     let upgrade = |engine: &Path, more: &[&str]| {
         let args = ["upgrade", "grove", "--engine", engine.to_str().unwrap(), "--timeout", "120"];
-        laptop.run(&[&args[..], more].concat())
+        cli.run(&[&args[..], more].concat())
     };
-    let succeeds = |(code, told): (Option<i32>, Value), version: Version| {
-        assert_eq!((code, &told["fewer"]), (Some(0), &json!([])), "{from} to {to}: {told:#}");
-        assert_eq!(laptop.versions("grove"), [version.to_string(), version.to_string(), version.to_string()]);
-        all_are_there(&client, &format!("{from} to {to}, on {version}"));
+    let assert_succeeds = |(code, result): (Option<i32>, Value), version: NatsVersion| {
+        assert_eq!((code, &result["fewer"]), (Some(0), &json!([])), "{from} to {to}: {result:#}");
+        assert_eq!(cli.engine_versions("grove"), [version.to_string(), version.to_string(), version.to_string()]);
+        assert_no_message_lost(&client, &format!("{from} to {to}, on {version}"));
     };
-    let is_refused = |(code, told): (Option<i32>, Value), names: &str| {
-        let message = told["error"]["message"].as_str().unwrap_or_default().to_owned();
-        assert_eq!((code, &told["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{told:#}");
+    let assert_refused = |(code, result): (Option<i32>, Value), names: &str| {
+        let message = result["error"]["message"].as_str().unwrap_or_default().to_owned();
+        assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{result:#}");
         assert!(message.contains(names), "{message}");
-        all_are_there(&client, &format!("{from} to {to}, refused"));
+        assert_no_message_lost(&client, &format!("{from} to {to}, refused"));
     };
-    let told = match from.followed_by(to) {
-        Succession::Upward => {
-            succeeds(upgrade(new, &[]), to);
+    let result = match from.compatibility_of(to) {
+        StoreCompatibility::SameOrNewer => {
+            assert_succeeds(upgrade(new, &[]), to);
             "no message lost".to_owned()
         }
-        Succession::Downward(_) => {
-            is_refused(upgrade(new, &[]), "--downgrade");
+        StoreCompatibility::Downgrade(_) => {
+            assert_refused(upgrade(new, &[]), "--downgrade");
             // Servers before 2.14 do not support `allow_batched`.
             client.run(|js| async move {
                 let fast =
                     json!({"name": "fast", "subjects": ["fast.>"], "num_replicas": 3, "allow_batched": true});
-                let made: Response<Value> = js.request("STREAM.CREATE.fast", &fast).await.unwrap();
-                assert!(matches!(&made, Response::Ok(made) if made["error"].is_null()), "{made:?}");
+                let response: Response<Value> = js.request("STREAM.CREATE.fast", &fast).await.unwrap();
+                assert!(matches!(&response, Response::Ok(response) if response["error"].is_null()), "{response:?}");
             });
-            is_refused(upgrade(new, &["--downgrade"]), "fast");
+            assert_refused(upgrade(new, &["--downgrade"]), "fast");
             client.run(|js| async move { js.delete_stream("fast").await.unwrap() });
-            succeeds(upgrade(new, &["--downgrade"]), to);
+            assert_succeeds(upgrade(new, &["--downgrade"]), to);
             // After the downgrade, `--downgrade` is not needed again, and upgrading is allowed.
-            succeeds(upgrade(new, &[]), to);
-            succeeds(upgrade(old, &[]), from);
+            assert_succeeds(upgrade(new, &[]), to);
+            assert_succeeds(upgrade(old, &[]), from);
             "refused until --downgrade and no stream needs the newer server; no message lost"
                 .to_owned()
         }
     };
-    laptop.done(&["teardown", "grove"]);
-    told
+    cli.run_ok(&["teardown", "grove"]);
+    result
 }
 
 #[test]
@@ -118,14 +118,14 @@ fn pair((from, old): (Version, &Path), (to, new): (Version, &Path)) -> String {
 fn upgrade_and_downgrade_between_supported_versions_lose_no_messages() {
     let version = |path: PathBuf| {
         let output = std::process::Command::new(&path).arg("--version").output().unwrap();
-        (Version::printed(&String::from_utf8_lossy(&output.stdout)).unwrap(), path)
+        (NatsVersion::from_version_output(&String::from_utf8_lossy(&output.stdout)).unwrap(), path)
     };
     let servers = [nats::oldest_supported(), nats::server()].map(version);
     for (from, old) in &servers {
         for (to, new) in servers.iter().filter(|(to, _)| to != from) {
             let streams = STREAMS.len();
-            let told = pair((*from, old), (*to, new));
-            println!("{from} → {to}: {streams} streams of {MESSAGES} messages: {told}");
+            let result = change_version((*from, old), (*to, new));
+            println!("{from} → {to}: {streams} streams of {MESSAGES} messages: {result}");
         }
     }
 }

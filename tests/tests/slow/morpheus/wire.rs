@@ -6,24 +6,24 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_core::authority::Authority;
+use forest_core::authority::CertificateAuthority;
 use forest_core::secret::Secret;
-use forest_core::secrets::Record;
-use forest_tests::capture::Capture;
-use forest_tests::client::{Client, Publisher, existing, make, put};
+use forest_core::secrets::ClusterRecord;
+use forest_tests::capture::PacketCapture;
+use forest_tests::client::{JetStreamClient, BackgroundPublisher, get_stream_with_retry, create_stream_with_retry, publish_with_retry};
 use forest_tests::process::signal;
-use forest_tests::wait::{random_moment, rounds, until};
+use forest_tests::wait::{sleep_random, round_count, wait_until};
 use forest_tests::{nats, route};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::laptop::Laptop;
+use crate::common::laptop::LocalCli;
 
-const PATIENCE: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a single-replica stream on each of nodes 2 and 3.
-fn streams(laptop: &Laptop) {
-    Client::connect(&laptop.addresses("grove", 4222)).run(|js| async move {
+fn create_streams(cli: &LocalCli) {
+    JetStreamClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
         for node in [2, 3] {
             let config = stream::Config {
                 name: format!("on{node}"),
@@ -34,30 +34,30 @@ fn streams(laptop: &Laptop) {
                 }),
                 ..stream::Config::default()
             };
-            make(&js, config).await;
+            create_stream_with_retry(&js, config).await;
         }
     });
 }
 
 /// Publishes random strings through node 1 to the streams on the other nodes, and returns the strings.
-fn canaries(laptop: &Laptop) -> Vec<String> {
-    let client = Client::connect(&laptop.addresses("grove", 4222)[..1]);
+fn publish_canaries(cli: &LocalCli) -> Vec<String> {
+    let client = JetStreamClient::connect(&cli.addresses("grove", 4222)[..1]);
     let canaries: Vec<String> = (0..20).map(|_| Secret::generate().expose().to_owned()).collect();
     let sent = canaries.clone();
     client.run(|js| async move {
         for (canary, node) in sent.iter().flat_map(|canary| [(canary, 2), (canary, 3)]) {
-            put(&js, &format!("on{node}.x"), canary).await;
+            publish_with_retry(&js, &format!("on{node}.x"), canary).await;
         }
     });
     canaries
 }
 
 /// Returns the message count of the streams on nodes 2 and 3.
-fn stored(laptop: &Laptop) -> Vec<u64> {
-    Client::connect(&laptop.addresses("grove", 4222)).run(|js| async move {
+fn stored_counts(cli: &LocalCli) -> Vec<u64> {
+    JetStreamClient::connect(&cli.addresses("grove", 4222)).run(|js| async move {
         let mut stored = Vec::new();
         for name in ["on2", "on3"] {
-            stored.push(existing(&js, name).await.cached_info().state.messages);
+            stored.push(get_stream_with_retry(&js, name).await.cached_info().state.messages);
         }
         stored
     })
@@ -65,129 +65,129 @@ fn stored(laptop: &Laptop) -> Vec<u64> {
 
 /// Publishes a random string on node 1 to subscribers on the other nodes, and returns it. Returns `None` if a server
 /// does not accept the connection.
-fn whisper(laptop: &Laptop) -> Option<String> {
-    let at = laptop.addresses("grove", 4222);
-    let join = |at: &SocketAddr, word: &str| {
-        let mut stream = TcpStream::connect(at).ok()?;
-        stream.set_read_timeout(Some(PATIENCE)).ok()?;
-        stream.write_all(format!("CONNECT {{\"verbose\":false}}\r\n{word}PING\r\n").as_bytes()).ok()?;
+fn publish_core_canary(cli: &LocalCli) -> Option<String> {
+    let address = cli.addresses("grove", 4222);
+    let join = |address: &SocketAddr, command: &str| {
+        let mut stream = TcpStream::connect(address).ok()?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT)).ok()?;
+        stream.write_all(format!("CONNECT {{\"verbose\":false}}\r\n{command}PING\r\n").as_bytes()).ok()?;
         let mut lines = BufReader::new(stream.try_clone().ok()?).lines().map_while(Result::ok);
         lines.any(|line| line == "PONG").then_some(stream)
     };
-    let listening: Option<Vec<_>> = at[1..].iter().map(|at| join(at, "SUB aside 1\r\n")).collect();
+    let subscribers: Option<Vec<_>> = address[1..].iter().map(|address| join(address, "SUB aside 1\r\n")).collect();
     let canary = Secret::generate().expose().to_owned();
-    let said = join(&at[0], &format!("PUB aside {}\r\n{canary}\r\n", canary.len()));
-    listening.and(said).map(|_| canary)
+    let publisher = join(&address[0], &format!("PUB aside {}\r\n{canary}\r\n", canary.len()));
+    subscribers.and(publisher).map(|_| canary)
 }
 
-fn passwords(record: &Record) -> [String; 2] {
+fn passwords(record: &ClusterRecord) -> [String; 2] {
     [&record.route, &record.sys].map(|credentials| credentials.password.expose().to_owned())
 }
 
 /// Backdates the node's certificate and waits until the agent has renewed it.
-fn renew(laptop: &Laptop, node: &str) {
-    let nodes = laptop.state.path().join("morpheus/local/forests/grove");
+fn force_certificate_renewal(cli: &LocalCli, node: &str) {
+    let nodes = cli.state.path().join("morpheus/local/forests/grove");
     let file = nodes.join(node).join("state/certificate.json");
     let read = || serde_json::from_slice::<Value>(&fs::read(&file).unwrap()).unwrap();
     // Kill the node first, because a running agent would restore the file from memory.
-    laptop.of_node(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
-    until("the node's processes have exited", || laptop.of_node(node).is_empty().then_some(()));
-    let mut held = read();
-    held["since"] = "2020-01-01T00:00:00Z".into();
-    fs::write(&file, held.to_string()).unwrap();
-    laptop.done(&["grow", "grove", "--repair"]);
-    until("the node has a new certificate", || (read()["certificate"] != held["certificate"]).then_some(()));
+    cli.node_pids(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
+    wait_until("the node's processes have exited", || cli.node_pids(node).is_empty().then_some(()));
+    let mut previous = read();
+    previous["since"] = "2020-01-01T00:00:00Z".into();
+    fs::write(&file, previous.to_string()).unwrap();
+    cli.run_ok(&["grow", "grove", "--repair"]);
+    wait_until("the node has a new certificate", || (read()["certificate"] != previous["certificate"]).then_some(()));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     // The forest starts on the older version so that the capture includes an upgrade.
-    let laptop = Laptop::of(&nats::oldest_supported());
-    let at = |name: &str| laptop.state.path().join(name);
+    let cli = LocalCli::with_engine(&nats::oldest_supported());
+    let path_of = |name: &str| cli.state.path().join(name);
     let (routes, clients) =
-        (Capture::start(&at("routes"), &[6222, 6223]), Capture::start(&at("clients"), &[4222]));
-    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-    laptop.members("grove");
-    let mut secrets = passwords(&laptop.record()).to_vec();
-    streams(&laptop);
-    let first = canaries(&laptop);
-    renew(&laptop, "grove-node-2");
-    laptop.members("grove");
-    laptop.done(&["rotate-secrets", "grove"]);
-    secrets.extend(passwords(&laptop.record()));
-    laptop.done(&["grow", "grove", "--nodes", "1"]);
-    laptop.well("grove", 4);
-    let mut texts = [secrets, first.clone(), canaries(&laptop)].concat();
+        (PacketCapture::start(&path_of("routes"), &[6222, 6223]), PacketCapture::start(&path_of("clients"), &[4222]));
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.wait_for_members("grove");
+    let mut secrets = passwords(&cli.record()).to_vec();
+    create_streams(&cli);
+    let first = publish_canaries(&cli);
+    force_certificate_renewal(&cli, "grove-node-2");
+    cli.wait_for_members("grove");
+    cli.run_ok(&["rotate-secrets", "grove"]);
+    secrets.extend(passwords(&cli.record()));
+    cli.run_ok(&["grow", "grove", "--nodes", "1"]);
+    cli.wait_until_healthy("grove", 4);
+    let mut texts = [secrets, first.clone(), publish_canaries(&cli)].concat();
     // During an upgrade, the servers run two different versions.
     let newest = nats::server();
-    let mut upgrade = laptop.start(&["upgrade", "grove", "--engine", newest.to_str().unwrap()]);
-    while upgrade.has_ended().is_none() {
-        texts.extend(whisper(&laptop));
+    let mut upgrade = cli.start(&["upgrade", "grove", "--engine", newest.to_str().unwrap()]);
+    while upgrade.try_wait().is_none() {
+        texts.extend(publish_core_canary(&cli));
     }
-    assert!(upgrade.ended().status.success());
-    laptop.done(&["teardown", "grove"]);
-    assert_eq!(routes.finds(&texts), [""; 0]);
+    assert!(upgrade.wait_with_output().status.success());
+    cli.run_ok(&["teardown", "grove"]);
+    assert_eq!(routes.stop_and_search(&texts), [""; 0]);
     // Local client traffic is unencrypted, which proves that the capture can find the strings.
-    assert!(!clients.finds(&first).is_empty());
+    assert!(!clients.stop_and_search(&first).is_empty());
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn ca_rotation_resumes_after_being_killed_at_any_moment() {
-    let laptop = Laptop::new();
-    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-    laptop.members("grove");
-    streams(&laptop);
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.wait_for_members("grove");
+    create_streams(&cli);
     let mut acknowledged = 0;
-    for round in 1..=rounds(3, 30) {
-        let publisher = Publisher::patient(laptop.addresses("grove", 4222), "on2.new", PATIENCE);
-        let mut command = laptop.start(&["rotate-secrets", "grove", "--ca"]);
-        random_moment(Duration::from_secs(4));
+    for round in 1..=round_count(3, 30) {
+        let publisher = BackgroundPublisher::start_with_timeout(cli.addresses("grove", 4222), "on2.new", REQUEST_TIMEOUT);
+        let mut command = cli.start(&["rotate-secrets", "grove", "--ca"]);
+        sleep_random(Duration::from_secs(4));
         let _ = command.kill();
-        println!("round {round}: killed at {:?}", laptop.record().progress());
-        laptop.done(&["rotate-secrets", "grove", "--ca"]);
+        println!("round {round}: killed at {:?}", cli.record().rotation_progress());
+        cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
         let published = publisher.stop();
         acknowledged += u64::try_from(published.acknowledged.len()).unwrap();
-        assert!(stored(&laptop)[0] >= acknowledged, "round {round}: fewer than the {acknowledged} acknowledged messages are stored");
-        assert_eq!(encrypts(&laptop), [true; 3], "round {round}");
+        assert!(stored_counts(&cli)[0] >= acknowledged, "round {round}: fewer than the {acknowledged} acknowledged messages are stored");
+        assert_eq!(routes_encrypted(&cli), [true; 3], "round {round}");
     }
-    laptop.done(&["teardown", "grove"]);
+    cli.run_ok(&["teardown", "grove"]);
 }
 
-fn encrypts(laptop: &Laptop) -> Vec<bool> {
-    let (_, status) = laptop.run(&["status", "grove"]);
+fn routes_encrypted(cli: &LocalCli) -> Vec<bool> {
+    let (_, status) = cli.run(&["status", "grove"]);
     let nodes = status["nodes"].as_array().unwrap();
     nodes.iter().map(|node| node["health"]["encrypts"].as_bool().unwrap()).collect()
 }
 
 /// Returns whether the server at `address` (its route port) accepts a certificate signed by `ca`.
-fn takes(at: SocketAddr, record: &Record, authority: Authority) -> bool {
-    let record = Record { authority: Some(authority), ..record.clone() };
-    let mut stream = route::dial(at, &record, PATIENCE).unwrap();
+fn accepts_ca(address: SocketAddr, record: &ClusterRecord, ca: CertificateAuthority) -> bool {
+    let record = ClusterRecord { ca: Some(ca), ..record.clone() };
+    let mut stream = route::connect_to_cluster_port(address, &record, REQUEST_TIMEOUT).unwrap();
     stream.write_all(b"PING\r\n").is_ok() && stream.read(&mut [0; 64]).is_ok_and(|read| read > 0)
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn ca_rotation_replaces_the_ca_without_restarting_servers() {
-    let laptop = Laptop::new();
-    laptop.done(&["plant", "local", "medium", "--name", "grove"]);
-    laptop.members("grove");
-    streams(&laptop);
-    let (old, pids) = (laptop.record(), laptop.engines());
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
+    cli.wait_for_members("grove");
+    create_streams(&cli);
+    let (old, pids) = (cli.record(), cli.engine_pids());
     // An interrupted rotation without `--ca` is completed first.
-    let mut command = laptop.start(&["rotate-secrets", "grove"]);
-    until("the rotation has started", || laptop.record().is_rotating.then_some(()));
+    let mut command = cli.start(&["rotate-secrets", "grove"]);
+    wait_until("the rotation has started", || cli.record().is_rotating.then_some(()));
     let _ = command.kill();
-    laptop.done(&["rotate-secrets", "grove", "--ca"]);
-    laptop.went_on(&pids);
-    let new = laptop.record();
-    let (before, now) = (old.authority.unwrap(), new.authority.clone().unwrap());
-    for at in laptop.addresses("grove", 6222) {
-        until(&format!("{at} accepts the new CA"), || takes(at, &new, now.clone()).then_some(()));
-        let stolen = Authority { key: before.key.clone(), ..now.clone() };
-        assert!(!takes(at, &new, stolen), "{at} accepts a certificate signed by the old CA");
+    cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
+    cli.assert_engines_not_restarted(&pids);
+    let new = cli.record();
+    let (before, now) = (old.ca.unwrap(), new.ca.clone().unwrap());
+    for address in cli.addresses("grove", 6222) {
+        wait_until(&format!("{address} accepts the new CA"), || accepts_ca(address, &new, now.clone()).then_some(()));
+        let stolen = CertificateAuthority { key: before.key.clone(), ..now.clone() };
+        assert!(!accepts_ca(address, &new, stolen), "{address} accepts a certificate signed by the old CA");
     }
-    laptop.done(&["teardown", "grove"]);
+    cli.run_ok(&["teardown", "grove"]);
 }

@@ -4,93 +4,93 @@ use std::fs;
 use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
-use forest_tests::client::{Client, make, put};
-use forest_tests::nimsforest::{Feed, Forest};
+use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture};
 use forest_tests::process;
-use forest_tests::wait::{until, until_value};
+use forest_tests::wait::{wait_until, wait_for_value};
 use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::failover::{HOSTS, active, power_off, until_whole, until_written_down};
+use super::failover::{HOSTS, wait_for_active_host, power_off, wait_until_replicated, wait_for_meta_leadership_after_scale_up};
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
-fn run(forest: &Forest, n: usize, args: &[&str]) -> (bool, Value) {
+fn run(forest: &NimsForestFixture, n: usize, args: &[&str]) -> (bool, Value) {
     let output = forest.nodes[n - 1].run(args);
-    let told = serde_json::from_slice(&output.stdout).unwrap_or_default();
-    eprintln!("{args:?} on host {n}: {told} {}", String::from_utf8_lossy(&output.stderr));
-    (output.status.success(), told)
+    let result = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    eprintln!("{args:?} on host {n}: {result} {}", String::from_utf8_lossy(&output.stderr));
+    (output.status.success(), result)
 }
 
 /// `(name, replicas)` of streams that belong to other applications. The servers choose their placement.
-const OTHERS: [(&str, usize); 4] = [("A", 1), ("B", 1), ("C", 1), ("D", 3)];
+const OTHER_STREAMS: [(&str, usize); 4] = [("A", 1), ("B", 1), ("C", 1), ("D", 3)];
 
-fn make_others(client: &Client) {
+fn create_other_streams(client: &JetStreamClient) {
     client.run(async |jetstream| {
-        for (name, num_replicas) in OTHERS {
+        for (name, num_replicas) in OTHER_STREAMS {
             let subjects = vec![format!("{name}.>")];
             let config = Config { name: name.to_owned(), subjects, num_replicas, ..Config::default() };
-            make(&jetstream, config).await;
-            put(&jetstream, &format!("{name}.1"), "kept").await;
+            create_stream_with_retry(&jetstream, config).await;
+            publish_with_retry(&jetstream, &format!("{name}.1"), "kept").await;
         }
     });
 }
 
 /// Returns the total message count of the other applications' streams, or `None` if one is unavailable.
-fn kept(client: &Client) -> Option<u64> {
+fn other_streams_message_count(client: &JetStreamClient) -> Option<u64> {
     client.run(async |jetstream| {
         let mut count = 0;
-        for (name, _) in OTHERS {
+        for (name, _) in OTHER_STREAMS {
             count += jetstream.get_stream(name).await.ok()?.cached_info().state.messages;
         }
         Some(count)
     })
 }
 
-fn until_more(feed: &Feed) {
-    let count = feed.count();
-    until("more messages are acknowledged", || (feed.count() > count + 20).then_some(()));
+fn wait_for_more_acks(feed: &RiverPublisher) {
+    let count = feed.acknowledged_count();
+    wait_until("more messages are acknowledged", || (feed.acknowledged_count() > count + 20).then_some(()));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
-    let mut forest = Forest::new(5);
-    forest.plant();
-    let first = active(&forest, &[1]);
-    HOSTS[1..].iter().for_each(|_| forest.plant());
-    until_whole(&forest, first);
+    let mut forest = NimsForestFixture::new(5);
+    forest.start_node();
+    let first = wait_for_active_host(&forest, &[1]);
+    HOSTS[1..].iter().for_each(|_| forest.start_node());
+    wait_until_replicated(&forest, first);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let (leaves, last) = (others[0], others[1]);
-    make_others(&forest.client(last));
-    let feed = Feed::start(&forest.lab, last);
-    until_more(&feed);
+    let (leaving_host, last) = (others[0], others[1]);
+    create_other_streams(&forest.client(last));
+    let feed = RiverPublisher::start(&forest.network, last);
+    wait_for_more_acks(&feed);
 
     // A standby node leaves, and its agent re-executes itself during the leave.
     std::thread::scope(|scope| {
-        let left = scope.spawn(|| run(&forest, leaves, &["leave", "--json"]));
+        let leave_thread = scope.spawn(|| run(&forest, leaving_host, &["leave", "--json"]));
         let record = forest.path("share/secrets/grove.json");
-        until("the leaving node starts to evacuate", || fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(()));
-        forest.nodes[leaves - 1].signal(Signal::HUP);
-        let (done, told) = left.join().unwrap();
-        assert!(done && told["status"] == "left", "{told:#}");
-        schema::check("leave", &told);
+        wait_until("the leaving node starts to evacuate", || fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(()));
+        forest.nodes[leaving_host - 1].signal(Signal::HUP);
+        let (succeeded, result) = leave_thread.join().unwrap();
+        assert!(succeeded && result["status"] == "left", "{result:#}");
+        schema::assert_matches_schema("leave", &result);
     });
-    assert_eq!(active(&forest, &[first, last]), first);
-    until_more(&feed);
+    assert_eq!(wait_for_active_host(&forest, &[first, last]), first);
+    wait_for_more_acks(&feed);
 
     // The active node leaves. It runs NimsForest and holds all of the data.
-    let (done, told) = run(&forest, first, &["leave", "--json"]);
-    assert!(done && told["status"] == "left", "{told:#}");
-    assert_eq!(active(&forest, &[last]), last);
-    until_more(&feed);
-    until_value("the other streams have all their messages", || kept(&forest.client(last)), |kept| *kept == Some(4));
+    let (succeeded, result) = run(&forest, first, &["leave", "--json"]);
+    assert!(succeeded && result["status"] == "left", "{result:#}");
+    assert_eq!(wait_for_active_host(&forest, &[last]), last);
+    wait_for_more_acks(&feed);
+    wait_for_value("the other streams have all their messages", || other_streams_message_count(&forest.client(last)), |count| *count == Some(4));
 
-    HOSTS[..2].iter().for_each(|_| forest.plant());
-    until_whole(&forest, last);
-    assert_eq!(active(&forest, &[last, 4, 5]), last);
-    forest.nothing_is_lost(last, &feed.stop());
+    HOSTS[..2].iter().for_each(|_| forest.start_node());
+    wait_until_replicated(&forest, last);
+    assert_eq!(wait_for_active_host(&forest, &[last, 4, 5]), last);
+    forest.assert_no_messages_lost(last, &feed.stop());
 }
 
 /// A server restarts from the assignments in its last snapshot. If it held the only replicas and restarts soon after a
@@ -98,54 +98,54 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
-    let mut forest = Forest::new(HOSTS.len());
+    let mut forest = NimsForestFixture::new(HOSTS.len());
     // Use the default poll interval.
-    let plant = |forest: &mut Forest| {
-        let node = forest.next().poll_interval("5s").start();
+    let plant = |forest: &mut NimsForestFixture| {
+        let node = forest.next_node().poll_interval("5s").start();
         forest.nodes.push(node);
     };
     plant(&mut forest);
-    let first = active(&forest, &[1]);
+    let first = wait_for_active_host(&forest, &[1]);
     HOSTS[1..].iter().for_each(|_| plant(&mut forest));
-    until_whole(&forest, first);
-    let feed = Feed::start(&forest.lab, HOSTS.into_iter().find(|n| *n != first).unwrap());
-    until_written_down(&forest, first);
-    until_more(&feed);
-    let lives = forest.operational();
+    wait_until_replicated(&forest, first);
+    let feed = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    wait_for_meta_leadership_after_scale_up(&forest, first);
+    wait_for_more_acks(&feed);
+    let run_count = forest.operational_count();
     process::signal(forest.nodes[first - 1].engine_pid(), Signal::KILL);
-    until("NimsForest is operational again", || (forest.operational() > lives).then_some(()));
-    until_more(&feed);
-    forest.nothing_is_lost(first, &feed.stop());
+    wait_until("NimsForest is operational again", || (forest.operational_count() > run_count).then_some(()));
+    wait_for_more_acks(&feed);
+    forest.assert_no_messages_lost(first, &feed.stop());
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn dead_active_node_is_forgotten_and_replaced_without_data_loss() {
-    let mut forest = Forest::new(4);
-    HOSTS.iter().for_each(|_| forest.plant());
-    let first = active(&forest, &HOSTS);
-    until_whole(&forest, first);
+    let mut forest = NimsForestFixture::new(4);
+    HOSTS.iter().for_each(|_| forest.start_node());
+    let first = wait_for_active_host(&forest, &HOSTS);
+    wait_until_replicated(&forest, first);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let feed = Feed::start(&forest.lab, others[0]);
-    until_more(&feed);
+    let feed = RiverPublisher::start(&forest.network, others[0]);
+    wait_for_more_acks(&feed);
     power_off(&mut forest, first);
-    let now = active(&forest, &others);
+    let active_host = wait_for_active_host(&forest, &others);
     let dead = forest.nodes[first - 1].id.clone();
-    let (done, told) = run(&forest, now, &["forget", &dead, "--json"]);
-    assert!(done, "{told:#}");
-    schema::check("forget", &told);
+    let (succeeded, result) = run(&forest, active_host, &["forget", &dead, "--json"]);
+    assert!(succeeded, "{result:#}");
+    schema::assert_matches_schema("forget", &result);
     let registry = fs::read_to_string(forest.path("share/registry.json")).unwrap();
     let registry: Value = serde_json::from_str(&registry).unwrap();
     let nodes = registry["nodes"]["grove"].as_array().unwrap();
     assert!(nodes.iter().all(|node| node["id"] != *dead), "{registry:#}");
-    until_more(&feed);
+    wait_for_more_acks(&feed);
 
-    forest.plant();
+    forest.start_node();
     let hosts = [others[0], others[1], 4];
-    let now = active(&forest, &hosts);
-    until_whole(&forest, now);
-    until_more(&feed);
-    forest.nothing_is_lost(now, &feed.stop());
+    let active_host = wait_for_active_host(&forest, &hosts);
+    wait_until_replicated(&forest, active_host);
+    wait_for_more_acks(&feed);
+    forest.assert_no_messages_lost(active_host, &feed.stop());
 }
 
 pub(super) fn url(path: &Path) -> String {
@@ -157,37 +157,37 @@ pub(super) fn sha256(path: &Path) -> String {
 }
 
 /// Starts the next node, which downloads its NimsForest binary from `binary`.
-pub(super) fn plant_by_download(forest: &mut Forest, program: &Path) {
+pub(super) fn plant_by_download(forest: &mut NimsForestFixture, binary: &Path) {
     let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
     fs::create_dir(engine.parent().unwrap()).unwrap();
-    let download = format!("download: {{ url: \"{}\", sha256: {} }}", url(program), sha256(program));
-    let node = forest.next_by(&engine).given(&download).start();
+    let download = format!("download: {{ url: \"{}\", sha256: {} }}", url(binary), sha256(binary));
+    let node = forest.next_node_with_engine(&engine).engine_config(&download).start();
     forest.nodes.push(node);
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn rolling_upgrade_of_nimsforest_loses_no_messages() {
-    let mut forest = Forest::new(HOSTS.len());
-    let [old, new] = ["old", "new"].map(|name| forest.program(name, &[("GENERATION", name)]));
+    let mut forest = NimsForestFixture::new(HOSTS.len());
+    let [old, new] = ["old", "new"].map(|name| forest.write_wrapper_script(name, &[("GENERATION", name)]));
     HOSTS.iter().for_each(|_| plant_by_download(&mut forest, &old));
-    let first = active(&forest, &HOSTS);
-    until_whole(&forest, first);
-    let feed = Feed::start(&forest.lab, HOSTS.into_iter().find(|n| *n != first).unwrap());
-    until_more(&feed);
+    let first = wait_for_active_host(&forest, &HOSTS);
+    wait_until_replicated(&forest, first);
+    let feed = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    wait_for_more_acks(&feed);
     // Upgrade the active node first. NimsForest runs on a node that is not being restarted.
     let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));
     for n in order {
         let (url, sha256) = (url(&new), sha256(&new));
-        let (done, told) =
+        let (succeeded, result) =
             run(&forest, n, &["upgrade", "--json", "--engine", &url, "--engine-sha256", &sha256]);
-        assert!(done, "{told:#}");
-        until_whole(&forest, active(&forest, &HOSTS));
-        until_more(&feed);
+        assert!(succeeded, "{result:#}");
+        wait_until_replicated(&forest, wait_for_active_host(&forest, &HOSTS));
+        wait_for_more_acks(&feed);
     }
-    let now = active(&forest, &HOSTS);
-    let environment = format!("/proc/{}/environ", forest.nodes[now - 1].engine_pid());
+    let active_host = wait_for_active_host(&forest, &HOSTS);
+    let environment = format!("/proc/{}/environ", forest.nodes[active_host - 1].engine_pid());
     let environment = fs::read_to_string(environment).unwrap();
     assert!(environment.contains("GENERATION=new"), "{}", environment.replace('\0', "\n"));
-    forest.nothing_is_lost(now, &feed.stop());
+    forest.assert_no_messages_lost(active_host, &feed.stop());
 }

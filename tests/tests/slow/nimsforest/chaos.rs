@@ -3,34 +3,34 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::nimsforest::{Feed, Forest};
+use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture};
 use forest_tests::process;
-use forest_tests::wait::{random_moment, rounds, until};
+use forest_tests::wait::{sleep_random, round_count, wait_until};
 use rustix::process::Signal;
 
-use super::failover::{HOSTS, active, power_off, three, until_whole};
+use super::failover::{HOSTS, wait_for_active_host, power_off, three_node_forest, wait_until_replicated};
 
 /// Applies `kill` to the active host `kill_count` times. `restore` restores that host once NimsForest runs again on any node.
-fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&mut Forest, usize)) {
-    let (mut forest, _) = three();
-    let feeds = HOSTS.map(|n| Feed::start(&forest.lab, n));
+fn assert_failover_loses_nothing(kill_count: u64, kill: impl Fn(&mut NimsForestFixture, usize), restore: impl Fn(&mut NimsForestFixture, usize)) {
+    let (mut forest, _) = three_node_forest();
+    let feeds = HOSTS.map(|n| RiverPublisher::start(&forest.network, n));
     let mut times: Vec<Duration> = Vec::new();
-    for round in 0..deaths {
-        random_moment(Duration::from_secs(5));
-        let (first, lives) = (active(&forest, &HOSTS), forest.operational());
-        let begun = Instant::now();
+    for round in 0..kill_count {
+        sleep_random(Duration::from_secs(5));
+        let (first, run_count) = (wait_for_active_host(&forest, &HOSTS), forest.operational_count());
+        let started_at = Instant::now();
         kill(&mut forest, first);
-        until("a new NimsForest process is operational", || (forest.operational() > lives).then_some(()));
-        times.push(begun.elapsed());
-        eprintln!("round {round}: killed host {first}, recovered after {:?}", begun.elapsed());
-        mend(&mut forest, first);
-        until_whole(&forest, active(&forest, &HOSTS));
+        wait_until("a new NimsForest process is operational", || (forest.operational_count() > run_count).then_some(()));
+        times.push(started_at.elapsed());
+        eprintln!("round {round}: killed host {first}, recovered after {:?}", started_at.elapsed());
+        restore(&mut forest, first);
+        wait_until_replicated(&forest, wait_for_active_host(&forest, &HOSTS));
     }
     times.sort();
     eprintln!("median {:?}, longest {:?}", times[times.len() / 2], times.last());
-    let n = active(&forest, &HOSTS);
+    let n = wait_for_active_host(&forest, &HOSTS);
     for feed in feeds {
-        forest.nothing_is_lost(n, &feed.stop());
+        forest.assert_no_messages_lost(n, &feed.stop());
     }
 }
 
@@ -38,8 +38,8 @@ fn loses_nothing(deaths: u64, kill: impl Fn(&mut Forest, usize), mend: impl Fn(&
 #[ignore = "slow: make test-full"]
 fn repeated_kills_of_the_active_process_lose_no_messages() {
     let kill =
-        |forest: &mut Forest, n: usize| process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
-    loses_nothing(rounds(2, 30), kill, |_, _| {});
+        |forest: &mut NimsForestFixture, n: usize| process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
+    assert_failover_loses_nothing(round_count(2, 30), kill, |_, _| {});
 }
 
 #[test]
@@ -47,8 +47,8 @@ fn repeated_kills_of_the_active_process_lose_no_messages() {
 fn power_loss_of_the_active_host_loses_no_messages() {
     // Only `make test-full FOREST_CHAOS=long` runs more than one round, because a second host failure occasionally
     // leaves RIVER without a leader (`docs/limits.md`).
-    loses_nothing(rounds(1, 30), power_off, |forest, n| {
-        forest.lab.connect(n).unwrap();
+    assert_failover_loses_nothing(round_count(1, 30), power_off, |forest, n| {
+        forest.network.reconnect(n).unwrap();
         forest.nodes[n - 1].start();
     });
 }

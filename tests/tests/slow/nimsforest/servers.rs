@@ -6,31 +6,31 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use forest_agent::testing::child::Command;
-use forest_agent::testing::jetstream::client::Api;
-use forest_agent::testing::jetstream::monitor::all_have_caught_up;
-use forest_agent::testing::jetstream::streams::Stream;
-use forest_agent::testing::nimsforest::claim::ledger::{Ledger, STREAM};
-use forest_agent::testing::nimsforest::claim::{Claim, Standing, Tenure};
-use forest_agent::testing::nimsforest::streams::{self, ALL, Change, Contents, DECOMPOSER, HUMUS, RIVER};
+use forest_agent::testing::child::ChildCommand;
+use forest_agent::testing::jetstream::client::NatsClient;
+use forest_agent::testing::jetstream::monitor::check_all_caught_up;
+use forest_agent::testing::jetstream::streams::StreamStatus;
+use forest_agent::testing::nimsforest::claim::ledger::{LeaseStream, LEASE_STREAM};
+use forest_agent::testing::nimsforest::claim::{LeaderLease, LeaderLeaseState, LeaseTracker};
+use forest_agent::testing::nimsforest::streams::{self, NIMSFOREST_STREAMS, StreamChange, NimsforestStreams, DECOMPOSER, HUMUS, RIVER};
 use forest_core::registry::{Clock, SystemClock};
 use forest_core::secrets::Credentials;
-use forest_tests::client::put;
+use forest_tests::client::publish_with_retry;
 use forest_tests::nats;
-use forest_tests::running::Running;
-use forest_tests::wait::PATIENCE;
+use forest_tests::running::ChildGuard;
+use forest_tests::wait::WAIT_TIMEOUT;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 /// A cluster of three servers named n1, n2 and n3.
-struct Group {
-    servers: Vec<Running>,
+struct TestCluster {
+    servers: Vec<ChildGuard>,
     ips: Vec<IpAddr>,
     dir: tempfile::TempDir,
 }
 
-impl Group {
+impl TestCluster {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let [a, b, c] = rand::random::<[u8; 3]>();
@@ -46,118 +46,118 @@ impl Group {
             writeln!(text, "cluster {{ name: grove, listen: \"{ip}:6222\", routes: {routes:?} }}").unwrap();
             writeln!(text, "http: \"{ip}:8222\"").unwrap();
             std::fs::write(dir.path().join(format!("{n}.conf")), text).unwrap();
-            run(dir.path(), n)
+            start_server(dir.path(), n)
         });
-        let group = Self { servers: servers.collect(), ips, dir };
-        let api = group.api(1).await;
-        until("the streams are created", async || streams::make(&api, 3).await.ok()).await;
-        group
+        let cluster = Self { servers: servers.collect(), ips, dir };
+        let api = cluster.api(1).await;
+        until("the streams are created", async || streams::create_streams(&api, 3).await.ok()).await;
+        cluster
     }
 
-    fn at(&self, n: usize) -> SocketAddr {
+    fn client_address(&self, n: usize) -> SocketAddr {
         SocketAddr::new(self.ips[n - 1], 4222)
     }
 
-    async fn api(&self, n: usize) -> Api {
-        until("the server accepts connections", async || Api::connect(self.at(n), Duration::from_secs(2)).await.ok()).await
+    async fn api(&self, n: usize) -> NatsClient {
+        until("the server accepts connections", async || NatsClient::connect(self.client_address(n), Duration::from_secs(2)).await.ok()).await
     }
 
-    async fn ledger(&self, n: usize) -> Ledger {
-        Ledger::of(self.api(n).await)
+    async fn lease_stream(&self, n: usize) -> LeaseStream {
+        LeaseStream::new(self.api(n).await)
     }
 }
 
 /// Starts server `n` with its config file in `dir`.
-fn run(dir: &Path, n: usize) -> Running {
+fn start_server(dir: &Path, n: usize) -> ChildGuard {
     let config = dir.join(format!("{n}.conf"));
-    let command = Command::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
-    Running::start(&command, &dir.join(format!("{n}.log"))).unwrap()
+    let command = ChildCommand::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
+    ChildGuard::start(&command, &dir.join(format!("{n}.log"))).unwrap()
 }
 
-async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
+async fn until<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -> T {
+    let started_at = Instant::now();
     loop {
-        if let Some(found) = look().await {
-            return found;
+        if let Some(observed) = poll().await {
+            return observed;
         }
-        assert!(begun.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(started_at.elapsed() < WAIT_TIMEOUT, "timed out waiting until {description}");
         sleep(Duration::from_millis(50)).await;
     }
 }
 
-async fn until_contents(api: &Api, what: &str, wanted: impl Fn(&Contents) -> bool) -> Contents {
-    until(what, async || {
-        let found = streams::look(api, &ALL).await.ok()?;
-        (wanted(&found) && found.streams.len() == 3).then_some(found)
+async fn until_contents(api: &NatsClient, description: &str, condition: impl Fn(&NimsforestStreams) -> bool) -> NimsforestStreams {
+    until(description, async || {
+        let observed = streams::fetch_state(api, &NIMSFOREST_STREAMS).await.ok()?;
+        (condition(&observed) && observed.streams.len() == 3).then_some(observed)
     })
     .await
 }
 
 /// Creates a consumer with the settings that NimsForest uses.
-async fn consumer(api: &Api, stream: &str, name: &str, filter: &str) -> Value {
+async fn create_consumer(api: &NatsClient, stream: &str, name: &str, filter: &str) -> Value {
     let config = json!({
         "durable_name": name, "deliver_subject": format!("_INBOX.{name}"), "filter_subject": filter,
         "ack_policy": "explicit", "deliver_policy": "all",
     });
     let body = json!({"stream_name": stream, "config": config});
     until("the consumer is created", async || {
-        api.ask(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), &body).await.ok()
+        api.jetstream_request(&format!("CONSUMER.DURABLE.CREATE.{stream}.{name}"), &body).await.ok()
     })
     .await
 }
 
-fn is_whole(stream: &Stream) -> bool {
-    stream.leader.is_some() && stream.others.len() == 2 && stream.others.iter().all(|(_, current)| *current)
+fn is_fully_replicated(stream: &StreamStatus) -> bool {
+    stream.leader.is_some() && stream.followers.len() == 2 && stream.followers.iter().all(|(_, current)| *current)
 }
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
 async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
-    let group = Group::start().await;
-    let api = group.api(1).await;
+    let cluster = TestCluster::start().await;
+    let api = cluster.api(1).await;
     for n in 1..=3 {
-        consumer(&api, RIVER, &format!("observer-{n}"), &format!("river.{n}")).await;
+        create_consumer(&api, RIVER, &format!("observer-{n}"), &format!("river.{n}")).await;
     }
-    consumer(&api, RIVER, "mine", "river.mine").await;
-    consumer(&api, HUMUS, DECOMPOSER, "humus.>").await;
+    create_consumer(&api, RIVER, "mine", "river.mine").await;
+    create_consumer(&api, HUMUS, DECOMPOSER, "humus.>").await;
     let jetstream = async_nats::jetstream::new(api.client().clone());
     for n in 0..10 {
-        put(&jetstream, &format!("river.{}", n % 3 + 1), "leaf").await;
+        publish_with_retry(&jetstream, &format!("river.{}", n % 3 + 1), "leaf").await;
     }
-    let bound = |contents: &Contents| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
-    until_contents(&api, "three observers exist and the decomposer is unbound", |found| {
-        found.observers.len() == 3 && bound(found) == Some(false)
+    let bound = |contents: &NimsforestStreams| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
+    until_contents(&api, "three observers exist and the decomposer is unbound", |observed| {
+        observed.observers.len() == 3 && bound(observed) == Some(false)
     })
     .await;
 
     // Subscribing to the deliver subject binds the consumer.
     let listener = api.client().subscribe(format!("_INBOX.{DECOMPOSER}")).await.unwrap();
-    until_contents(&api, "the decomposer is bound", |found| bound(found) == Some(true)).await;
+    until_contents(&api, "the decomposer is bound", |observed| bound(observed) == Some(true)).await;
     drop(listener);
-    until_contents(&api, "the decomposer is unbound", |found| bound(found) == Some(false)).await;
+    until_contents(&api, "the decomposer is unbound", |observed| bound(observed) == Some(false)).await;
 
-    let mut swept = streams::sweep(&api).await.unwrap();
-    swept.sort();
-    assert_eq!(swept, ["observer-1", "observer-2", "observer-3"]);
-    assert_eq!(streams::sweep(&api).await.unwrap(), [""; 0]);
+    let mut deleted = streams::delete_observers(&api).await.unwrap();
+    deleted.sort();
+    assert_eq!(deleted, ["observer-1", "observer-2", "observer-3"]);
+    assert_eq!(streams::delete_observers(&api).await.unwrap(), [""; 0]);
     // A new consumer with the same filter is now accepted.
-    consumer(&api, RIVER, "observer-4", "river.1").await;
+    create_consumer(&api, RIVER, "observer-4", "river.1").await;
 
     let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
-    let connect = async || Api::connect_as(group.at(1), Some(&user), Duration::from_secs(2)).await.ok();
+    let connect = async || NatsClient::connect_as(cluster.client_address(1), Some(&user), Duration::from_secs(2)).await.ok();
     let sys = until("the server accepts the system user", connect).await;
     for to in ["n3", "n2", "n2"] {
         until("the target server leads all streams and the decomposer", async || {
-            for name in ALL {
-                streams::change(&api, name, Change::Lead(to)).await.ok()?;
+            for name in NIMSFOREST_STREAMS {
+                streams::apply_change(&api, name, StreamChange::TransferLeader(to)).await.ok()?;
             }
-            streams::lead_decomposer(&api, to).await.ok()?;
-            streams::lead_meta(&sys, to).await.ok()?;
-            let led = until_contents(&api, "the target server leads all streams and the decomposer", |found| {
-                let leads = |stream: &Stream| stream.leader.as_deref() == Some(to);
+            streams::transfer_decomposer_leader(&api, to).await.ok()?;
+            streams::transfer_meta_leader(&sys, to).await.ok()?;
+            let led = until_contents(&api, "the target server leads all streams and the decomposer", |observed| {
+                let leads = |stream: &StreamStatus| stream.leader.as_deref() == Some(to);
                 let decomposer =
-                    found.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
-                found.streams.iter().all(leads) && decomposer == Some(to)
+                    observed.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
+                observed.streams.iter().all(leads) && decomposer == Some(to)
             });
             // Retry, because a leader that has not heard from the target for 3 s transfers leadership to another
             // server.
@@ -166,115 +166,115 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
         .await;
     }
 
-    until("the scaling request is accepted", async || streams::change(&api, RIVER, Change::Lower(1)).await.ok()).await;
-    let river = |found: &Contents| found.stream(RIVER).cloned().unwrap();
-    let lone = until_contents(&api, "RIVER has one replica", |found| river(found).others.is_empty()).await;
-    assert_eq!((river(&lone).leader.as_deref(), river(&lone).replicas), (Some("n2"), 1));
-    until("the scaling request is accepted", async || streams::change(&api, RIVER, Change::Raise(3)).await.ok()).await;
-    let whole = until_contents(&api, "RIVER has three replicas again", |found| is_whole(&river(found))).await;
-    let question = format!("STREAM.INFO.{RIVER}");
-    let info = until("the JetStream API responds", async || api.ask(&question, &Value::Null).await.ok()).await;
-    assert_eq!(info["state"]["messages"], 10, "{whole:?}");
-    assert_eq!(whole.decomposer.map(|decomposer| decomposer.bound), Some(false), "the decomposer should be unchanged");
+    until("the scaling request is accepted", async || streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()).await;
+    let river = |observed: &NimsforestStreams| observed.stream(RIVER).cloned().unwrap();
+    let scaled_down = until_contents(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty()).await;
+    assert_eq!((river(&scaled_down).leader.as_deref(), river(&scaled_down).replicas), (Some("n2"), 1));
+    until("the scaling request is accepted", async || streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()).await;
+    let replicated = until_contents(&api, "RIVER has three replicas again", |observed| is_fully_replicated(&river(observed))).await;
+    let subject = format!("STREAM.INFO.{RIVER}");
+    let info = until("the JetStream API responds", async || api.jetstream_request(&subject, &Value::Null).await.ok()).await;
+    assert_eq!(info["state"]["messages"], 10, "{replicated:?}");
+    assert_eq!(replicated.decomposer.map(|decomposer| decomposer.bound), Some(false), "the decomposer should be unchanged");
 }
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
 async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
-    let mut group = Group::start().await;
-    let ledgers = [group.ledger(1).await, group.ledger(2).await, group.ledger(3).await];
+    let mut cluster = TestCluster::start().await;
+    let lease_streams = [cluster.lease_stream(1).await, cluster.lease_stream(2).await, cluster.lease_stream(3).await];
     let now = || SystemClock.boottime();
-    let found = until("the JetStream API responds", async || ledgers[0].read().await.ok()).await;
-    assert_eq!(found, None, "the lease stream should not exist yet");
-    until("the lease stream is created", async || ledgers[0].make(3).await.ok()).await;
+    let observed = until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
+    assert_eq!(observed, None, "the lease stream should not exist yet");
+    until("the lease stream is created", async || lease_streams[0].ensure_exists(3).await.ok()).await;
     let mut holder = None;
     for term in 1..=10 {
-        let found = until("the JetStream API responds", async || ledgers[0].read().await.ok()).await;
-        let claims = ["n1", "n2", "n3"].map(|me| {
-            let mut tenure = Tenure::new(me, None);
-            tenure.saw(found.clone(), now());
-            tenure
+        let observed = until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
+        let trackers = ["n1", "n2", "n3"].map(|node| {
+            let mut tracker = LeaseTracker::new(node, None);
+            tracker.record_read(observed.clone(), now());
+            tracker
         });
         // All three retry until one holds the lease, because a server may not know the stream yet and a write without a
         // response may still have succeeded.
-        let mut winners: Vec<(Claim, u64)> = Vec::new();
+        let mut winners: Vec<(LeaderLease, u64)> = Vec::new();
         let held = until("one node holds the lease", async || {
-            let writes = claims.iter().zip(&ledgers).map(|(tenure, ledger)| async move {
-                let (claim, follows) = tenure.take(false);
-                let sequence = ledger.write(&claim, follows).await.ok()??;
-                Some((claim, sequence))
+            let writes = trackers.iter().zip(&lease_streams).map(|(tracker, lease_stream)| async move {
+                let (lease, expected_sequence) = tracker.prepare_acquire(false);
+                let sequence = lease_stream.write_lease(&lease, expected_sequence).await.ok()??;
+                Some((lease, sequence))
             });
             winners.extend(futures::future::join_all(writes).await.into_iter().flatten());
-            ledgers[0].read().await.ok()?.filter(|found| found.claim.term == term)
+            lease_streams[0].read_lease().await.ok()?.filter(|observed| observed.lease.term == term)
         })
         .await;
-        let is_held = |(claim, sequence): &(Claim, u64)| (claim, *sequence) == (&held.claim, held.sequence);
+        let is_held = |(lease, sequence): &(LeaderLease, u64)| (lease, *sequence) == (&held.lease, held.sequence);
         assert!(winners.iter().all(is_held), "{winners:?} should all equal {held:?}");
-        let mut tenure = Tenure::new(&held.claim.holder, None);
-        tenure.wrote(&held.claim, Some(held.sequence), now());
-        assert_eq!(tenure.standing(now(), true), Standing::Mine);
-        holder = Some(tenure);
+        let mut tracker = LeaseTracker::new(&held.lease.holder, None);
+        tracker.record_write(&held.lease, Some(held.sequence), now());
+        assert_eq!(tracker.state(now(), true), LeaderLeaseState::Held);
+        holder = Some(tracker);
     }
 
     let mut holder = holder.unwrap();
-    let api = group.api(1).await;
-    let leader = until("the lease stream has a leader", async || streams::stream(&api, STREAM).await.ok()??.leader).await;
+    let api = cluster.api(1).await;
+    let leader = until("the lease stream has a leader", async || streams::fetch_stream(&api, LEASE_STREAM).await.ok()??.leader).await;
     let n: usize = leader[1..].parse().unwrap();
-    group.servers[n - 1].signal(Signal::KILL);
-    group.servers[n - 1].ended().await;
-    let ledger = &ledgers[n % 3];
+    cluster.servers[n - 1].signal(Signal::KILL);
+    cluster.servers[n - 1].wait_for_exit().await;
+    let lease_stream = &lease_streams[n % 3];
     until("the lease is renewed through a new stream leader", async || {
-        if let Ok(found) = ledger.read().await {
-            holder.saw(found, now());
+        if let Ok(observed) = lease_stream.read_lease().await {
+            holder.record_read(observed, now());
         }
-        let (sent, (claim, follows)) = (now(), holder.renew(false, now())?);
-        let sequence = ledger.write(&claim, follows).await.ok()?;
-        holder.wrote(&claim, sequence, sent);
+        let (sent, (lease, expected_sequence)) = (now(), holder.prepare_renewal(false, now())?);
+        let sequence = lease_stream.write_lease(&lease, expected_sequence).await.ok()?;
+        holder.record_write(&lease, sequence, sent);
         sequence
     })
     .await;
-    assert_eq!(holder.standing(now(), true), Standing::Mine);
+    assert_eq!(holder.state(now(), true), LeaderLeaseState::Held);
 
-    for (wish, told) in [("n2", Some("n2")), ("", None)] {
-        until("the promote request is written", async || ledger.wish_for(wish).await.ok()).await;
-        let found = until("the JetStream API responds", async || ledger.wish().await.ok()).await;
-        assert_eq!(found.map(|(node, _)| node).as_deref(), told);
+    for (requested, expected) in [("n2", Some("n2")), ("", None)] {
+        until("the promote request is written", async || lease_stream.publish_promote_request(requested).await.ok()).await;
+        let observed = until("the JetStream API responds", async || lease_stream.read_promote_request().await.ok()).await;
+        assert_eq!(observed.map(|(node, _)| node).as_deref(), expected);
     }
 }
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
 async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_down() {
-    let mut group = Group::start().await;
-    let api = group.api(1).await;
+    let mut cluster = TestCluster::start().await;
+    let api = cluster.api(1).await;
     for round in 0..3 {
-        let whole = until_contents(&api, "all streams are fully replicated", |found| found.streams.iter().all(is_whole)).await;
-        assert!(whole.stream(RIVER).is_some());
-        let told = api.ask(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
-        let copy = told["cluster"]["raft_group"].as_str().expect("the stream info should name a Raft group").to_owned();
-        let copy = group.dir.path().join("store3/jetstream/$SYS/_js_").join(copy);
-        assert!(copy.is_dir(), "{}", copy.display());
+        let replicated = until_contents(&api, "all streams are fully replicated", |observed| observed.streams.iter().all(is_fully_replicated)).await;
+        assert!(replicated.stream(RIVER).is_some());
+        let info = api.jetstream_request(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
+        let replica_dir = info["cluster"]["raft_group"].as_str().expect("the stream info should name a Raft group").to_owned();
+        let replica_dir = cluster.dir.path().join("store3/jetstream/$SYS/_js_").join(replica_dir);
+        assert!(replica_dir.is_dir(), "{}", replica_dir.display());
 
-        group.servers[2].signal(Signal::KILL);
-        group.servers[2].ended().await;
+        cluster.servers[2].signal(Signal::KILL);
+        cluster.servers[2].wait_for_exit().await;
         // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
         // one.
-        let is_away = |stream: &Stream| !streams::is_current_on(stream, "n3");
-        until_contents(&api, "n3 is no longer a current replica", |found| found.streams.iter().all(is_away)).await;
+        let is_offline = |stream: &StreamStatus| !streams::has_current_replica_on(stream, "n3");
+        until_contents(&api, "n3 is no longer a current replica", |observed| observed.streams.iter().all(is_offline)).await;
         until("n1 leads RIVER", async || {
-            let _ = streams::change(&api, RIVER, Change::Lead("n1")).await;
-            let found = streams::stream(&api, RIVER).await.ok()??;
-            (found.leader.as_deref() == Some("n1")).then_some(())
+            let _ = streams::apply_change(&api, RIVER, StreamChange::TransferLeader("n1")).await;
+            let observed = streams::fetch_stream(&api, RIVER).await.ok()??;
+            (observed.leader.as_deref() == Some("n1")).then_some(())
         })
         .await;
-        until("RIVER is scaled down to one replica", async || streams::change(&api, RIVER, Change::Lower(1)).await.ok()).await;
-        group.servers[2] = run(group.dir.path(), 3);
-        let at = vec![SocketAddr::new(group.ips[2], 8222)];
-        until("n3 has caught up", async || all_have_caught_up(at.clone()).await.ok()).await;
+        until("RIVER is scaled down to one replica", async || streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()).await;
+        cluster.servers[2] = start_server(cluster.dir.path(), 3);
+        let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
+        until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
         assert!(
-            !copy.exists(),
+            !replica_dir.exists(),
             "round {round}: the stale Raft log still exists and would be reused by the new replica"
         );
-        until("the scaling request is accepted", async || streams::change(&api, RIVER, Change::Raise(3)).await.ok()).await;
+        until("the scaling request is accepted", async || streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()).await;
     }
 }

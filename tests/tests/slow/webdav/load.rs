@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use forest_tests::apache::{Apache, Setup};
+use forest_tests::apache::{ApacheServer, ApacheOptions};
 
 use crate::every_call::{Start, every_call};
-use crate::webdav_common::contention::contend;
-use crate::webdav_common::dav::Dav;
+use crate::webdav_common::contention::run_concurrent_writers;
+use crate::webdav_common::dav::WebDavFixture;
 
 /// Number of writers per backend.
 const WRITERS: usize = 8;
@@ -16,22 +16,22 @@ const UPDATES: usize = 40;
 #[test]
 #[ignore = "slow: make test-full"]
 fn sixteen_writers_on_both_backends_lose_no_update() {
-    contend(Setup::default(), WRITERS, UPDATES);
+    run_concurrent_writers(ApacheOptions::default(), WRITERS, UPDATES);
 }
 
 /// The initial states of the file system suite that lead to different WebDAV requests.
-const STARTS: [Start; 2] = [Start::Registry, Start::DeadLease];
+const START_STATES: [Start; 2] = [Start::Registry, Start::DeadLease];
 
 /// Other writers update through the file system before and after the faulty update.
 #[test]
 #[ignore = "slow: make test-full"]
 fn update_tolerates_one_fault_at_any_request() {
-    let apache = Apache::start(Setup::default());
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     std::thread::scope(|scope| {
-        for start in STARTS {
+        for start in START_STATES {
             let (apache, client) = (&apache, &client);
-            scope.spawn(move || every_call(&|| Dav::new(apache, client), start));
+            scope.spawn(move || every_call(&|| WebDavFixture::new(apache, client), start));
         }
     });
 }

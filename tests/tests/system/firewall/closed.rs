@@ -3,48 +3,48 @@
 use std::fs;
 
 use forest_tests::http;
-use forest_tests::lab::Reach;
-use forest_tests::node::built;
-use forest_tests::wait::until_value;
+use forest_tests::lab::ConnectOutcome;
+use forest_tests::node::built_binary;
+use forest_tests::wait::wait_for_value;
 use serde_json::Value;
 
-use super::Scene;
-use crate::common::schema::check;
+use super::FirewallFixture;
+use crate::common::schema::assert_matches_schema;
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
-    let scene = Scene::new(2);
-    fs::write(scene.registry(), r#"{"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}"#)
+    let fixture = FirewallFixture::new(2);
+    fs::write(fixture.registry(), r#"{"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {}}"#)
         .unwrap();
-    let mut grove = scene.node(1).firewall("{ manage: true, monitoring_from: [peers] }").start();
-    grove.until_pass();
+    let mut grove = fixture.node(1).firewall("{ manage: true, monitoring_from: [peers] }").start();
+    grove.wait_until_healthy();
     let engine = grove.engine_pid();
-    assert_eq!([8222, 8223].map(|port| scene.reach(2, port)), [Reach::Dropped, Reach::Open]);
+    assert_eq!([8222, 8223].map(|port| fixture.reach(2, port)), [ConnectOutcome::Dropped, ConnectOutcome::Open]);
 
-    let ask = || scene.lab.inside(2, || http::get(scene.at(1, 8223), "/health")).unwrap();
-    let answer = until_value("an untrusted caller gets the status `pass`", ask, |told| told.json()["status"] == "pass");
-    let told = answer.json();
-    check("health", &told);
-    assert_eq!(told["engine"]["pid"], Value::Null);
-    let here = grove.path("").display().to_string();
-    for secret in [engine.to_string(), here, scene.share.path().display().to_string()] {
-        assert!(!answer.body.contains(&secret), "{secret} leaked in {told:#}");
+    let get_health = || fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/health")).unwrap();
+    let response = wait_for_value("an untrusted caller gets the status `pass`", get_health, |health| health.json()["status"] == "pass");
+    let health = response.json();
+    assert_matches_schema("health", &health);
+    assert_eq!(health["engine"]["pid"], Value::Null);
+    let node_dir = grove.path("").display().to_string();
+    for secret in [engine.to_string(), node_dir, fixture.share.path().display().to_string()] {
+        assert!(!response.body.contains(&secret), "{secret} leaked in {health:#}");
     }
-    let metrics = scene.lab.inside(2, || http::get(scene.at(1, 8223), "/metrics")).unwrap().body;
+    let metrics = fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/metrics")).unwrap().body;
     assert!(metrics.contains("forest_agent_engine_up 1") && !metrics.contains("engine_pid"), "{metrics}");
 
-    let config = scene.share.path().join("config.yaml");
-    fs::write(&config, format!("registry: {{ type: local, path: {} }}\n", scene.registry().display()))
+    let config = fixture.share.path().join("config.yaml");
+    fs::write(&config, format!("registry: {{ type: local, path: {} }}\n", fixture.registry().display()))
         .unwrap();
-    let (morpheus, config) = (built("morpheus").display().to_string(), config.display().to_string());
+    let (morpheus, config) = (built_binary("morpheus").display().to_string(), config.display().to_string());
     let grow = || -> Value {
-        let grown = scene.lab.run(2, &[&morpheus, "grow", "grove", "--json", "--config", &config]).unwrap();
+        let grown = fixture.lab.run(2, &[&morpheus, "grow", "grove", "--json", "--config", &config]).unwrap();
         serde_json::from_str(&grown).unwrap()
     };
     // Retry, because a node that does not respond for a few seconds reports no load.
-    let grown = until_value("grow reports the node's load", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
-    check("grow", &grown);
+    let grown = wait_for_value("grow reports the node's load", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
+    assert_matches_schema("grow", &grown);
     let node = &grown["nodes"][0];
     assert!(node["mem_mb"].as_f64() > Some(1.0) && node["connections"].is_u64(), "{grown:#}");
     assert!(node["cpu_percent"].is_number() && node["error"].is_null(), "{grown:#}");

@@ -11,22 +11,22 @@ use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use forest_tests::lab::{Lab, Reach};
+use forest_tests::lab::{TestNetwork, ConnectOutcome};
 use forest_tests::nats;
-use forest_tests::node::{Node, NodeBuilder, node};
-use forest_tests::wait::{until, until_value};
+use forest_tests::node::{Node, NodeBuilder, node_builder};
+use forest_tests::wait::{wait_until, wait_for_value};
 use serde_json::Value;
 use tempfile::TempDir;
 
 /// Simulated hosts and their share. Host n runs `grove-node-n`.
-struct Scene {
-    lab: Lab,
+struct FirewallFixture {
+    lab: TestNetwork,
     share: TempDir,
 }
 
-impl Scene {
+impl FirewallFixture {
     fn new(hosts: usize) -> Self {
-        Self { lab: Lab::new(hosts).unwrap(), share: tempfile::tempdir().unwrap() }
+        Self { lab: TestNetwork::new(hosts).unwrap(), share: tempfile::tempdir().unwrap() }
     }
 
     fn registry(&self) -> PathBuf {
@@ -35,25 +35,25 @@ impl Scene {
 
     /// Returns a builder for the node on host `n`, with a managed firewall.
     fn node(&self, n: usize) -> NodeBuilder {
-        node(&format!("grove-node-{n}"), &nats::server())
-            .host(&self.lab.host(n), self.lab.address(n))
+        node_builder(&format!("grove-node-{n}"), &nats::server())
+            .host(&self.lab.namespace(n), self.lab.address(n))
             .registry(self.registry())
             .firewall("{ manage: true, monitoring_from: [any] }")
     }
 
-    fn at(&self, n: usize, port: u16) -> SocketAddr {
+    fn address(&self, n: usize, port: u16) -> SocketAddr {
         (IpAddr::from(self.lab.address(n)), port).into()
     }
 
     /// Connects from host `from` to a port of host 1.
-    fn reach(&self, from: usize, port: u16) -> Reach {
-        self.lab.reach(from, self.at(1, port))
+    fn reach(&self, from: usize, port: u16) -> ConnectOutcome {
+        self.lab.try_connect(from, self.address(1, port))
     }
 
     #[track_caller]
     fn until_open(&self, from: usize, port: u16) {
-        let what = format!("host {from} can connect to {port}");
-        until_value(&what, || self.reach(from, port), |reach| *reach == Reach::Open);
+        let description = format!("host {from} can connect to {port}");
+        wait_for_value(&description, || self.reach(from, port), |reach| *reach == ConnectOutcome::Open);
     }
 
     /// Returns the ruleset of host 1 as nft prints it, without counters.
@@ -64,7 +64,7 @@ impl Scene {
     /// Waits until the registry has the node of host `n`.
     #[track_caller]
     fn until_registered(&self, n: usize) {
-        until(&format!("grove-node-{n} is registered"), || {
+        wait_until(&format!("grove-node-{n} is registered"), || {
             let registry: Value = serde_json::from_slice(&fs::read(self.registry()).ok()?).ok()?;
             let id = format!("grove-node-{n}");
             registry["nodes"]["grove"].as_array()?.iter().find(|entry| entry["id"] == *id).map(drop)
@@ -75,28 +75,28 @@ impl Scene {
 /// Waits until the firewall check of `node` passes with exactly `rules` rules.
 #[track_caller]
 fn until_rules(node: &Node, rules: usize) {
-    let stand = |check: &Value| check["status"] == "pass" && check["observedValue"] == rules;
-    until_value(&format!("{rules} firewall rules are applied"), || node.check("firewall:rules"), stand);
+    let is_applied = |check: &Value| check["status"] == "pass" && check["observedValue"] == rules;
+    wait_for_value(&format!("{rules} firewall rules are applied"), || node.check("firewall:rules"), is_applied);
 }
 
 /// Waits until `node` can connect to its one peer.
 #[track_caller]
 fn until_peer(node: &Node) {
     let reachable = |check: &Value| check["observedValue"] == 1;
-    until_value("the peer is reachable", || node.check("peers:reachable"), reachable);
+    wait_for_value("the peer is reachable", || node.check("peers:reachable"), reachable);
 }
 
 /// Restarts `node` with an unmanaged firewall and waits until it reports that.
 #[track_caller]
-fn unmanage(node: &mut Node) {
+fn disable_firewall_management(node: &mut Node) {
     assert_eq!(node.stop(), Some(0));
     let config = fs::read_to_string(node.path("agent.yaml")).unwrap();
     fs::write(node.path("agent.yaml"), config.replace("manage: true", "manage: false")).unwrap();
     node.start();
     let unmanaged = |check: &Value| {
-        let says = check["output"].as_str().is_some_and(|text| text.starts_with("not managed"));
-        check["status"] == "pass" && says
+        let says_unmanaged = check["output"].as_str().is_some_and(|text| text.starts_with("not managed"));
+        check["status"] == "pass" && says_unmanaged
     };
-    let check = until_value("the firewall is not managed", || node.check("firewall:rules"), unmanaged);
+    let check = wait_for_value("the firewall is not managed", || node.check("firewall:rules"), unmanaged);
     assert_eq!(check["observedValue"], Value::Null);
 }

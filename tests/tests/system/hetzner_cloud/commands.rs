@@ -6,21 +6,21 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use forest_tests::apache::PASSWORD;
-use forest_tests::cloud::laptop::said;
-use forest_tests::cloud::{Behind, Laptop};
-use forest_tests::hetzner::{Fault, Rule, TOKEN};
-use forest_tests::process::{runs, signal};
-use forest_tests::terminal::Terminal;
-use forest_tests::wait::until;
+use forest_tests::cloud::laptop::run_command;
+use forest_tests::cloud::{ServerBacking, CliHost};
+use forest_tests::hetzner::{ApiFault, FaultRule, TOKEN};
+use forest_tests::process::{is_running, signal};
+use forest_tests::terminal::PtySession;
+use forest_tests::wait::wait_until;
 use forest_tests::{nats, owned};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::common::cloud::{behind, nothing_costs, well};
-use crate::common::schema::check as fits;
+use crate::common::cloud::{cloud_with_backing, assert_no_cloud_resources, healthy_cloud};
+use crate::common::schema::assert_matches_schema as fits;
 
 /// A fake ssh that logs its arguments. It prints a journal entry for `journalctl` and denies everything else.
-const SSH: &str = r#"#!/bin/sh
+const FAKE_SSH: &str = r#"#!/bin/sh
 printf '%s\n' "$*" >>"$HOME/ssh.log"
 for word; do case "$word" in UserKnownHostsFile=*) eval "file=${word#*=}"; echo "a host key" >>"$file" ;; esac; done
 case "$*" in
@@ -29,44 +29,44 @@ case "$*" in
 esac
 "#;
 
-fn with_ssh(laptop: &Laptop) -> impl Fn(&[&str]) -> forest_tests::cloud::Said {
-    let dir = laptop.path("bin");
+fn with_fake_ssh(cli: &CliHost) -> impl Fn(&[&str]) -> forest_tests::cloud::CapturedOutput {
+    let dir = cli.path("bin");
     fs::create_dir(&dir).unwrap();
-    forest_tests::programs::script(&dir.join("ssh"), SSH);
-    move |args| said(laptop.command(args).env("PATH", format!("{}:/usr/bin:/bin", dir.display())))
+    forest_tests::programs::write_script(&dir.join("ssh"), FAKE_SSH);
+    move |args| run_command(cli.command(args).env("PATH", format!("{}:/usr/bin:/bin", dir.display())))
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
-    let (cloud, laptop) = well();
-    let mut plant = laptop.command(&["plant", "cloud", "--dry-run", "--yes", "--agent-binary"]);
-    plant.arg(forest_tests::cloud::laptop::agent());
+    let (cloud, cli) = healthy_cloud();
+    let mut plant = cli.command(&["plant", "cloud", "--dry-run", "--yes", "--agent-binary"]);
+    plant.arg(forest_tests::cloud::laptop::stripped_agent_binary());
     plant.env("MORPHEUS_NATS_RELEASE_URL", "http://127.0.0.1:1");
     // `PATH` may provide only `ip`, which starts morpheus in the CLI host's namespace.
-    let bin = laptop.path("only-ip");
+    let bin = cli.path("only-ip");
     fs::create_dir(&bin).unwrap();
     let ip = ["/usr/sbin/ip", "/sbin/ip"].into_iter().find(|path| fs::exists(path).unwrap()).unwrap();
     std::os::unix::fs::symlink(ip, bin.join("ip")).unwrap();
 
-    let output = said(plant.env("PATH", bin)).exits(0);
+    let output = run_command(plant.env("PATH", bin)).assert_exit_code(0);
 
-    assert!(output.out.contains("-0000000000000000 from http://127.0.0.1:1/v2."), "{}", output.out);
-    assert!(!laptop.path(".cache").exists());
-    nothing_costs(&cloud);
+    assert!(output.stdout.contains("-0000000000000000 from http://127.0.0.1:1/v2."), "{}", output.stdout);
+    assert!(!cli.path(".cache").exists());
+    assert_no_cloud_resources(&cloud);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn cli_state_files_have_safe_permissions() {
     owned::with_own_umask(|clear_umask| {
-        let (cloud, laptop) = well();
-        let run = with_ssh(&laptop);
+        let (cloud, cli) = healthy_cloud();
+        let run = with_fake_ssh(&cli);
         clear_umask();
-        said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove"])).exits(0);
-        cloud.register("grove");
+        run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
+        cloud.register_members("grove");
         let _ = run(&["logs", "grove"]);
-        let count = owned::check(laptop.home.path(), &[TOKEN, PASSWORD].map(str::to_owned));
+        let count = owned::assert_safe_permissions(cli.home.path(), &[TOKEN, PASSWORD].map(str::to_owned));
         assert!(count > 8, "{count}");
     });
 }
@@ -74,10 +74,10 @@ fn cli_state_files_have_safe_permissions() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
-    let (cloud, laptop) = well();
+    let (cloud, cli) = healthy_cloud();
     let dry = |more: &[&str]| {
         let args = [&["medium", "--name", "grove", "--dry-run"], more].concat();
-        said(&mut laptop.plant(&nats::server(), &args)).exits(0)
+        run_command(&mut cli.plant_command(&nats::server(), &args)).assert_exit_code(0)
     };
     let json = dry(&["--json"]).json();
     fits("action", &json);
@@ -85,51 +85,51 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     assert_eq!(plan["servers"].as_array().unwrap().len(), 3);
     assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
     assert_eq!(plan["alternatives"][0]["server_type"], "cpx22");
-    let told = plan["servers"][1]["user_data"].as_str().unwrap();
-    assert!(told.starts_with("#cloud-config\n") && told.contains("node_id: grove-node-2"), "{told}");
-    assert!(!told.contains("monitoring_from"), "{told}");
+    let user_data = plan["servers"][1]["user_data"].as_str().unwrap();
+    assert!(user_data.starts_with("#cloud-config\n") && user_data.contains("node_id: grove-node-2"), "{user_data}");
+    assert!(!user_data.contains("monitoring_from"), "{user_data}");
     let closed = dry(&["--monitoring", "closed", "--json"]).json();
     let closed = closed["plan"]["servers"][1]["user_data"].as_str().unwrap().to_owned();
     assert!(closed.contains("monitoring_from") && closed.contains("peers"), "{closed}");
-    let text = dry(&[]).out;
+    let text = dry(&[]).stdout;
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
     settings.add_filter(r"\b[0-9a-f]{64}\b", "SHA256");
     settings.add_filter(r" from /[^ \n]*", " from PROGRAM");
     settings.bind(|| insta::assert_snapshot!("dry_run", text));
-    nothing_costs(&cloud);
-    assert!(!cloud.share().exists());
-    assert!(cloud.api.world().log.iter().all(|seen| seen.method == "GET"));
+    assert_no_cloud_resources(&cloud);
+    assert!(!cloud.share_dir().exists());
+    assert!(cloud.api.project().request_log.iter().all(|request| request.method == "GET"));
     // The real user data equals the dry run's, except for the credentials.
-    said(&mut laptop.plant(&nats::server(), &["medium", "--name", "grove"])).exits(0);
-    let own = cloud.account("grove-node-2");
-    let world = cloud.api.world();
-    let made = world.log.iter().find(|seen| seen.method == "POST" && seen.body["name"] == "grove-node-2");
-    let made = made.unwrap().body["user_data"].as_str().unwrap();
-    let shown = made.replace(&own.password, "********").replace(&own.username, "u12345-subN");
+    run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
+    let account = cloud.subaccount("grove-node-2");
+    let world = cloud.api.project();
+    let created = world.request_log.iter().find(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
+    let created = created.unwrap().body["user_data"].as_str().unwrap();
+    let redacted = created.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, all host names of a Storage Box refer to the same server.
-    assert_eq!(shown.replace(&cloud.storage.accounts_host(), &world.storage.1), told);
-    assert_eq!(made.matches(&own.password).count(), 2, "the password should appear once for the share and once for curl");
-    assert!(!made.contains(PASSWORD), "user data should not contain the CLI's password");
+    assert_eq!(redacted.replace(&cloud.storage.subaccount_host(), &world.new_storage_box.1), user_data);
+    assert_eq!(created.matches(&account.password).count(), 2, "the password should appear once for the share and once for curl");
+    assert!(!created.contains(PASSWORD), "user data should not contain the CLI's password");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn list_status_connect_and_logs_work_on_a_cloud_forest() {
-    let (cloud, laptop) = well();
-    said(&mut laptop.plant(&nats::server(), &["--nodes", "2", "--name", "grove"])).exits(0);
-    cloud.register("grove");
-    let list = laptop.run(&["list", "--json"]).exits(0).json();
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"])).assert_exit_code(0);
+    cloud.register_members("grove");
+    let list = cli.run(&["list", "--json"]).assert_exit_code(0).json();
     fits("list", &list);
     let grove = &list["forests"][0];
     assert_eq!(
         (&grove["provider"], &grove["location"], &grove["nodes"]),
         (&json!("hetzner"), &json!("fsn1"), &json!(2))
     );
-    let status = laptop.run(&["status", "grove"]).exits(0);
-    assert!(status.out.contains("morpheus connect grove"), "{status:?}");
-    let ssh = with_ssh(&laptop);
-    let connect = ssh(&["connect", "grove", "--json"]).exits(0).json();
+    let status = cli.run(&["status", "grove"]).assert_exit_code(0);
+    assert!(status.stdout.contains("morpheus connect grove"), "{status:?}");
+    let ssh = with_fake_ssh(&cli);
+    let connect = ssh(&["connect", "grove", "--json"]).assert_exit_code(0).json();
     fits("connect", &connect);
     let command: Vec<&str> =
         connect["command"].as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect();
@@ -137,37 +137,37 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
         command.contains(&"127.0.0.1:4222:127.0.0.1:4222") && command.contains(&"BatchMode=yes"),
         "{command:?}"
     );
-    assert!(!laptop.path("ssh.log").exists(), "connect --json should not run ssh");
-    let refused = ssh(&["connect", "grove", "grove-node-2"]).exits(1);
+    assert!(!cli.path("ssh.log").exists(), "connect --json should not run ssh");
+    let refused = ssh(&["connect", "grove", "grove-node-2"]).assert_exit_code(1);
     assert!(
-        refused.err.contains("Permission denied") && refused.err.contains("morpheus check ssh"),
+        refused.stderr.contains("Permission denied") && refused.stderr.contains("morpheus check ssh"),
         "{refused:?}"
     );
-    assert!(ssh(&["connect", "grove", "grove-node-7"]).exits(3).err.contains("known: grove-node-1"));
+    assert!(ssh(&["connect", "grove", "grove-node-7"]).assert_exit_code(3).stderr.contains("known: grove-node-1"));
 
-    let logs = ssh(&["logs", "grove", "grove-node-1", "--since", "10m"]).exits(0);
-    assert_eq!(logs.out, "grove-node-1 agent | step share: mounted\n");
-    let lines = ssh(&["logs", "grove", "--json"]).exits(0).out;
+    let logs = ssh(&["logs", "grove", "grove-node-1", "--since", "10m"]).assert_exit_code(0);
+    assert_eq!(logs.stdout, "grove-node-1 agent | step share: mounted\n");
+    let lines = ssh(&["logs", "grove", "--json"]).assert_exit_code(0).stdout;
     assert_eq!(lines.lines().count(), 2);
     fits("logs", &serde_json::from_str(lines.lines().next().unwrap()).unwrap());
-    let called = fs::read_to_string(laptop.path("ssh.log")).unwrap();
-    assert!(called.contains("known_hosts/grove-") && called.contains("--since=@"), "{called}");
+    let ssh_log = fs::read_to_string(cli.path("ssh.log")).unwrap();
+    assert!(ssh_log.contains("known_hosts/grove-") && ssh_log.contains("--since=@"), "{ssh_log}");
 
-    let host_keys = || fs::read_dir(laptop.path(".local/state/morpheus/known_hosts")).unwrap().count();
+    let host_keys = || fs::read_dir(cli.path(".local/state/morpheus/known_hosts")).unwrap().count();
     assert_eq!(host_keys(), 1, "expected one known_hosts file for the forest");
-    laptop.run(&["teardown", "grove"]).exits(2);
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    laptop.run(&["status", "grove"]).exits(3);
+    cli.run(&["teardown", "grove"]).assert_exit_code(2);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    cli.run(&["status", "grove"]).assert_exit_code(3);
     assert_eq!(host_keys(), 0, "teardown should delete the host keys, because addresses are reused");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn check_reports_each_part_of_the_setup() {
-    let (cloud, laptop) = well();
-    let ssh = with_ssh(&laptop);
+    let (cloud, cli) = healthy_cloud();
+    let ssh = with_fake_ssh(&cli);
     let check = |code: i32| {
-        let json = ssh(&["check", "--json"]).exits(code).json();
+        let json = ssh(&["check", "--json"]).assert_exit_code(code).json();
         fits("setup-check", &json);
         json
     };
@@ -175,74 +175,74 @@ fn check_reports_each_part_of_the_setup() {
         let all = json["checks"].as_array().unwrap();
         all.iter().find(|item| item["part"] == part && item["name"] == name).unwrap().clone()
     };
-    fs::set_permissions(laptop.path("config.yaml"), fs::Permissions::from_mode(0o600)).unwrap();
+    fs::set_permissions(cli.path("config.yaml"), fs::Permissions::from_mode(0o600)).unwrap();
     let fresh = check(0);
     assert_eq!(item(&fresh, "storage", "directory")["status"], "warn", "the directory should not exist before plant");
     assert_eq!(item(&fresh, "network", "hetzner")["status"], "pass");
-    assert!(!cloud.share().exists());
-    said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove"])).exits(0);
+    assert!(!cloud.share_dir().exists());
+    run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     let planted = check(0);
     assert_eq!(planted["status"], "pass", "{planted:#}");
     assert!(item(&planted, "storage", "writing")["detail"].as_str().unwrap().contains("If-Match"));
     let names =
-        fs::read_dir(cloud.share()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        fs::read_dir(cloud.share_dir()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert!(names.into_iter().all(|name| !name.starts_with(".check")), "`check` left files on the share");
-    laptop.reconfigure("${STORAGEBOX_PASSWORD}", "wrong");
+    cli.replace_in_config("${STORAGEBOX_PASSWORD}", "wrong");
     let wrong = check(1);
     assert_eq!(item(&wrong, "storage", "directory")["reason"], "registry_wrong_password");
-    nothing_of_the_secret(&wrong.to_string());
+    assert_no_token(&wrong.to_string());
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn check_times_out_when_the_provider_hangs() {
-    let (cloud, laptop) = well();
+    let (cloud, cli) = healthy_cloud();
     // A token in the environment is enough.
     let check = || {
-        let mut command = laptop.command(&["check", "network", "--json"]);
-        said(command.env_remove("MORPHEUS_CONFIG"))
+        let mut command = cli.command(&["check", "network", "--json"]);
+        run_command(command.env_remove("MORPHEUS_CONFIG"))
     };
-    assert_eq!(check().exits(0).json()["status"], "pass");
-    cloud.api.inject(Rule::next(Fault::Hang).always());
-    let begun = Instant::now();
-    let silent = check().exits(1).json();
-    assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", begun.elapsed());
-    fits("setup-check", &silent);
-    let item = silent["checks"].as_array().unwrap().iter().find(|item| item["name"] == "hetzner").unwrap();
-    assert_eq!(item["reason"], "hetzner_unreachable", "{silent:#}");
+    assert_eq!(check().assert_exit_code(0).json()["status"], "pass");
+    cloud.api.inject(FaultRule::next_request(ApiFault::Hang).always());
+    let started_at = Instant::now();
+    let timed_out = check().assert_exit_code(1).json();
+    assert!(started_at.elapsed() < Duration::from_secs(60), "{:?}", started_at.elapsed());
+    fits("setup-check", &timed_out);
+    let item = timed_out["checks"].as_array().unwrap().iter().find(|item| item["name"] == "hetzner").unwrap();
+    assert_eq!(item["reason"], "hetzner_unreachable", "{timed_out:#}");
 }
 
-fn nothing_of_the_secret(text: &str) {
+fn assert_no_token(text: &str) {
     assert!(!text.contains(TOKEN), "{text}");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
-    let (cloud, laptop) = behind(Behind::Machine);
-    said(&mut laptop.plant(&nats::server(), &["--nodes", "1", "--name", "grove"])).exits(0);
-    cloud.open_to(&laptop);
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "1", "--name", "grove"])).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
     let port = 4333;
     // The first round stops `connect` with SIGINT. The second kills its ssh process.
-    for by_hand in [true, false] {
-        let connect = Terminal::start(&mut laptop.command(&["connect", "grove", "--port", "4333"]));
-        let tunnel = cloud.tunnel(&laptop);
+    for by_operator in [true, false] {
+        let connect = PtySession::start(&mut cli.command(&["connect", "grove", "--port", "4333"]));
+        let tunnel = cloud.wait_for_tunnel(&cli);
         assert_eq!(tunnel.port, port);
-        connect.shows("grove-node-1 is at nats://127.0.0.1:4333 for as long as this runs");
+        connect.wait_for_text("grove-node-1 is at nats://127.0.0.1:4333 for as long as this runs");
         let mut greeting = String::new();
-        let client = cloud.laptops_own(port).unwrap();
+        let client = cloud.connect_on_cli_host(port).unwrap();
         BufReader::new(client).read_line(&mut greeting).unwrap();
         assert!(greeting.starts_with("INFO {") && greeting.contains("grove-node-1"), "{greeting}");
-        let (pid, how) = if by_hand { (connect.id(), Signal::INT) } else { (tunnel.ssh, Signal::KILL) };
-        signal(pid, how);
-        let (status, screen) = connect.ended();
-        assert_eq!(status.code(), Some(i32::from(!by_hand)), "{screen}");
-        assert_eq!(screen.contains("it ended"), !by_hand, "{screen}");
-        until("the ssh process has exited", || (!runs(tunnel.ssh)).then_some(()));
-        until("the local port is closed", || cloud.laptops_own(port).is_err().then_some(()));
+        let (pid, stop_signal) = if by_operator { (connect.id(), Signal::INT) } else { (tunnel.ssh_pid, Signal::KILL) };
+        signal(pid, stop_signal);
+        let (status, screen) = connect.wait_with_output();
+        assert_eq!(status.code(), Some(i32::from(!by_operator)), "{screen}");
+        assert_eq!(screen.contains("it ended"), !by_operator, "{screen}");
+        wait_until("the ssh process has exited", || (!is_running(tunnel.ssh_pid)).then_some(()));
+        wait_until("the local port is closed", || cloud.connect_on_cli_host(port).is_err().then_some(()));
     }
     // Another process holds the port.
-    let _taken = cloud.laptop_listens(port);
-    let refused = laptop.run(&["connect", "grove", "--port", "4333"]).exits(1);
-    assert!(refused.err.contains("port 4333 of this machine is taken"), "{refused:?}");
+    let _listener = cloud.listen_on_cli_host(port);
+    let refused = cli.run(&["connect", "grove", "--port", "4333"]).assert_exit_code(1);
+    assert!(refused.stderr.contains("port 4333 of this machine is taken"), "{refused:?}");
 }

@@ -3,17 +3,17 @@
 use std::path::Path;
 
 use forest_core::reason::Reason;
-use forest_tests::cloud::laptop::said;
-use forest_tests::cloud::{Behind, Canned, Cloud, Laptop, Said};
-use forest_tests::hetzner::{Fault, Rule};
+use forest_tests::cloud::laptop::run_command;
+use forest_tests::cloud::{ServerBacking, CannedResponses, SimulatedCloud, CliHost, CapturedOutput};
+use forest_tests::hetzner::{ApiFault, FaultRule};
 use forest_tests::nats;
 use serde_json::{Value, json};
 
-use crate::common::cloud::{behind, nothing_costs, nothing_is_left, well};
-use crate::common::schema::check as fits;
+use crate::common::cloud::{cloud_with_backing, assert_no_cloud_resources, assert_no_leftovers, healthy_cloud};
+use crate::common::schema::assert_matches_schema as fits;
 
 /// The checks that a real agent reports when the share rejects its password.
-const WRONG_PASSWORD: [[&str; 4]; 4] = [
+const WRONG_PASSWORD_CHECKS: [[&str; 4]; 4] = [
     [
         "engine:process",
         "fail",
@@ -35,31 +35,31 @@ const WRONG_PASSWORD: [[&str; 4]; 4] = [
     ],
 ];
 /// The checks that an agent reports when its engine binary is missing.
-const NO_ENGINE: [[&str; 4]; 2] = [
+const NO_ENGINE_CHECKS: [[&str; 4]; 2] = [
     ["engine:process", "fail", "download_failed", "file:///mnt/forest/bin/nats-server is not there"],
     ["nats:server", "fail", "nats_unreachable", "the engine does not run"],
 ];
 
 /// Runs `plant cloud small`.
-fn plant(laptop: &Laptop) -> Said {
-    said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove", "--json"]))
+fn plant(cli: &CliHost) -> CapturedOutput {
+    run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json"]))
 }
 
 /// Runs `plant cloud small` with a timeout of `seconds`.
-fn plant_in_vain(laptop: &Laptop, seconds: &str) -> Said {
-    said(&mut laptop.plant(&nats::server(), &["small", "--name", "grove", "--json", "--timeout", seconds]))
+fn plant_with_timeout(cli: &CliHost, seconds: &str) -> CapturedOutput {
+    run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json", "--timeout", seconds]))
 }
 
 /// Compares a command's result with the snapshot `name`, after masking values that vary between runs.
 #[track_caller]
-fn shown(name: &str, said: &Said) {
-    let json = said.json();
+fn assert_output_snapshot(name: &str, output: &CapturedOutput) {
+    let json = output.json();
     let error = if json["error"].is_null() { &Value::Null } else { &json["error"] };
     fits(if json.get("forest_id").is_some() { "action" } else { "error" }, &json);
     if let Some(reason) = error["reason"].as_str() {
-        assert!(Reason::of_code(reason).is_some(), "{reason} is not a known reason code");
+        assert!(Reason::from_code(reason).is_some(), "{reason} is not a known reason code");
     }
-    let text = format!("exit {}\n{json:#}", said.code.unwrap_or(-1));
+    let text = format!("exit {}\n{json:#}", output.code.unwrap_or(-1));
     let home = ["laptop", "machine", "apache"].map(|kind| format!(r"/[a-z/]+/{kind}\.[A-Za-z0-9]+"));
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"http://127\.0\.0\.1:\d+", "http://API");
@@ -77,59 +77,59 @@ fn shown(name: &str, said: &Said) {
 
 /// Clears all faults, then asserts that `plant` succeeds and that teardown leaves nothing behind.
 #[track_caller]
-fn heals(cloud: &Cloud, laptop: &Laptop) {
-    cloud.api.world().rules.clear();
-    assert_eq!(plant(laptop).exits(0).json()["nodes"][0]["status"], "pass");
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    nothing_is_left(cloud);
+fn assert_plant_recovers(cloud: &SimulatedCloud, cli: &CliHost) {
+    cloud.api.project().fault_rules.clear();
+    assert_eq!(plant(cli).assert_exit_code(0).json()["nodes"][0]["status"], "pass");
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(cloud);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn api_errors_during_preflight_are_reported_and_create_nothing() {
-    let (cloud, laptop) = well();
+    let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
-        ("unauthorized", Rule::next(Fault::Refuse(401, "unauthorized")).always()),
-        ("rate_limit", Rule::next(Fault::Refuse(429, "rate_limit_exceeded")).always()),
-        ("fault", Rule::next(Fault::Page(503)).always()),
+        ("unauthorized", FaultRule::next_request(ApiFault::Reject(401, "unauthorized")).always()),
+        ("rate_limit", FaultRule::next_request(ApiFault::Reject(429, "rate_limit_exceeded")).always()),
+        ("fault", FaultRule::next_request(ApiFault::ProxyErrorPage(503)).always()),
     ] {
         cloud.api.inject(rule);
-        shown(name, &plant(&laptop));
-        cloud.api.world().rules.clear();
-        nothing_costs(&cloud);
+        assert_output_snapshot(name, &plant(&cli));
+        cloud.api.project().fault_rules.clear();
+        assert_no_cloud_resources(&cloud);
     }
-    assert!(!cloud.share().exists(), "a failed preflight wrote to the share");
+    assert!(!cloud.share_dir().exists(), "a failed preflight wrote to the share");
     // A short burst of errors is retried transparently.
-    cloud.api.inject(Rule::next(Fault::Page(502)).after(3).times(4));
-    heals(&cloud, &laptop);
+    cloud.api.inject(FaultRule::next_request(ApiFault::ProxyErrorPage(502)).after(3).times(4));
+    assert_plant_recovers(&cloud, &cli);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn api_errors_during_creation_are_reported_and_plant_can_resume() {
-    let (cloud, laptop) = well();
+    let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
-        ("forbidden", Rule::on("POST", "/firewalls", Fault::Refuse(403, "forbidden")).always()),
-        ("limit", Rule::on("POST", "/servers", Fault::Refuse(403, "resource_limit_exceeded")).always()),
-        ("uniqueness", Rule::on("POST", "/servers", Fault::Refuse(409, "uniqueness_error")).always()),
+        ("forbidden", FaultRule::on("POST", "/firewalls", ApiFault::Reject(403, "forbidden")).always()),
+        ("limit", FaultRule::on("POST", "/servers", ApiFault::Reject(403, "resource_limit_exceeded")).always()),
+        ("uniqueness", FaultRule::on("POST", "/servers", ApiFault::Reject(409, "uniqueness_error")).always()),
     ] {
         cloud.api.inject(rule);
-        shown(name, &plant(&laptop));
-        cloud.api.world().rules.clear();
+        assert_output_snapshot(name, &plant(&cli));
+        cloud.api.project().fault_rules.clear();
     }
-    heals(&cloud, &laptop);
+    assert_plant_recovers(&cloud, &cli);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn plant_uses_another_location_or_fails_when_servers_are_sold_out() {
-    let (cloud, laptop) = well();
-    cloud.api.world().sell_out_but("ash");
-    shown("sold_out", &plant(&laptop));
-    cloud.api.world().stock.clear();
-    cloud.api.world().sell_out_but("hel1");
-    shown("sold_out_but_in_one_location", &plant(&laptop));
-    let server = cloud.api.world().all("servers")[0].clone();
+    let (cloud, cli) = healthy_cloud();
+    cloud.api.project().sell_out_except("ash");
+    assert_output_snapshot("sold_out", &plant(&cli));
+    cloud.api.project().capacity.clear();
+    cloud.api.project().sell_out_except("hel1");
+    assert_output_snapshot("sold_out_but_in_one_location", &plant(&cli));
+    let server = cloud.api.project().resources("servers")[0].clone();
     assert_eq!(
         (&server["location"]["name"], &server["server_type"]["name"]),
         (&json!("hel1"), &json!("cx23"))
@@ -139,69 +139,69 @@ fn plant_uses_another_location_or_fails_when_servers_are_sold_out() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn plant_reports_why_a_node_did_not_become_healthy() {
-    let (cloud, laptop) = behind(Behind::Nothing);
-    shown("never_boots", &plant_in_vain(&laptop, "1"));
-    let ill = [
-        ("wrong_password", Canned::at("share", &WRONG_PASSWORD)),
-        ("stands_still", Canned::at("binaries", &NO_ENGINE)),
+    let (cloud, cli) = cloud_with_backing(ServerBacking::NeverBoots);
+    assert_output_snapshot("never_boots", &plant_with_timeout(&cli, "1"));
+    let unhealthy_cases = [
+        ("wrong_password", CannedResponses::at_step("share", &WRONG_PASSWORD_CHECKS)),
+        ("stands_still", CannedResponses::at_step("binaries", &NO_ENGINE_CHECKS)),
     ];
-    for (name, canned) in ill {
-        laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-        cloud.behind(Behind::Canned(canned));
-        shown(name, &plant_in_vain(&laptop, "5"));
-        assert_eq!(cloud.api.world().all("servers").len(), 1, "the server should be kept for debugging");
+    for (name, fake_agent) in unhealthy_cases {
+        cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+        cloud.set_backing(ServerBacking::FakeAgent(fake_agent));
+        assert_output_snapshot(name, &plant_with_timeout(&cli, "5"));
+        assert_eq!(cloud.api.project().resources("servers").len(), 1, "the server should be kept for debugging");
     }
-    let status = laptop.run(&["status", "grove", "--json"]).exits(4).json();
+    let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
     fits("status", &status);
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    cloud.behind(Behind::Canned(Canned::well()));
-    heals(&cloud, &laptop);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    cloud.set_backing(ServerBacking::FakeAgent(CannedResponses::healthy()));
+    assert_plant_recovers(&cloud, &cli);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn preflight_failures_create_no_resources() {
-    let (cloud, laptop) = well();
-    let config = std::fs::read_to_string(laptop.path("config.yaml")).unwrap();
-    let with = |name: &str, from: &str, to: &str| {
-        laptop.reconfigure(from, to);
-        shown(name, &plant(&laptop));
-        laptop.configure(&config);
-        assert!(cloud.api.world().log.iter().all(|seen| seen.method == "GET"), "{name}");
-        assert!(!cloud.share().exists(), "{name}: a failed preflight wrote to the share");
+    let (cloud, cli) = healthy_cloud();
+    let config = std::fs::read_to_string(cli.path("config.yaml")).unwrap();
+    let plant_with_config = |name: &str, from: &str, to: &str| {
+        cli.replace_in_config(from, to);
+        assert_output_snapshot(name, &plant(&cli));
+        cli.write_config(&config);
+        assert!(cloud.api.project().request_log.iter().all(|observed| observed.method == "GET"), "{name}");
+        assert!(!cloud.share_dir().exists(), "{name}: a failed preflight wrote to the share");
     };
-    with("no_agent_for_the_architecture", "cx23", "cax11");
-    with("no_such_type", "cx23", "cx24");
-    with("token_not_exported", "${HETZNER_API_TOKEN}", "${MORPHEUS_TOKEN}");
-    with("storage_wrong_password", "${STORAGEBOX_PASSWORD}", "wrong");
-    with("storage_unreachable", "8480", "8481");
-    laptop.reconfigure("${HETZNER_API_TOKEN}", "");
-    let mut without = laptop.plant(&nats::server(), &["small", "--name", "grove", "--json"]);
-    shown("no_token", &said(without.env_remove("HETZNER_API_TOKEN")));
-    laptop.configure(&config);
-    std::fs::remove_file(laptop.path(".ssh/id_ed25519.pub")).unwrap();
-    shown("no_key", &plant(&laptop));
-    cloud.without_ipv6().unwrap();
-    shown("no_ipv6", &plant(&laptop));
-    nothing_costs(&cloud);
+    plant_with_config("no_agent_for_the_architecture", "cx23", "cax11");
+    plant_with_config("no_such_type", "cx23", "cx24");
+    plant_with_config("token_not_exported", "${HETZNER_API_TOKEN}", "${MORPHEUS_TOKEN}");
+    plant_with_config("storage_wrong_password", "${STORAGEBOX_PASSWORD}", "wrong");
+    plant_with_config("storage_unreachable", "8480", "8481");
+    cli.replace_in_config("${HETZNER_API_TOKEN}", "");
+    let mut without = cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json"]);
+    assert_output_snapshot("no_token", &run_command(without.env_remove("HETZNER_API_TOKEN")));
+    cli.write_config(&config);
+    std::fs::remove_file(cli.path(".ssh/id_ed25519.pub")).unwrap();
+    assert_output_snapshot("no_key", &plant(&cli));
+    cloud.remove_ipv6_route().unwrap();
+    assert_output_snapshot("no_ipv6", &plant(&cli));
+    assert_no_cloud_resources(&cloud);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn foreign_server_with_the_same_name_is_not_touched() {
-    let (cloud, laptop) = well();
-    cloud.api.put_server("grove-node-1");
-    shown("name_taken", &plant(&laptop));
-    assert!(!cloud.share().exists());
-    assert_eq!(cloud.api.world().all("servers").len(), 1);
+    let (cloud, cli) = healthy_cloud();
+    cloud.api.add_unmanaged_server("grove-node-1");
+    assert_output_snapshot("name_taken", &plant(&cli));
+    assert!(!cloud.share_dir().exists());
+    assert_eq!(cloud.api.project().resources("servers").len(), 1);
 }
 
 /// The binary is validated locally, before anything is uploaded.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn invalid_engine_binary_is_refused_before_resources_are_created() {
-    let (cloud, laptop) = well();
-    let planted = said(&mut laptop.plant(Path::new("/etc/passwd"), &["small", "--json"])).exits(1).json();
+    let (cloud, cli) = healthy_cloud();
+    let planted = run_command(&mut cli.plant_command(Path::new("/etc/passwd"), &["small", "--json"])).assert_exit_code(1).json();
     assert_eq!(planted["error"]["reason"], "program_architecture");
-    nothing_costs(&cloud);
+    assert_no_cloud_resources(&cloud);
 }

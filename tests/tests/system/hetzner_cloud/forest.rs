@@ -8,29 +8,29 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_tests::apache::PASSWORD;
-use forest_tests::cloud::laptop::said;
-use forest_tests::cloud::{Behind, Cloud, Laptop};
+use forest_tests::cloud::laptop::run_command;
+use forest_tests::cloud::{ServerBacking, SimulatedCloud, CliHost};
 use forest_tests::hetzner::TOKEN;
-use forest_tests::wait::{pause, until, until_value};
+use forest_tests::wait::{sleep_poll_interval, wait_until, wait_for_value};
 use forest_tests::{nats, programs, stand_in};
 use serde_json::Value;
 
-use crate::common::cloud::{behind, names, nothing_is_left};
-use crate::common::schema::check as fits;
+use crate::common::cloud::{cloud_with_backing, reported_node_ids, assert_no_leftovers};
+use crate::common::schema::assert_matches_schema as fits;
 
 /// Path of the transcript, relative to `docs/`.
-const TRANSCRIPT: &str = "transcripts/cloud.txt";
+const TRANSCRIPT_PATH: &str = "transcripts/cloud.txt";
 
 /// Records commands and their output as an operator would see them.
-struct Session<'a> {
-    laptop: &'a Laptop,
+struct TranscriptRecorder<'a> {
+    laptop: &'a CliHost,
     text: String,
 }
 
-impl Session<'_> {
+impl TranscriptRecorder<'_> {
     /// Runs a command and returns its exit status and output. Stdout and stderr are interleaved, as on a terminal
     /// without colours.
-    fn screen(&self, command: &mut Command) -> (ExitStatus, String) {
+    fn capture(&self, command: &mut Command) -> (ExitStatus, String) {
         let path = self.laptop.path("screen");
         let screen = fs::File::create(&path).unwrap();
         command.stdout(Stdio::from(screen.try_clone().unwrap())).stderr(Stdio::from(screen));
@@ -40,42 +40,42 @@ impl Session<'_> {
         (status, text)
     }
 
-    fn keep(&mut self, shown: &str, text: &str) {
-        self.text.push_str(&format!("$ {shown}\n{}\n\n", text.trim_end()));
+    fn append(&mut self, command_line: &str, text: &str) {
+        self.text.push_str(&format!("$ {command_line}\n{}\n\n", text.trim_end()));
     }
 
     #[track_caller]
-    fn run(&mut self, shown: &str, command: &mut Command) {
-        let (status, text) = self.screen(command);
-        assert!(status.success(), "{shown}: {status}\n{text}");
-        self.keep(shown, &text);
+    fn run(&mut self, command_line: &str, command: &mut Command) {
+        let (status, text) = self.capture(command);
+        assert!(status.success(), "{command_line}: {status}\n{text}");
+        self.append(command_line, &text);
     }
 
     #[track_caller]
-    fn says(&mut self, shown: &str) {
-        self.run(shown, &mut self.command(shown));
+    fn run_line(&mut self, command_line: &str) {
+        self.run(command_line, &mut self.command(command_line));
     }
 
     /// Reruns a command until it succeeds and records that run, because a healthy node may briefly warn under load.
     #[track_caller]
-    fn comes_to_say(&mut self, shown: &str) {
-        let text = until(shown, || {
-            let (status, text) = self.screen(&mut self.command(shown));
+    fn retry_line(&mut self, command_line: &str) {
+        let text = wait_until(command_line, || {
+            let (status, text) = self.capture(&mut self.command(command_line));
             status.success().then_some(text)
         });
-        self.keep(shown, &text);
+        self.append(command_line, &text);
     }
 
-    fn command(&self, shown: &str) -> Command {
-        let args: Vec<&str> = shown.split(' ').skip(1).collect();
+    fn command(&self, command_line: &str) -> Command {
+        let args: Vec<&str> = command_line.split(' ').skip(1).collect();
         self.laptop.command(&args)
     }
 }
 
 /// Sets the flag when dropped, including during a panic.
-struct Ends<'a>(&'a AtomicBool);
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Ends<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -84,115 +84,115 @@ impl Drop for Ends<'_> {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn a_forest_is_planted_grown_and_torn_down() {
-    let (cloud, laptop) = behind(Behind::Machine);
-    let mut session = Session { laptop: &laptop, text: String::new() };
-    let (ended, shown) = (AtomicBool::new(false), AtomicBool::new(false));
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let mut session = TranscriptRecorder { laptop: &cli, text: String::new() };
+    let (ended, leaked) = (AtomicBool::new(false), AtomicBool::new(false));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !ended.load(Ordering::SeqCst) {
-                shown.fetch_or(in_an_argument_list(), Ordering::SeqCst);
-                pause();
+                leaked.fetch_or(is_secret_in_any_argv(), Ordering::SeqCst);
+                sleep_poll_interval();
             }
         });
-        let _ends = Ends(&ended);
+        let _stop_guard = SetOnDrop(&ended);
         let plant = "morpheus plant cloud medium --name grove";
-        session.run(plant, &mut laptop.plant(&nats::server(), &["medium", "--name", "grove"]));
-        session.comes_to_say("morpheus status grove");
-        session.says("morpheus grow grove");
-        session.says("morpheus grow grove --nodes 2");
-        session.says("morpheus list");
+        session.run(plant, &mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"]));
+        session.retry_line("morpheus status grove");
+        session.run_line("morpheus grow grove");
+        session.run_line("morpheus grow grove --nodes 2");
+        session.run_line("morpheus list");
     });
-    assert!(!shown.load(Ordering::SeqCst), "a secret appeared on a command line");
+    assert!(!leaked.load(Ordering::SeqCst), "a secret appeared on a command line");
     // The witness leaves once there are enough nodes.
-    let status = until_value(
+    let status = wait_for_value(
         "the meta group has five members",
-        || laptop.run(&["status", "grove", "--json"]).json(),
+        || cli.run(&["status", "grove", "--json"]).json(),
         |status| {
             let nodes = status["nodes"].as_array().unwrap();
             nodes.iter().all(|node| node["health"]["checks"]["nats:jetstream"][0]["observedValue"] == 5)
         },
     );
     fits("status", &status);
-    assert_eq!(names(&status), [1, 2, 3, 4, 5].map(|n| format!("grove-node-{n}")));
-    let grow = laptop.run(&["grow", "grove", "--json"]).exits(0).json();
+    assert_eq!(reported_node_ids(&status), [1, 2, 3, 4, 5].map(|n| format!("grove-node-{n}")));
+    let grow = cli.run(&["grow", "grove", "--json"]).assert_exit_code(0).json();
     fits("grow", &grow);
-    secrets_are_where_they_belong(&cloud, &laptop);
+    assert_secrets_do_not_leak(&cloud, &cli);
 
-    session.says("morpheus teardown grove --yes");
-    nothing_is_left(&cloud);
-    until("all machines are destroyed", || (cloud.standing() == 0).then_some(()));
-    session.says("morpheus list");
-    write(&session.text);
+    session.run_line("morpheus teardown grove --yes");
+    assert_no_leftovers(&cloud);
+    wait_until("all machines are destroyed", || (cloud.host_count() == 0).then_some(()));
+    session.run_line("morpheus list");
+    write_transcript(&session.text);
 }
 
 /// The fake NimsForest and the nats-server for the witness are both distributed through the share.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
-    let (cloud, laptop) = behind(Behind::Machine);
-    let path = laptop.path("programs");
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let path = cli.path("programs");
     fs::create_dir(&path).unwrap();
-    programs::copy(&nats::oldest_supported(), &path.join("nats-server"));
+    programs::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
     let plant = |more: &[&str]| {
         let arguments = [&["--name", "grove", "--json"], more].concat();
-        let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &arguments);
-        said(plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()))).exits(0).json()
+        let mut plant = cli.plant_command_with_option("--forest-binary", &stand_in::binary(), &arguments);
+        run_command(plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()))).assert_exit_code(0).json()
     };
     let notes = |size| plant(&[size, "--dry-run"])["plan"]["notes"].to_string();
-    let told = notes("medium");
-    assert!(told.contains("one of the 3 nodes") && told.contains("in clear"), "{told}");
+    let medium_notes = notes("medium");
+    assert!(medium_notes.contains("one of the 3 nodes") && medium_notes.contains("in clear"), "{medium_notes}");
     assert_eq!(notes("small"), "[]");
     plant(&["small"]);
-    let status = laptop.run(&["status", "grove", "--json"]).json();
+    let status = cli.run(&["status", "grove", "--json"]).json();
     assert_eq!(status["nodes"][0]["health"]["engine"]["kind"], "nimsforest");
-    let shelf: Vec<String> = files(&cloud.share().join("bin")).iter().map(|file| file_name(file)).collect();
+    let artifacts: Vec<String> = files(&cloud.share_dir().join("bin")).iter().map(|file| file_name(file)).collect();
     for name in ["forest-agent-x86_64-", "forest-x86_64-", "nats-server-x86_64-"] {
-        assert!(shelf.iter().any(|file| file.starts_with(name)), "{name} of {shelf:?}");
+        assert!(artifacts.iter().any(|file| file.starts_with(name)), "{name} of {artifacts:?}");
     }
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    nothing_is_left(&cloud);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
 }
 
 /// `morpheus promote` moves NimsForest to another of three nodes.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
-    let (cloud, laptop) = behind(Behind::Machine);
-    let path = laptop.path("programs");
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let path = cli.path("programs");
     fs::create_dir(&path).unwrap();
-    programs::copy(&nats::oldest_supported(), &path.join("nats-server"));
+    programs::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
     let args =
         ["medium", "--name", "grove", "--env", "STAND_IN_NATS_SERVER", "--env", "STAND_IN_TIMEOUT", "--json"];
-    let mut plant = laptop.plant_with("--forest-binary", &stand_in::binary(), &args);
+    let mut plant = cli.plant_command_with_option("--forest-binary", &stand_in::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
     plant.env("STAND_IN_NATS_SERVER", nats::oldest_supported()).env("STAND_IN_TIMEOUT", "100000");
-    said(&mut plant).exits(0);
-    cloud.open_to(&laptop);
+    run_command(&mut plant).assert_exit_code(0);
+    cloud.grant_ssh_access(&cli);
     let role = |role: &str| {
-        let nodes = laptop.run(&["status", "grove", "--json"]).json()["nodes"].as_array().cloned()?;
+        let nodes = cli.run(&["status", "grove", "--json"]).json()["nodes"].as_array().cloned()?;
         let node = nodes.iter().find(|node| {
             let health = &node["health"];
             health["role"] == role && health["checks"]["engine:process"][0]["status"] == "pass"
         })?;
         node["node_id"].as_str().map(str::to_owned)
     };
-    until("a node is active", || role("active"));
-    let node = until("another node is a standby", || role("standby"));
+    wait_until("a node is active", || role("active"));
+    let node = wait_until("another node is a standby", || role("standby"));
     // Retry, because right after planting the leader lease may not be recorded yet and the request is refused.
     let promote = || {
-        let asked = || laptop.run(&["promote", "grove", &node, "--json"]);
-        until_value("promote succeeds", asked, |said| said.code == Some(0)).json()
+        let request = || cli.run(&["promote", "grove", &node, "--json"]);
+        wait_for_value("promote succeeds", request, |output| output.code == Some(0)).json()
     };
-    let told = promote();
-    fits("action", &told);
-    assert!(told["seconds"].is_number(), "{told}");
+    let result = promote();
+    fits("action", &result);
+    assert!(result["seconds"].is_number(), "{result}");
     // The first node that reports the active role must already be the promoted one.
-    assert_eq!(until("status reports an active node", || role("active")), node, "the command should wait until NimsForest is operational");
+    assert_eq!(wait_until("status reports an active node", || role("active")), node, "the command should wait until NimsForest is operational");
     assert!(promote()["seconds"].is_null(), "promoting the active node should do nothing");
-    let refused = laptop.run(&["promote", "grove", "grove-node-9", "--json"]).exits(3).json();
+    let refused = cli.run(&["promote", "grove", "grove-node-9", "--json"]).assert_exit_code(3).json();
     assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
-    laptop.run(&["teardown", "grove", "--yes"]).exits(0);
-    nothing_is_left(&cloud);
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
 }
 
 fn file_name(path: &Path) -> String {
@@ -200,37 +200,37 @@ fn file_name(path: &Path) -> String {
 }
 
 /// Returns whether any process has a secret in its argument list, where all users can read it.
-fn in_an_argument_list() -> bool {
+fn is_secret_in_any_argv() -> bool {
     let entries = fs::read_dir("/proc").unwrap().flatten();
     let lists = entries.filter_map(|entry| fs::read(entry.path().join("cmdline")).ok());
-    lists.into_iter().any(|list| [TOKEN, PASSWORD].iter().any(|secret| has(&list, secret)))
+    lists.into_iter().any(|list| [TOKEN, PASSWORD].iter().any(|secret| contains_secret(&list, secret)))
 }
 
 /// Asserts that the API token is on no disk, that the share's password is only in the two files per machine that need
 /// it, and that files with the forest's credentials are accessible only to their owner.
-fn secrets_are_where_they_belong(cloud: &Cloud, laptop: &Laptop) {
-    let founding: Value =
-        serde_json::from_slice(&fs::read(cloud.share().join("secrets/grove.json")).unwrap()).unwrap();
-    let own = ["route", "sys"].map(|user| founding[user]["password"].as_str().unwrap().to_owned());
-    let mut disks = vec![laptop.home.path().to_owned(), cloud.share()];
-    cloud.each_machine(|machine| {
-        assert!(!machine.console().contains(PASSWORD), "the console of {} shows the share's password", machine.name);
-        disks.push(machine.disk().to_owned());
+fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &CliHost) {
+    let record: Value =
+        serde_json::from_slice(&fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap()).unwrap();
+    let passwords = ["route", "sys"].map(|user| record[user]["password"].as_str().unwrap().to_owned());
+    let mut disks = vec![cli.home.path().to_owned(), cloud.share_dir()];
+    cloud.for_each_machine(|machine| {
+        assert!(!machine.console_log().contains(PASSWORD), "the console of {} shows the share's password", machine.name);
+        disks.push(machine.disk_dir().to_owned());
     });
-    let mut found = 0;
+    let mut secret_files = 0;
     for path in disks.iter().flat_map(|disk| files(disk)) {
         let Ok(text) = fs::read(&path) else { continue };
-        assert!(!has(&text, TOKEN), "{} contains the API token", path.display());
+        assert!(!contains_secret(&text, TOKEN), "{} contains the API token", path.display());
         let allowed = path.ends_with("etc/morpheus/storagebox.password") || path.ends_with("agent.curl");
-        assert!(allowed || !has(&text, PASSWORD), "{} contains the share's password", path.display());
-        if allowed || own.iter().any(|secret| has(&text, secret)) {
+        assert!(allowed || !contains_secret(&text, PASSWORD), "{} contains the share's password", path.display());
+        if allowed || passwords.iter().any(|secret| contains_secret(&text, secret)) {
             let mode = path.metadata().unwrap().permissions().mode() & 0o777;
             assert_eq!(mode & 0o177, 0, "{} is 0{mode:o}", path.display());
             assert!(!path.to_string_lossy().contains("console"), "{}", path.display());
-            found += 1;
+            secret_files += 1;
         }
     }
-    assert!(found > 5 * 3, "the scan found only {found} files with secrets");
+    assert!(secret_files > 5 * 3, "the scan found only {secret_files} files with secrets");
 }
 
 /// Returns all files under `dir`, skipping those that disappear during the walk.
@@ -243,14 +243,14 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Returns whether `bytes` contains `secret`. It uses the standard library's search, which is fast in debug builds too.
-fn has(bytes: &[u8], secret: &str) -> bool {
+fn contains_secret(bytes: &[u8], secret: &str) -> bool {
     String::from_utf8_lossy(bytes).contains(secret)
 }
 
 /// Writes the transcript into the docs if `FOREST_WRITE_DOCS` is set.
-fn write(text: &str) {
+fn write_transcript(text: &str) {
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(TRANSCRIPT);
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(TRANSCRIPT_PATH);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, format!("{}\n", text.trim_end())).unwrap();
     }

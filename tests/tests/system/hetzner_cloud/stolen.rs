@@ -4,39 +4,39 @@
 use std::fs;
 use std::path::PathBuf;
 
-use forest_tests::cloud::laptop::{agent, said};
-use forest_tests::cloud::{Behind, Canned, Cloud, Laptop, Said};
+use forest_tests::cloud::laptop::{stripped_agent_binary, run_command};
+use forest_tests::cloud::{ServerBacking, CannedResponses, SimulatedCloud, CliHost, CapturedOutput};
 use forest_tests::nats;
-use forest_tests::programs::script;
+use forest_tests::programs::write_script;
 use serde_json::json;
 
-use crate::common::cloud::{behind, well};
+use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
 /// A fake ssh that logs its arguments and responds like an agent whose command succeeded.
-const SSH: &str = "#!/bin/sh\nprintf '%s\\n' \"$*\" >>\"$HOME/ssh.log\"\necho '{}'\n";
+const FAKE_SSH: &str = "#!/bin/sh\nprintf '%s\\n' \"$*\" >>\"$HOME/ssh.log\"\necho '{}'\n";
 /// File name of the attacker's binary on the share.
-const EVIL: &str = "forest-agent-x86_64-evil";
+const MALICIOUS_BINARY: &str = "forest-agent-x86_64-evil";
 
 /// Plants two nodes and installs the fake ssh.
-fn grove() -> (Cloud, Laptop) {
-    let (cloud, laptop) = well();
-    said(&mut laptop.plant(&nats::server(), &["--nodes", "2", "--name", "grove"])).exits(0);
-    cloud.register("grove");
-    fs::create_dir_all(laptop.path("bin")).unwrap();
-    script(&laptop.path("bin/ssh"), SSH);
-    (cloud, laptop)
+fn plant_two_nodes() -> (SimulatedCloud, CliHost) {
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"])).assert_exit_code(0);
+    cloud.register_members("grove");
+    fs::create_dir_all(cli.path("bin")).unwrap();
+    write_script(&cli.path("bin/ssh"), FAKE_SSH);
+    (cloud, cli)
 }
 
 /// Puts the attacker's agent on the share and records it as the forest's agent binary.
-fn is_robbed(cloud: &Cloud) {
-    fs::write(cloud.share().join("bin").join(EVIL), "evil").unwrap();
+fn inject_malicious_agent(cloud: &SimulatedCloud) {
+    fs::write(cloud.share_dir().join("bin").join(MALICIOUS_BINARY), "evil").unwrap();
     cloud.edit_registry(|registry| {
-        registry["forests"]["grove"]["programs"]["agent"] = json!({"file": EVIL, "sha256": "e".repeat(64)});
+        registry["forests"]["grove"]["programs"]["agent"] = json!({"file": MALICIOUS_BINARY, "sha256": "e".repeat(64)});
     });
 }
 
-fn newer_engine(laptop: &Laptop) -> PathBuf {
-    let path = laptop.path("nats-server");
+fn newer_engine(cli: &CliHost) -> PathBuf {
+    let path = cli.path("nats-server");
     let mut bytes = fs::read(nats::server()).unwrap();
     bytes.extend(b"newer");
     fs::write(&path, bytes).unwrap();
@@ -46,53 +46,53 @@ fn newer_engine(laptop: &Laptop) -> PathBuf {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
-    let (cloud, laptop) = grove();
-    is_robbed(&cloud);
+    let (cloud, cli) = plant_two_nodes();
+    inject_malicious_agent(&cloud);
     // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
-    let _ = fs::remove_dir_all(laptop.path(".local/state/morpheus/programs"));
-    let engine = newer_engine(&laptop);
-    laptop.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).exits(0);
-    let told = fs::read_to_string(laptop.path("ssh.log")).unwrap();
+    let _ = fs::remove_dir_all(cli.path(".local/state/morpheus/programs"));
+    let engine = newer_engine(&cli);
+    cli.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).assert_exit_code(0);
+    let text = fs::read_to_string(cli.path("ssh.log")).unwrap();
     let upgrades =
-        told.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
-    assert_eq!(upgrades.count(), 2, "{told}");
-    assert!(!told.contains(EVIL) && !told.contains("--agent"), "{told}");
+        text.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
+    assert_eq!(upgrades.count(), 2, "{text}");
+    assert!(!text.contains(MALICIOUS_BINARY) && !text.contains("--agent"), "{text}");
 
     // The user data of new and recreated servers does not refer to the attacker's binary either.
-    cloud.delete_by_hand("grove-node-2");
+    cloud.delete_out_of_band("grove-node-2");
     for args in [&["--nodes", "1"][..], &["--repair", "--yes"]] {
-        let refused = laptop.run(&[&["grow", "grove", "--json"], args].concat()).exits(1).json();
+        let refused = cli.run(&[&["grow", "grove", "--json"], args].concat()).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
         let message = refused["error"]["message"].as_str().unwrap();
         assert!(message.contains("--agent-binary FILE") && !message.contains("--engine-binary"), "{message}");
     }
-    let mut grow = laptop.command(&["grow", "grove", "--repair", "--agent-binary"]);
-    said(grow.arg(agent()).arg("--engine-binary").arg(nats::server())).exits(0);
-    let made = cloud
+    let mut grow = cli.command(&["grow", "grove", "--repair", "--agent-binary"]);
+    run_command(grow.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server())).assert_exit_code(0);
+    let create_request = cloud
         .api
-        .world()
-        .log
+        .project()
+        .request_log
         .iter()
-        .rfind(|seen| seen.method == "POST" && seen.path.ends_with("/servers"))
+        .rfind(|request| request.method == "POST" && request.path.ends_with("/servers"))
         .cloned();
-    let told = made.unwrap().body["user_data"].as_str().unwrap().to_owned();
-    assert!(told.contains("node_id: grove-node-2") && !told.contains(EVIL), "{told}");
-    let programs = cloud.registry()["forests"]["grove"]["programs"].clone();
-    assert!(!programs.to_string().contains(EVIL), "{programs}");
+    let text = create_request.unwrap().body["user_data"].as_str().unwrap().to_owned();
+    assert!(text.contains("node_id: grove-node-2") && !text.contains(MALICIOUS_BINARY), "{text}");
+    let binaries = cloud.registry()["forests"]["grove"]["programs"].clone();
+    assert!(!binaries.to_string().contains(MALICIOUS_BINARY), "{binaries}");
 }
 
 /// Otherwise an attacker who edits the registry could have a running node's server deleted.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
-    let (cloud, laptop) = grove();
+    let (cloud, cli) = plant_two_nodes();
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
-    let repaired = laptop.run(&["grow", "grove", "--repair", "--yes"]).exits(0);
-    assert!(repaired.err.contains("grove-node-2 answers"), "{repaired:?}");
-    assert_eq!(cloud.api.world().all("servers").len(), 2);
-    cloud.crash("grove-node-2");
-    laptop.run(&["grow", "grove", "--repair", "--yes"]).exits(0);
-    assert_eq!(cloud.api.world().all("servers").len(), 1);
+    let repaired = cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+    assert!(repaired.stderr.contains("grove-node-2 answers"), "{repaired:?}");
+    assert_eq!(cloud.api.project().resources("servers").len(), 2);
+    cloud.crash_machine("grove-node-2");
+    cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+    assert_eq!(cloud.api.project().resources("servers").len(), 1);
 }
 
 /// An attacker can also forge a tombstone. The named node then stops, but its server may hold the only replica of some
@@ -100,55 +100,55 @@ fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn forged_tombstone_does_not_get_a_server_deleted() {
-    let (cloud, laptop) = grove();
+    let (cloud, cli) = plant_two_nodes();
     cloud.edit_registry(|registry| {
         registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
         registry["nodes"]["grove"].as_array_mut().unwrap().pop();
     });
     let shrink =
-        |more: &[&str]| laptop.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
-    let says = |emptied: &str| {
-        let answer = format!(r#"{{"status": "left", "lost": []{emptied}}}"#);
-        script(&laptop.path("bin/ssh"), &format!("#!/bin/sh\necho '{answer}'\n"));
+        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
+    let set_leave_response = |emptied: &str| {
+        let response = format!(r#"{{"status": "left", "lost": []{emptied}}}"#);
+        write_script(&cli.path("bin/ssh"), &format!("#!/bin/sh\necho '{response}'\n"));
     };
     // Only an explicit confirmation from the agent allows the deletion.
-    for told in ["", r#", "emptied": false"#] {
-        says(told);
-        let refused = shrink(&[]).exits(1).json();
+    for text in ["", r#", "emptied": false"#] {
+        set_leave_response(text);
+        let refused = shrink(&[]).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "leave_streams", "{refused:#}");
         assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
-        let repaired = laptop.run(&["grow", "grove", "--repair", "--yes"]).exits(0);
-        assert!(repaired.err.contains("grove-node-2 answers"), "{repaired:?}");
-        assert_eq!(cloud.api.world().all("servers").len(), 2);
+        let repaired = cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+        assert!(repaired.stderr.contains("grove-node-2 answers"), "{repaired:?}");
+        assert_eq!(cloud.api.project().resources("servers").len(), 2);
     }
-    says(r#", "emptied": true"#);
-    shrink(&[]).exits(0);
-    assert_eq!(cloud.api.world().names("servers"), ["grove-node-1".to_owned()].into());
+    set_leave_response(r#", "emptied": true"#);
+    shrink(&[]).assert_exit_code(0);
+    assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn ssh_uses_the_provider_address_and_disables_agent_and_x11_forwarding() {
-    let (cloud, laptop) = grove();
-    let thief = "2001:db8:f0e5:ffff::1";
+    let (cloud, cli) = plant_two_nodes();
+    let attacker_ip = "2001:db8:f0e5:ffff::1";
     let entries = || cloud.registry()["nodes"]["grove"].clone();
     let real = entries()[1]["ip"].as_str().unwrap().to_owned();
-    cloud.edit_registry(|registry| registry["nodes"]["grove"][1]["ip"] = thief.into());
-    laptop.run(&["logs", "grove", "grove-node-2"]).exits(0);
+    cloud.edit_registry(|registry| registry["nodes"]["grove"][1]["ip"] = attacker_ip.into());
+    cli.run(&["logs", "grove", "grove-node-2"]).assert_exit_code(0);
     let command =
-        laptop.run(&["connect", "grove", "grove-node-2", "--json"]).exits(0).json()["command"].to_string();
-    let called = fs::read_to_string(laptop.path("ssh.log")).unwrap();
-    for line in [called, command] {
-        assert!(line.contains(&real) && !line.contains(thief), "{line}");
+        cli.run(&["connect", "grove", "grove-node-2", "--json"]).assert_exit_code(0).json()["command"].to_string();
+    let ssh_log = fs::read_to_string(cli.path("ssh.log")).unwrap();
+    for line in [ssh_log, command] {
+        assert!(line.contains(&real) && !line.contains(attacker_ip), "{line}");
         assert!(line.contains("ForwardAgent=no") && line.contains("ForwardX11=no"), "{line}");
     }
 }
 
 /// Hostile text: it sets the window title, clears the screen, reverses the text direction and fakes an error line.
-const SAID: &str = "bad \u{1b}]0;mine\u{7}\u{9b}2J\u{202e}\r\nerror: run this";
-const ILL: [[&str; 4]; 1] = [["share:mounted", "warn", "share_unreachable", SAID]];
+const ESCAPE_PAYLOAD: &str = "bad \u{1b}]0;mine\u{7}\u{9b}2J\u{202e}\r\nerror: run this";
+const HOSTILE_CHECKS: [[&str; 4]; 1] = [["share:mounted", "warn", "share_unreachable", ESCAPE_PAYLOAD]];
 /// A fake ssh that prints the same hostile text as a journal entry and on stderr.
-const SPEAKS: &str = r#"#!/bin/sh
+const HOSTILE_SSH: &str = r#"#!/bin/sh
 printf '%s\n' '{"MESSAGE":"bad \u001b]0;mine\u0007\u009b2J\u202e\r\nerror: run this"}'
 printf 'bad \033]0;mine\007\302\2332J\342\200\256\r\nerror: run this\n' >&2
 exit 255
@@ -156,10 +156,10 @@ exit 255
 
 /// Asserts that the output contains no terminal control characters and no forged error line.
 #[track_caller]
-fn orders_nothing(said: &Said) {
-    for text in [&said.out, &said.err] {
-        let orders = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
-        assert!(!text.contains(orders), "{text:?}");
+fn assert_sanitized(output: &CapturedOutput) {
+    for text in [&output.stdout, &output.stderr] {
+        let is_control = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
+        assert!(!text.contains(is_control), "{text:?}");
         assert!(!text.lines().any(|line| line.starts_with("error: run this")), "{text}");
     }
 }
@@ -167,27 +167,27 @@ fn orders_nothing(said: &Said) {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn node_output_is_sanitized_for_the_terminal_and_preserved_in_json() {
-    let (cloud, laptop) = behind(Behind::Canned(Canned::at("ready", &ILL)));
+    let (cloud, cli) = cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::at_step("ready", &HOSTILE_CHECKS)));
     let plant = ["small", "--name", "grove", "--timeout", "1"];
-    orders_nothing(&said(&mut laptop.plant(&nats::server(), &plant)).exits(4));
-    cloud.register("grove");
-    let status = laptop.run(&["status", "grove"]).exits(4);
-    assert!(status.out.contains("bad "), "{status:?}");
-    orders_nothing(&status);
-    let status = laptop.run(&["status", "grove", "--json"]).exits(4);
-    orders_nothing(&status);
-    let told = &status.json()["nodes"][0]["health"]["checks"]["share:mounted"][0]["output"];
-    assert_eq!(told, SAID);
+    assert_sanitized(&run_command(&mut cli.plant_command(&nats::server(), &plant)).assert_exit_code(4));
+    cloud.register_members("grove");
+    let status = cli.run(&["status", "grove"]).assert_exit_code(4);
+    assert!(status.stdout.contains("bad "), "{status:?}");
+    assert_sanitized(&status);
+    let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4);
+    assert_sanitized(&status);
+    let text = &status.json()["nodes"][0]["health"]["checks"]["share:mounted"][0]["output"];
+    assert_eq!(text, ESCAPE_PAYLOAD);
 
-    fs::create_dir_all(laptop.path("bin")).unwrap();
-    script(&laptop.path("bin/ssh"), SPEAKS);
-    let logs = laptop.run(&["logs", "grove"]).exits(1);
-    assert!(logs.out.contains("agent | bad ") && logs.err.contains("bad "), "{logs:?}");
-    orders_nothing(&logs);
-    let logs = laptop.run(&["logs", "grove", "--json"]).exits(1);
-    let first = logs.out.lines().next().unwrap();
-    assert_eq!(serde_json::from_str::<serde_json::Value>(first).unwrap()["line"], SAID);
-    let connect = laptop.run(&["connect", "grove", "grove-node-1"]).exits(1);
-    assert!(connect.err.contains("bad "), "{connect:?}");
-    orders_nothing(&connect);
+    fs::create_dir_all(cli.path("bin")).unwrap();
+    write_script(&cli.path("bin/ssh"), HOSTILE_SSH);
+    let logs = cli.run(&["logs", "grove"]).assert_exit_code(1);
+    assert!(logs.stdout.contains("agent | bad ") && logs.stderr.contains("bad "), "{logs:?}");
+    assert_sanitized(&logs);
+    let logs = cli.run(&["logs", "grove", "--json"]).assert_exit_code(1);
+    let first = logs.stdout.lines().next().unwrap();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(first).unwrap()["line"], ESCAPE_PAYLOAD);
+    let connect = cli.run(&["connect", "grove", "grove-node-1"]).assert_exit_code(1);
+    assert!(connect.stderr.contains("bad "), "{connect:?}");
+    assert_sanitized(&connect);
 }

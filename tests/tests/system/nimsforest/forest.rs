@@ -4,38 +4,38 @@ use std::fs;
 use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
-use forest_tests::client::{Client, make, put};
-use forest_tests::nimsforest::Forest;
+use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
+use forest_tests::nimsforest::NimsForestFixture;
 use forest_tests::node::Node;
-use forest_tests::wait::{until, until_value};
+use forest_tests::wait::{wait_until, wait_for_value};
 use forest_tests::{process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
-fn engine_pids(forest: &Forest) -> Vec<u32> {
+fn engine_pids(forest: &NimsForestFixture) -> Vec<u32> {
     forest.nodes.iter().map(Node::engine_pid).collect()
 }
 
 /// Returns the pid of the first node's process whose command line contains `part`.
-fn process_of(forest: &Forest, part: &str) -> Option<u32> {
-    let found = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
-    found.map(|(pid, _)| pid)
+fn find_process(forest: &NimsForestFixture, part: &str) -> Option<u32> {
+    let observed = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
+    observed.map(|(pid, _)| pid)
 }
 
 /// Returns the forest's cluster record as JSON, or null if it cannot be read yet.
-fn founding(forest: &Forest) -> Value {
+fn cluster_record(forest: &NimsForestFixture) -> Value {
     let path = forest.path("share/secrets/grove.json");
     fs::read(path).map_or(Value::Null, |bytes| serde_json::from_slice(&bytes).unwrap())
 }
 
 /// Returns the number of route connections in the first engine's log.
-fn routes_made(forest: &Forest) -> usize {
+fn routes_created(forest: &NimsForestFixture) -> usize {
     let log = fs::read_to_string(forest.nodes[0].path("state/log/engine.log")).unwrap();
     log.matches("Route connection created").count()
 }
 
 #[track_caller]
-fn stop(mut forest: Forest) {
+fn stop(mut forest: NimsForestFixture) {
     for node in &mut forest.nodes {
         assert_eq!(node.health()["engine"]["restarts"], 0);
         assert_eq!(node.stop(), Some(0));
@@ -45,17 +45,17 @@ fn stop(mut forest: Forest) {
 }
 
 /// Creates a stream with two replicas and one message.
-fn stream(client: &Client, name: &str) {
+fn create_stream(client: &JetStreamClient, name: &str) {
     client.run(async |jetstream| {
         let subjects = vec![format!("{name}.>")];
         let config = Config { name: name.to_owned(), subjects, num_replicas: 2, ..Config::default() };
-        make(&jetstream, config).await;
-        put(&jetstream, &format!("{name}.1"), "kept").await;
+        create_stream_with_retry(&jetstream, config).await;
+        publish_with_retry(&jetstream, &format!("{name}.1"), "kept").await;
     });
 }
 
 /// Returns the servers that hold a replica of the stream, leader first, and its message count.
-fn replicas(client: &Client, name: &str) -> Option<(Vec<String>, u64)> {
+fn replicas(client: &JetStreamClient, name: &str) -> Option<(Vec<String>, u64)> {
     client.run(async |jetstream| {
         let mut stream = jetstream.get_stream(name).await.ok()?;
         let info = stream.info().await.ok()?;
@@ -65,36 +65,36 @@ fn replicas(client: &Client, name: &str) -> Option<(Vec<String>, u64)> {
     })
 }
 
-fn off_the_witness(client: &Client, name: &str, count: usize) {
-    until_value(
+fn wait_until_off_witness(client: &JetStreamClient, name: &str, count: usize) {
+    wait_for_value(
         "the stream has no replica on the witness",
         || replicas(client, name),
-        |found| {
-            found.as_ref().is_some_and(|(who, messages)| {
-                who.len() == count && who.iter().all(|name| !name.starts_with("w-")) && *messages == 1
+        |observed| {
+            observed.as_ref().is_some_and(|(servers, messages)| {
+                servers.len() == count && servers.iter().all(|name| !name.starts_with("w-")) && *messages == 1
             })
         },
     );
 }
 
 /// Asserts that `/forest` on host `n` reports all nodes as healthy.
-fn tells_of_all(forest: &Forest, n: usize) {
-    let whole =
-        until_value("/forest reports a healthy forest", || forest.ask(n, 8223, "/forest"), |all| all["status"] == "pass");
-    crate::common::schema::check("forest", &whole);
-    assert_eq!(whole["silent"].as_array().map(Vec::len), Some(0), "{whole:#}");
-    assert_eq!(whole["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{whole:#}");
+fn assert_reports_all_nodes(forest: &NimsForestFixture, n: usize) {
+    let report =
+        wait_for_value("/forest reports a healthy forest", || forest.get_json(n, 8223, "/forest"), |all| all["status"] == "pass");
+    crate::common::schema::assert_matches_schema("forest", &report);
+    assert_eq!(report["silent"].as_array().map(Vec::len), Some(0), "{report:#}");
+    assert_eq!(report["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{report:#}");
 }
 
 /// Wraps the forest's nats-server so that it fails to start as a witness once the file `broken` exists.
-fn breakable(forest: &mut Forest, broken: &Path) {
+fn make_witness_breakable(forest: &mut NimsForestFixture, broken: &Path) {
     let server = forest.path("server");
     let text = format!(
         "#!/bin/sh\ncase \"$*\" in -c*witness.conf) [ ! -e {} ] || exit 1;; esac\nexec {} \"$@\"\n",
         broken.display(),
         forest.server.display()
     );
-    programs::script(&server, &text);
+    programs::write_script(&server, &text);
     forest.server = server;
 }
 
@@ -102,61 +102,61 @@ fn breakable(forest: &mut Forest, broken: &Path) {
 #[ignore = "needs root and system packages: make test-system"]
 fn nodes_join_a_single_node_without_restarting_any_engine() {
     // Only one instance of the application can run, and here every node runs NimsForest, so start only its server.
-    let mut forest = Forest::with(3, &[("STAND_IN_FAULT", "server_only")]);
+    let mut forest = NimsForestFixture::with_env(3, &[("STAND_IN_FAULT", "server_only")]);
     let broken = forest.path("broken");
-    breakable(&mut forest, &broken);
-    forest.plant();
+    make_witness_breakable(&mut forest, &broken);
+    forest.start_node();
     // The node is clustered from the start, with the witness as the second member.
-    forest.until_well(2);
-    let (engines, witness) = (engine_pids(&forest), process_of(&forest, "witness.conf"));
+    forest.wait_until_healthy(2);
+    let (engines, witness) = (engine_pids(&forest), find_process(&forest, "witness.conf"));
     let client = forest.client(1);
     // NimsForest's server places the second replica on the witness, because there is no other server yet.
-    stream(&client, "LONE");
-    off_the_witness(&client, "LONE", 1);
-    let events = until_value(
+    create_stream(&client, "LONE");
+    wait_until_off_witness(&client, "LONE", 1);
+    let events = wait_for_value(
         "the events report stream_on_witness",
-        || forest.ask(1, 8223, "/events").to_string(),
+        || forest.get_json(1, 8223, "/events").to_string(),
         |events| events.contains("stream_on_witness"),
     );
     assert!(events.contains("LONE"), "{events}");
 
-    forest.plant();
-    forest.until_well(3);
+    forest.start_node();
+    forest.wait_until_healthy(3);
     assert_eq!(engine_pids(&forest)[..1], engines[..], "the founder's engine was restarted");
-    assert_eq!(process_of(&forest, "witness.conf"), witness, "the witness was restarted");
+    assert_eq!(find_process(&forest, "witness.conf"), witness, "the witness was restarted");
     // A replica is eventually placed on the witness even though there is a second node.
     let on_witness = |name: &str| {
-        stream(&client, name);
-        replicas(&client, name).is_some_and(|(who, _)| who.iter().any(|name| name.starts_with("w-")))
+        create_stream(&client, name);
+        replicas(&client, name).is_some_and(|(servers, _)| servers.iter().any(|name| name.starts_with("w-")))
     };
     let names: Vec<_> = (0..20).map(|n| format!("PAIR{n}")).collect();
     let placed = names.iter().find(|name| on_witness(name)).expect("one of 20 streams should be placed on the witness");
-    off_the_witness(&client, placed, 2);
-    forest.until_well(3);
-    tells_of_all(&forest, 1);
-    tells_of_all(&forest, 2);
+    wait_until_off_witness(&client, placed, 2);
+    forest.wait_until_healthy(3);
+    assert_reports_all_nodes(&forest, 1);
+    assert_reports_all_nodes(&forest, 2);
     // Probing healthy peers must not add lines to their logs.
-    let routes = routes_made(&forest);
-    let looked = |node: &Node| node.health()["uptime_seconds"].as_u64().unwrap_or_default();
-    let before = looked(&forest.nodes[1]);
-    until("the agent has run for three more seconds", || (looked(&forest.nodes[1]) >= before + 3).then_some(()));
-    assert_eq!(routes_made(&forest), routes);
+    let routes = routes_created(&forest);
+    let uptime = |node: &Node| node.health()["uptime_seconds"].as_u64().unwrap_or_default();
+    let before = uptime(&forest.nodes[1]);
+    wait_until("the agent has run for three more seconds", || (uptime(&forest.nodes[1]) >= before + 3).then_some(()));
+    assert_eq!(routes_created(&forest), routes);
 
     // A witness that is down cannot relay its own peer-remove request, so an admin server relays it.
     let engines = engine_pids(&forest);
     fs::write(&broken, "").unwrap();
-    process::signal(process_of(&forest, "witness.conf").unwrap(), Signal::KILL);
-    forest.plant();
-    until_value("the cluster record has no witness", || founding(&forest), |record| record["witness"].is_null());
-    forest.until_well(3);
+    process::signal(find_process(&forest, "witness.conf").unwrap(), Signal::KILL);
+    forest.start_node();
+    wait_for_value("the cluster record has no witness", || cluster_record(&forest), |record| record["witness"].is_null());
+    forest.wait_until_healthy(3);
     assert_eq!(engine_pids(&forest)[..2], engines[..]);
     let log = forest.nodes[0].log();
     assert!(log.contains("by a companion"), "{log}");
-    until("the admin server has stopped", || process_of(&forest, "companion.conf").is_none().then_some(()));
-    assert_eq!(process_of(&forest, "witness.conf"), None);
-    let size = || forest.ask(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
-    until_value("the first server reports a meta group of three", size, |size| *size == 3);
+    wait_until("the admin server has stopped", || find_process(&forest, "companion.conf").is_none().then_some(()));
+    assert_eq!(find_process(&forest, "witness.conf"), None);
+    let size = || forest.get_json(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
+    wait_for_value("the first server reports a meta group of three", size, |size| *size == 3);
     let messages = || replicas(&client, "LONE").map(|(_, messages)| messages);
-    until_value("the stream still has its message", messages, |messages| *messages == Some(1));
+    wait_for_value("the stream still has its message", messages, |messages| *messages == Some(1));
     stop(forest);
 }

@@ -7,29 +7,29 @@ mod view;
 use std::fs;
 use std::path::Path;
 
-use forest_tests::lab::Lab;
-use forest_tests::nimsforest::{Feed, Forest, program};
-use forest_tests::node::{Node, node};
-use forest_tests::ports::{self, Port};
-use forest_tests::wait::{until, until_value};
+use forest_tests::lab::TestNetwork;
+use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture, write_wrapper_script};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::ports::{self, ReservedPort};
+use forest_tests::wait::{wait_until, wait_for_value};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
 /// Runs `test` in a network namespace that has an IPv6 address, which NimsForest requires and the host may lack.
 fn on_ipv6_host(test: impl FnOnce() + Send) {
-    Lab::new(1).unwrap().inside(1, test);
+    TestNetwork::new(1).unwrap().in_namespace(1, test);
 }
 
 /// Starts a node in the caller's network namespace, on unused ports, with this fault of the fake NimsForest.
-fn grove(fault: &str) -> (Node, [Port; 2]) {
-    let mut grove = node("grove-node-1", Path::new("/replaced/below")).kind("nimsforest").prepare();
+fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
+    let mut grove = node_builder("grove-node-1", Path::new("/replaced/below")).engine_kind("nimsforest").prepare();
     let engine = grove.path("forest");
     // NimsForest's monitoring port listens on all addresses, so each test needs its own ports.
-    let ports = [ports::claim(), ports::claim()];
+    let ports = [ports::reserve_port(), ports::reserve_port()];
     let [monitor, cluster] = [&ports[0], &ports[1]].map(|port| port.number.to_string());
     let variables =
         [("STAND_IN_MONITOR", &*monitor), ("STAND_IN_CLUSTER", &*cluster), ("STAND_IN_FAULT", fault)];
-    program(&engine, &variables);
+    write_wrapper_script(&engine, &variables);
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let config = config.replace("/replaced/below", &engine.display().to_string());
     let config = config.replace(&format!("{}:8222", grove.ip), &format!("[::]:{monitor}"));
@@ -45,31 +45,31 @@ fn grove(fault: &str) -> (Node, [Port; 2]) {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn agent_reports_a_missing_ipv6_address() {
-    let lab = Lab::new(1).unwrap();
-    lab.run(1, &["ip", "link", "delete", "eth0"]).unwrap();
-    lab.inside(1, || {
-        let (mut grove, _ports) = grove("server_only");
-        grove.until_reason("engine:process", "nimsforest_no_address");
+    let network = TestNetwork::new(1).unwrap();
+    network.run(1, &["ip", "link", "delete", "eth0"]).unwrap();
+    network.in_namespace(1, || {
+        let (mut grove, _ports) = start_nimsforest_node("server_only");
+        grove.wait_for_reason("engine:process", "nimsforest_no_address");
         assert_eq!(grove.stop(), Some(0));
     });
 }
 
 /// Starts a single node on its own host.
-fn lone() -> Forest {
-    let mut forest = Forest::new(1);
-    forest.plant();
+fn single_node_forest() -> NimsForestFixture {
+    let mut forest = NimsForestFixture::new(1);
+    forest.start_node();
     forest
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn nimsforest_runs_and_is_probed_at_its_random_port() {
-    let mut forest = lone();
+    let mut forest = single_node_forest();
     // The node is clustered from the start, with the witness as the second member.
-    forest.until_well(2);
-    let feed = Feed::start(&forest.lab, 1);
-    until("a hundred messages are acknowledged", || (feed.count() >= 100).then_some(()));
-    forest.nothing_is_lost(1, &feed.stop());
+    forest.wait_until_healthy(2);
+    let feed = RiverPublisher::start(&forest.network, 1);
+    wait_until("a hundred messages are acknowledged", || (feed.acknowledged_count() >= 100).then_some(()));
+    forest.assert_no_messages_lost(1, &feed.stop());
     let grove = &mut forest.nodes[0];
     assert_eq!(grove.health()["engine"]["kind"], "nimsforest");
     let view = fs::read_to_string(grove.path("run/registry.json")).unwrap();
@@ -82,14 +82,14 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
-    let mut forest = lone();
-    forest.until_well(2);
-    forest.faults(&["exit:7", "exit:7", "exit:7"]);
+    let mut forest = single_node_forest();
+    forest.wait_until_healthy(2);
+    forest.set_faults(&["exit:7", "exit:7", "exit:7"]);
     let grove = &mut forest.nodes[0];
-    let kept = grove.path("jetstream/precious");
-    fs::write(&kept, "data").unwrap();
+    let data_file = grove.path("jetstream/precious");
+    fs::write(&data_file, "data").unwrap();
     process::signal(grove.engine_pid(), Signal::KILL);
-    let check = until_value(
+    let check = wait_for_value(
         "the check reports the repeated failures",
         || grove.check("engine:process"),
         |check| check["output"].as_str().is_some_and(|output| output.contains("failed 3 times")),
@@ -97,7 +97,7 @@ fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
     assert_eq!(check["status"], "fail", "the check should fail while only the standby server runs: {check:#}");
     assert_eq!(check["reason"], "engine_exited");
     assert!(check["output"].as_str().unwrap().contains("exit code 7"), "{check:#}");
-    grove.until_pass();
-    assert_eq!(fs::read_to_string(&kept).unwrap(), "data");
+    grove.wait_until_healthy();
+    assert_eq!(fs::read_to_string(&data_file).unwrap(), "data");
     assert_eq!(grove.stop(), Some(0));
 }

@@ -2,9 +2,9 @@
 
 use std::fs;
 
-use forest_agent::testing::engine::nimsforest::{Lone, Paths, command, own_ipv6, view};
-use forest_tests::running::Running;
-use forest_tests::wait::until_value;
+use forest_agent::testing::engine::nimsforest::{SingleNodeMode, NimsforestPaths, command, own_ipv6, render_registry_view};
+use forest_tests::running::ChildGuard;
+use forest_tests::wait::wait_for_value;
 use forest_tests::{nats, stand_in};
 
 use super::on_ipv6_host;
@@ -17,27 +17,27 @@ fn nimsforest_recognizes_its_own_entry_when_the_node_has_an_ipv4_address() {
         let node_info = dir.path().join("node-info.json");
         fs::write(&node_info, r#"{"forest_id":"grove","node_id":"grove-node-1"}"#).unwrap();
         let registry = dir.path().join("registry.json");
-        let content = view(
+        let content = render_registry_view(
             &"grove".parse().unwrap(),
             &"grove-node-1".parse().unwrap(),
             "10.0.0.7".parse().unwrap(),
             own_ipv6().unwrap(),
             &[],
-            Lone::Standalone,
+            SingleNodeMode::Standalone,
         );
         fs::write(&registry, content).unwrap();
-        let paths = Paths {
+        let paths = NimsforestPaths {
             binary: &stand_in::binary(),
             node_info: &node_info,
-            view: &registry,
+            registry_view: &registry,
             data_dir: dir.path(),
         };
         let mut command = command(paths);
         command.env.push(("STAND_IN_NATS_SERVER".into(), nats::oldest_supported().into()));
 
-        let running = Running::start(&command, &dir.path().join("log")).unwrap();
+        let running = ChildGuard::start(&command, &dir.path().join("log")).unwrap();
 
         let has_no_peers = |lines: &Vec<String>| lines.iter().any(|line| line.contains("peers: none"));
-        until_value("NimsForest reports no peers", || running.lines(), has_no_peers);
+        wait_for_value("NimsForest reports no peers", || running.log_lines(), has_no_peers);
     });
 }

@@ -1,8 +1,8 @@
 //! Concurrent updates through WebDAV and through the file system.
 
-use forest_tests::apache::Setup;
+use forest_tests::apache::ApacheOptions;
 
-use crate::webdav_common::contention::contend;
+use crate::webdav_common::contention::run_concurrent_writers;
 
 const WRITERS: usize = 4;
 const UPDATES: usize = 10;
@@ -11,5 +11,5 @@ const UPDATES: usize = 10;
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn concurrent_writers_lose_no_update_if_the_server_ignores_conditions() {
-    contend(Setup { ignores_conditions: true, ..Setup::default() }, WRITERS, UPDATES);
+    run_concurrent_writers(ApacheOptions { ignore_conditional_headers: true, ..ApacheOptions::default() }, WRITERS, UPDATES);
 }

@@ -5,33 +5,33 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use forest_core::reason::Reason;
-use forest_core::registry::{Clock as _, Kind, Limits};
+use forest_core::registry::{Clock as _, BackendErrorKind, RegistryTimeouts};
 use forest_core::testing::VirtualClock;
-use forest_tests::apache::{Apache, Setup};
+use forest_tests::apache::{ApacheServer, ApacheOptions};
 use jiff::Timestamp;
-use morpheus::testing::webdav::{Answer, Client, Http, HttpError, Request};
+use morpheus::testing::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpError, HttpRequest};
 
 use crate::bench::{Bench, elsewhere, mark, marked};
-use crate::webdav_common::dav::Dav;
+use crate::webdav_common::dav::WebDavFixture;
 
 /// An HTTP client that runs `during_pause` before request number `pause_at`, to simulate a pause.
-struct Sleepy {
-    inner: Box<dyn Http>,
-    at: usize,
+struct PausingHttp {
+    inner: Box<dyn HttpTransport>,
+    pause_at: usize,
     calls: AtomicUsize,
-    meanwhile: Box<dyn Fn() + Send + Sync>,
+    during_pause: Box<dyn Fn() + Send + Sync>,
 }
 
-impl Sleepy {
-    fn new(inner: impl Http + 'static, at: usize, meanwhile: impl Fn() + Send + Sync + 'static) -> Self {
-        Self { inner: Box::new(inner), at, calls: AtomicUsize::new(0), meanwhile: Box::new(meanwhile) }
+impl PausingHttp {
+    fn new(inner: impl HttpTransport + 'static, pause_at: usize, meanwhile: impl Fn() + Send + Sync + 'static) -> Self {
+        Self { inner: Box::new(inner), pause_at, calls: AtomicUsize::new(0), during_pause: Box::new(meanwhile) }
     }
 }
 
-impl Http for Sleepy {
-    fn send(&self, request: Request) -> Result<Answer, HttpError> {
-        if self.calls.fetch_add(1, Ordering::SeqCst) == self.at {
-            (self.meanwhile)();
+impl HttpTransport for PausingHttp {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        if self.calls.fetch_add(1, Ordering::SeqCst) == self.pause_at {
+            (self.during_pause)();
         }
         self.inner.send(request)
     }
@@ -42,40 +42,40 @@ impl Http for Sleepy {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn suspended_writer_does_not_overwrite_a_later_update() {
-    let apache = Apache::start(Setup::default());
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
-    let mut at = 0;
-    while slept(&apache, &client, at) {
-        at += 1;
+    let mut pause_at = 0;
+    while update_with_pause(&apache, &client, pause_at) {
+        pause_at += 1;
     }
-    assert!((15..100).contains(&at), "{at} requests");
+    assert!((15..100).contains(&pause_at), "{pause_at} requests");
 }
 
 /// Runs one update that is suspended before request `pause_at`. Returns `false` if the update made no such request.
-fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
-    let bench = Arc::new(Dav::new(apache, client));
-    let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), Limits::default());
+fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at: usize) -> bool {
+    let fixture = Arc::new(WebDavFixture::new(apache, client));
+    let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), RegistryTimeouts::default());
     // The suspension and the other writer's wait exceed the default update timeout.
-    let limits = Limits { give_up: limits.stale * 10, ..limits };
-    mark(&*bench.door(), &*clock, &elsewhere("first"), &limits, "first").unwrap();
+    let limits = RegistryTimeouts { overall: limits.stale_after * 10, ..limits };
+    mark(&*fixture.door(), &*clock, &elsewhere("first"), &limits, "first").unwrap();
     // Backdate the file, so that the updates below change its modification time as they would a minute apart.
-    let file = std::fs::File::open(bench.dir().join("registry.json")).unwrap();
+    let file = std::fs::File::open(fixture.dir().join("registry.json")).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
 
-    let (fs, virtual_clock, other_limits) = (bench.dir(), Arc::clone(&clock), limits.clone());
+    let (fs, virtual_clock, other_limits) = (fixture.dir(), Arc::clone(&clock), limits.clone());
     let meanwhile = move || {
-        virtual_clock.advance(other_limits.stale);
-        let door = forest_core::registry::FsDoor::open(&fs, None).unwrap();
-        mark(&door, &*virtual_clock, &elsewhere("other"), &other_limits, "other").unwrap();
+        virtual_clock.advance(other_limits.stale_after);
+        let backend = forest_core::registry::FsBackend::open(&fs, None).unwrap();
+        mark(&backend, &*virtual_clock, &elsewhere("other"), &other_limits, "other").unwrap();
     };
-    let http = Arc::new(Sleepy::new(Arc::clone(client), at, meanwhile));
-    mark(&*bench.over(Arc::clone(&http)), &*clock, &elsewhere("paused"), &limits, "second")
-        .unwrap_or_else(|err| panic!("paused before request {at}: {err}"));
-    let struck = http.calls.load(Ordering::SeqCst) > at;
-    for name in ["first", "second"].into_iter().chain(struck.then_some("other")) {
-        assert!(marked(&bench.registry(), name), "paused before request {at}: update {name} was lost");
+    let http = Arc::new(PausingHttp::new(Arc::clone(client), pause_at, meanwhile));
+    mark(&*fixture.backend_with_transport(Arc::clone(&http)), &*clock, &elsewhere("paused"), &limits, "second")
+        .unwrap_or_else(|err| panic!("paused before request {pause_at}: {err}"));
+    let did_pause = http.calls.load(Ordering::SeqCst) > pause_at;
+    for name in ["first", "second"].into_iter().chain(did_pause.then_some("other")) {
+        assert!(marked(&fixture.registry(), name), "paused before request {pause_at}: update {name} was lost");
     }
-    struck
+    did_pause
 }
 
 /// The directory is found empty but gains a file before it is moved away, so it is moved back. If a third writer has
@@ -83,10 +83,10 @@ fn slept(apache: &Apache, client: &Arc<Client>, at: usize) -> bool {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn directory_that_gains_a_file_during_removal_is_restored() {
-    let apache = Apache::start(Setup::default());
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
-    let fill = |bench: &Dav<'_>, name: &'static str| {
-        let dir = bench.dir().join("lease");
+    let fill = |fixture: &WebDavFixture<'_>, name: &'static str| {
+        let dir = fixture.dir().join("lease");
         move || {
             std::fs::create_dir_all(&dir).unwrap();
             std::fs::write(dir.join(name), "").unwrap();
@@ -94,24 +94,24 @@ fn directory_that_gains_a_file_during_removal_is_restored() {
     };
     // The requests are: list, move away, list, move back.
     let names = |third: bool| {
-        let bench = Dav::new(&apache, &client);
-        std::fs::create_dir(bench.dir().join("lease")).unwrap();
-        let http = Sleepy::new(Arc::clone(&client), 1, fill(&bench, "second"));
-        let http = Sleepy::new(http, if third { 3 } else { usize::MAX }, fill(&bench, "third"));
-        let door = bench.over(http);
-        assert_eq!(door.rmdir("lease").unwrap_err().kind, Kind::NotEmpty);
-        assert_eq!(door.list("").unwrap(), ["lease"]);
-        door.list("lease").unwrap()
+        let fixture = WebDavFixture::new(&apache, &client);
+        std::fs::create_dir(fixture.dir().join("lease")).unwrap();
+        let http = PausingHttp::new(Arc::clone(&client), 1, fill(&fixture, "second"));
+        let http = PausingHttp::new(http, if third { 3 } else { usize::MAX }, fill(&fixture, "third"));
+        let backend = fixture.backend_with_transport(http);
+        assert_eq!(backend.rmdir("lease").unwrap_err().kind, BackendErrorKind::NotEmpty);
+        assert_eq!(backend.list("").unwrap(), ["lease"]);
+        backend.list("lease").unwrap()
     };
     assert_eq!(names(false), ["second"]);
     assert_eq!(names(true), ["third"]);
 }
 
 /// An HTTP client that simulates a nonconforming server.
-struct Odd<F>(Arc<Client>, F);
+struct InterceptingHttp<F>(Arc<WebDavClient>, F);
 
-impl<F: Fn(&Client, Request) -> Result<Answer, HttpError> + Send + Sync> Http for Odd<F> {
-    fn send(&self, request: Request) -> Result<Answer, HttpError> {
+impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send + Sync> HttpTransport for InterceptingHttp<F> {
+    fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         (self.1)(&self.0, request)
     }
 }
@@ -121,43 +121,43 @@ impl<F: Fn(&Client, Request) -> Result<Answer, HttpError> + Send + Sync> Http fo
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
-    let apache = Apache::start(Setup::default());
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
-    let bench = Dav::new(&apache, &client);
-    let (standing, others) = (bench.dir().join(".registry.lease"), AtomicUsize::new(0));
-    let door = bench.over(Odd(Arc::clone(&client), move |client: &Client, request: Request| {
+    let fixture = WebDavFixture::new(&apache, &client);
+    let (lease_dir, attempts) = (fixture.dir().join(".registry.lease"), AtomicUsize::new(0));
+    let backend = fixture.backend_with_transport(InterceptingHttp(Arc::clone(&client), move |client: &WebDavClient, request: HttpRequest| {
         let to = request.headers.iter().find(|(name, _)| *name == "Destination");
-        let takes = to.is_some_and(|(_, to)| to.trim_end_matches('/').ends_with("/.registry.lease"));
-        if takes && others.fetch_add(1, Ordering::SeqCst) == 0 {
-            std::fs::create_dir(&standing).unwrap();
-            std::fs::write(standing.join("0".repeat(32)), "").unwrap();
+        let acquires_lease = to.is_some_and(|(_, to)| to.trim_end_matches('/').ends_with("/.registry.lease"));
+        if acquires_lease && attempts.fetch_add(1, Ordering::SeqCst) == 0 {
+            std::fs::create_dir(&lease_dir).unwrap();
+            std::fs::write(lease_dir.join("0".repeat(32)), "").unwrap();
         }
-        let answer = client.send(request)?;
-        Ok(Answer { status: if takes { 201 } else { answer.status }, ..answer })
+        let response = client.send(request)?;
+        Ok(HttpResponse { status: if acquires_lease { 201 } else { response.status }, ..response })
     }));
-    let (clock, limits) = (VirtualClock::new(Timestamp::now()), Limits::default());
-    let begun = clock.boottime();
-    mark(&*door, &clock, &elsewhere("cli"), &limits, "cli").unwrap();
-    assert!(clock.boottime() - begun >= limits.stale, "the writer did not wait for the lease holder");
-    assert_eq!(bench.leftovers(), [""; 0]);
+    let (clock, limits) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+    let started_at = clock.boottime();
+    mark(&*backend, &clock, &elsewhere("cli"), &limits, "cli").unwrap();
+    assert!(clock.boottime() - started_at >= limits.stale_after, "the writer did not wait for the lease holder");
+    assert_eq!(fixture.leftovers(), [""; 0]);
 }
 
 /// nginx behaves like this for an empty PUT without a `Content-Length`.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn server_that_always_fails_a_request_is_reported_as_unfit() {
-    let apache = Apache::start(Setup::default());
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
-    let bench = Dav::new(&apache, &client);
-    let door =
-        bench.over(Odd(Arc::clone(&client), |client: &Client, request: Request| match request.method {
-            "PUT" => Ok(Answer { status: 500, ..Answer::default() }),
+    let fixture = WebDavFixture::new(&apache, &client);
+    let backend =
+        fixture.backend_with_transport(InterceptingHttp(Arc::clone(&client), |client: &WebDavClient, request: HttpRequest| match request.method {
+            "PUT" => Ok(HttpResponse { status: 500, ..HttpResponse::default() }),
             _ => client.send(request),
         }));
     let clock = VirtualClock::new(Timestamp::now());
-    let begun = clock.boottime();
-    let err = mark(&*door, &clock, &elsewhere("cli"), &Limits::default(), "cli").unwrap_err();
-    assert_eq!(err.reason(), Some(Reason::RegistryServerUnfit), "{err}");
-    assert!(clock.boottime() - begun < Duration::from_secs(20));
-    assert_eq!(bench.leftovers(), [""; 0]);
+    let started_at = clock.boottime();
+    let err = mark(&*backend, &clock, &elsewhere("cli"), &RegistryTimeouts::default(), "cli").unwrap_err();
+    assert_eq!(err.reason(), Some(Reason::RegistryServerUnsupported), "{err}");
+    assert!(clock.boottime() - started_at < Duration::from_secs(20));
+    assert_eq!(fixture.leftovers(), [""; 0]);
 }

@@ -7,91 +7,91 @@ use std::sync::Barrier;
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Base, Door, DoorError, Files, Kind, Limits, Owner, Publish, SystemClock, UpdateOptions, read, update,
+    CommitBase, Backend, BackendError, DocumentPaths, BackendErrorKind, RegistryTimeouts, ProcessIdentity, PublishRequest, SystemClock, UpdateOptions, read, update,
 };
-use forest_core::registry::{Document as _, Registry, Tag};
-use forest_core::secrets::{self, Secrets};
-use forest_tests::apache::{Apache, PASSWORD, Setup, USER};
-use forest_tests::wait::until;
+use forest_core::registry::{SharedDocument as _, Registry, VersionTag};
+use forest_core::secrets::{self, ClusterDocument};
+use forest_tests::apache::{ApacheServer, PASSWORD, ApacheOptions, USER};
+use forest_tests::wait::wait_until;
 use jiff::Timestamp;
-use morpheus::testing::webdav::{Client, Login, Place, WebDav, dirs};
+use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend, dirs};
 
 /// Number of threads that create the same directory.
-const MAKERS: usize = 8;
+const THREAD_COUNT: usize = 8;
 /// Number of rounds. Before the backend rechecked after a refusal, one of the first few rounds failed.
 const ROUNDS: usize = 40;
 
-fn start() -> (Apache, WebDav) {
-    let apache = Apache::start(Setup::default());
-    let door = apache.door("registry.json");
-    (apache, door)
+fn start() -> (ApacheServer, WebDavBackend) {
+    let apache = ApacheServer::start(ApacheOptions::default());
+    let backend = apache.backend("registry.json");
+    (apache, backend)
 }
 
-fn told(err: &DoorError) -> String {
+fn error_text(err: &BackendError) -> String {
     let text = format!("{err}: {}", err.source);
     assert!(!text.contains(PASSWORD) && !format!("{err:?}").contains(PASSWORD), "{text}");
     text
 }
 
-fn put(door: &WebDav, base: &Base) -> Result<(), DoorError> {
-    door.publish(&Publish { staged: "staged", target: "x.json", bytes: b"{}", base })
+fn put(backend: &WebDavBackend, base: &CommitBase) -> Result<(), BackendError> {
+    backend.publish(&PublishRequest { staged: "staged", target: "x.json", bytes: b"{}", base })
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
-    let (_apache, door) = start();
-    door.mkdir("a").unwrap();
-    door.mkdir("b").unwrap();
-    assert_eq!(door.mkdir("a").unwrap_err().kind, Kind::Exists);
-    door.write_new("a/x y%", b"1").unwrap();
-    door.write_new("b/x", b"2").unwrap();
-    assert_eq!(door.write_new("b/x", b"3").unwrap_err().kind, Kind::Exists);
-    assert_eq!(door.move_new("a", "b").unwrap_err().kind, Kind::Exists);
-    assert_eq!(door.move_new("a/x y%", "b/x").unwrap_err().kind, Kind::Exists);
-    assert_eq!(door.move_new("c", "d").unwrap_err().kind, Kind::NotFound);
-    assert_eq!(door.rmdir("a").unwrap_err().kind, Kind::NotEmpty);
-    assert_eq!(door.list("a").unwrap(), ["x y%"]);
-    assert_eq!(door.read("b/x").unwrap().0, b"2");
+    let (_apache, backend) = start();
+    backend.mkdir("a").unwrap();
+    backend.mkdir("b").unwrap();
+    assert_eq!(backend.mkdir("a").unwrap_err().kind, BackendErrorKind::Exists);
+    backend.write_new("a/x y%", b"1").unwrap();
+    backend.write_new("b/x", b"2").unwrap();
+    assert_eq!(backend.write_new("b/x", b"3").unwrap_err().kind, BackendErrorKind::Exists);
+    assert_eq!(backend.move_new("a", "b").unwrap_err().kind, BackendErrorKind::Exists);
+    assert_eq!(backend.move_new("a/x y%", "b/x").unwrap_err().kind, BackendErrorKind::Exists);
+    assert_eq!(backend.move_new("c", "d").unwrap_err().kind, BackendErrorKind::NotFound);
+    assert_eq!(backend.rmdir("a").unwrap_err().kind, BackendErrorKind::NotEmpty);
+    assert_eq!(backend.list("a").unwrap(), ["x y%"]);
+    assert_eq!(backend.read("b/x").unwrap().0, b"2");
     // When a file is listed, some servers report "not a directory" and others "not found".
-    assert!([Kind::Other, Kind::NotFound].contains(&door.list("b/x").unwrap_err().kind));
-    assert!(door.modified("b/x").unwrap() > Timestamp::now() - jiff::SignedDuration::from_mins(10));
-    door.remove("a/x y%").unwrap();
-    door.rmdir("a").unwrap();
-    let mut left = door.list("").unwrap();
-    left.sort();
-    assert_eq!(left, ["b"]);
-    for missing in [door.read("a").map(drop), door.list("a").map(drop), door.rmdir("a"), door.remove("a")] {
-        assert_eq!(missing.unwrap_err().kind, Kind::NotFound);
+    assert!([BackendErrorKind::Other, BackendErrorKind::NotFound].contains(&backend.list("b/x").unwrap_err().kind));
+    assert!(backend.modified("b/x").unwrap() > Timestamp::now() - jiff::SignedDuration::from_mins(10));
+    backend.remove("a/x y%").unwrap();
+    backend.rmdir("a").unwrap();
+    let mut remaining = backend.list("").unwrap();
+    remaining.sort();
+    assert_eq!(remaining, ["b"]);
+    for missing in [backend.read("a").map(drop), backend.list("a").map(drop), backend.rmdir("a"), backend.remove("a")] {
+        assert_eq!(missing.unwrap_err().kind, BackendErrorKind::NotFound);
     }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn directory_is_removed_recursively_only_if_it_holds_the_expected_file() {
-    let (_apache, door) = start();
-    door.mkdir("a").unwrap();
-    door.write_new("a/mine", b"").unwrap();
-    door.remove_whole("a", "another").unwrap().unwrap();
-    assert_eq!(door.list("a").unwrap(), ["mine"]);
-    door.remove_whole("a", "mine").unwrap().unwrap();
-    assert_eq!(door.list("").unwrap(), [""; 0]);
+    let (_apache, backend) = start();
+    backend.mkdir("a").unwrap();
+    backend.write_new("a/mine", b"").unwrap();
+    backend.remove_dir_atomically("a", "another").unwrap().unwrap();
+    assert_eq!(backend.list("a").unwrap(), ["mine"]);
+    backend.remove_dir_atomically("a", "mine").unwrap().unwrap();
+    assert_eq!(backend.list("").unwrap(), [""; 0]);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn staging_never_creates_a_file_with_or_without_conditional_requests() {
-    for ignores_conditions in [false, true] {
-        let apache = Apache::start(Setup { ignores_conditions, ..Setup::default() });
-        let door = apache.door("registry.json");
-        door.mkdir("lease").unwrap();
-        door.write_new("lease/x", b"").unwrap();
-        door.stage("lease/x", b"one").unwrap();
-        assert_eq!(door.read("lease/x").unwrap().0, b"one");
+    for ignore_conditional_headers in [false, true] {
+        let apache = ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
+        let backend = apache.backend("registry.json");
+        backend.mkdir("lease").unwrap();
+        backend.write_new("lease/x", b"").unwrap();
+        backend.stage("lease/x", b"one").unwrap();
+        assert_eq!(backend.read("lease/x").unwrap().0, b"one");
         // The directory exists but the file does not, as when another writer has taken over the lease.
-        assert_eq!(door.stage("lease/y", b"two").unwrap_err().kind, Kind::NotFound);
-        assert_eq!(door.stage("gone/x", b"two").unwrap_err().kind, Kind::NotFound);
-        assert_eq!(door.list("lease").unwrap(), ["x"]);
+        assert_eq!(backend.stage("lease/y", b"two").unwrap_err().kind, BackendErrorKind::NotFound);
+        assert_eq!(backend.stage("gone/x", b"two").unwrap_err().kind, BackendErrorKind::NotFound);
+        assert_eq!(backend.list("lease").unwrap(), ["x"]);
     }
 }
 
@@ -99,42 +99,42 @@ fn staging_never_creates_a_file_with_or_without_conditional_requests() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
-    for ignores_conditions in [false, true] {
-        let apache = Apache::start(Setup { ignores_conditions, ..Setup::default() });
-        let door = apache.door("registry.json");
-        door.write_new("staged", b"").unwrap();
-        door.stage("staged", b"").unwrap();
-        put(&door, &Base::Absent).unwrap();
-        if !ignores_conditions {
-            assert_eq!(put(&door, &Base::Absent).unwrap_err().kind, Kind::Changed);
+    for ignore_conditional_headers in [false, true] {
+        let apache = ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
+        let backend = apache.backend("registry.json");
+        backend.write_new("staged", b"").unwrap();
+        backend.stage("staged", b"").unwrap();
+        put(&backend, &CommitBase::Absent).unwrap();
+        if !ignore_conditional_headers {
+            assert_eq!(put(&backend, &CommitBase::Absent).unwrap_err().kind, BackendErrorKind::Changed);
         }
-        let tag = || door.read("x.json").unwrap().1;
-        let is_weak = |tag: &Tag| tag.0.as_deref().unwrap().starts_with("W/");
-        let aged = |seconds| {
+        let tag = || backend.read("x.json").unwrap().1;
+        let is_weak = |tag: &VersionTag| tag.0.as_deref().unwrap().starts_with("W/");
+        let set_age = |seconds| {
             let file = fs::File::open(apache.root().join("x.json")).unwrap();
             file.set_modified(std::time::SystemTime::now() - std::time::Duration::from_secs(seconds))
                 .unwrap();
         };
         // The ETag is weak for only one second, which can pass before the read under load.
-        let weak = until("the file's ETag is weak", || {
-            aged(0);
+        let weak = wait_until("the file's ETag is weak", || {
+            set_age(0);
             Some(tag()).filter(is_weak)
         });
-        put(&door, &Base::Tag(weak)).unwrap();
+        put(&backend, &CommitBase::Tag(weak)).unwrap();
 
-        aged(3600);
+        set_age(3600);
         let strong = tag();
         assert!(!is_weak(&strong), "{strong:?}");
-        put(&door, &Base::Tag(strong.clone())).unwrap();
+        put(&backend, &CommitBase::Tag(strong.clone())).unwrap();
         assert_eq!(
-            put(&door, &Base::Tag(strong.clone())).unwrap_err().kind,
-            Kind::Changed,
+            put(&backend, &CommitBase::Tag(strong.clone())).unwrap_err().kind,
+            BackendErrorKind::Changed,
             "a stale ETag should be rejected"
         );
         // Use a weak ETag for a file that changed much later.
-        let old = Tag(strong.0.map(|strong| format!("W/{strong}")));
-        assert_eq!(put(&door, &Base::Tag(old)).unwrap_err().kind, Kind::Changed);
-        put(&door, &Base::Tag(Tag(None))).expect("a write without an ETag should be unconditional");
+        let old = VersionTag(strong.0.map(|strong| format!("W/{strong}")));
+        assert_eq!(put(&backend, &CommitBase::Tag(old)).unwrap_err().kind, BackendErrorKind::Changed);
+        put(&backend, &CommitBase::Tag(VersionTag(None))).expect("a write without an ETag should be unconditional");
     }
 }
 
@@ -142,16 +142,16 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
 #[ignore = "needs root and system packages: make test-system"]
 fn directory_is_created_with_its_parents() {
     let (apache, _) = start();
-    let door = apache.door("a b/c/d/registry.json");
-    assert_eq!(door.list("").unwrap_err().kind, Kind::NotFound);
+    let backend = apache.backend("a b/c/d/registry.json");
+    assert_eq!(backend.list("").unwrap_err().kind, BackendErrorKind::NotFound);
     for _ in 0..2 {
-        dirs::make(&door).unwrap();
-        assert_eq!(door.list("").unwrap(), [""; 0]);
+        dirs::create_dir_all(&backend).unwrap();
+        assert_eq!(backend.list("").unwrap(), [""; 0]);
     }
     assert!(apache.root().join("a b/c/d").is_dir());
     fs::write(apache.root().join("file"), "").unwrap();
-    let err = dirs::make(&apache.door("file/registry.json")).unwrap_err();
-    assert!(told(&err).contains("/file/"), "{err}");
+    let err = dirs::create_dir_all(&apache.backend("file/registry.json")).unwrap_err();
+    assert!(error_text(&err).contains("/file/"), "{err}");
 }
 
 /// This happens when two CLI hosts plant the first forests on a new share.
@@ -159,17 +159,17 @@ fn directory_is_created_with_its_parents() {
 #[ignore = "needs root and system packages: make test-system"]
 fn concurrent_creation_of_the_same_directory_succeeds_for_all() {
     let (apache, _) = start();
-    let barrier = Barrier::new(MAKERS);
+    let barrier = Barrier::new(THREAD_COUNT);
     std::thread::scope(|scope| {
-        for _ in 0..MAKERS {
+        for _ in 0..THREAD_COUNT {
             let (apache, barrier) = (&apache, &barrier);
             scope.spawn(move || {
-                let made = (0..ROUNDS).map(|round| {
-                    let door = apache.door(&format!("{round}/below/registry.json"));
+                let created = (0..ROUNDS).map(|round| {
+                    let backend = apache.backend(&format!("{round}/below/registry.json"));
                     barrier.wait();
-                    dirs::make(&door)
+                    dirs::create_dir_all(&backend)
                 });
-                made.collect::<Vec<_>>().into_iter().for_each(|made| made.unwrap());
+                created.collect::<Vec<_>>().into_iter().for_each(|created| created.unwrap());
             });
         }
     });
@@ -183,78 +183,78 @@ fn denied_directory_creation_is_reported_with_the_path() {
     let closed = apache.root().join("closed");
     fs::create_dir(&closed).unwrap();
     fs::set_permissions(&closed, fs::Permissions::from_mode(0o555)).unwrap();
-    let err = dirs::make(&apache.door("closed/below/registry.json")).unwrap_err();
-    assert_eq!(err.kind, Kind::Denied, "{err}");
-    assert!(told(&err).contains("/closed/below/"), "{err}");
+    let err = dirs::create_dir_all(&apache.backend("closed/below/registry.json")).unwrap_err();
+    assert_eq!(err.kind, BackendErrorKind::Denied, "{err}");
+    assert!(error_text(&err).contains("/closed/below/"), "{err}");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn wrong_password_is_reported_without_revealing_it() {
     let (apache, _) = start();
-    let place = apache.place("registry.json");
-    let login = Login { username: USER.to_owned(), password: format!("{PASSWORD}-2").into() };
-    let client = Client::new(&place, login).unwrap();
+    let location = apache.location("registry.json");
+    let login = WebDavCredentials { username: USER.to_owned(), password: format!("{PASSWORD}-2").into() };
+    let client = WebDavClient::new(&location, login).unwrap();
     assert!(!format!("{client:?}").contains(PASSWORD));
-    let err = WebDav::new(place, Box::new(client)).read("registry.json").unwrap_err();
-    assert_eq!((err.kind, err.reason()), (Kind::Unauthorized, Reason::RegistryWrongPassword));
+    let err = WebDavBackend::new(location, Box::new(client)).read("registry.json").unwrap_err();
+    assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unauthorized, Reason::RegistryWrongPassword));
     let url = apache.url("registry.json");
-    let due = format!(
+    let expected = format!(
         "cannot read {url}: the server answers 401: user name or password is wrong: check registry.username and \
          registry.password"
     );
-    assert_eq!(told(&err), due);
+    assert_eq!(error_text(&err), expected);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn unreachable_server_is_distinguished_from_a_lost_connection() {
-    let (mut apache, door) = start();
-    door.list("").unwrap();
+    let (mut apache, backend) = start();
+    backend.list("").unwrap();
     apache.kill();
-    assert_eq!(door.list("").unwrap_err().kind, Kind::Ambiguous, "a lost connection should be ambiguous");
-    let err = apache.door("registry.json").list("").unwrap_err();
-    assert_eq!((err.kind, err.reason()), (Kind::Unreachable, Reason::RegistryUnreachable));
-    assert!(told(&err).contains("no connection"), "{}", told(&err));
-    apache.run();
-    door.list("").unwrap();
-    let place = Place::parse("https://no-such-host.invalid/registry.json").unwrap();
-    let client = Client::new(&place, Login { username: USER.to_owned(), password: PASSWORD.into() }).unwrap();
-    let err = WebDav::new(place, Box::new(client)).list("").unwrap_err();
-    assert_eq!(err.kind, Kind::Unreachable);
-    assert!(told(&err).contains("the host name is not resolved"), "{}", told(&err));
+    assert_eq!(backend.list("").unwrap_err().kind, BackendErrorKind::Ambiguous, "a lost connection should be ambiguous");
+    let err = apache.backend("registry.json").list("").unwrap_err();
+    assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unreachable, Reason::RegistryUnreachable));
+    assert!(error_text(&err).contains("no connection"), "{}", error_text(&err));
+    apache.spawn();
+    backend.list("").unwrap();
+    let location = WebDavLocation::parse("https://no-such-host.invalid/registry.json").unwrap();
+    let client = WebDavClient::new(&location, WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() }).unwrap();
+    let err = WebDavBackend::new(location, Box::new(client)).list("").unwrap_err();
+    assert_eq!(err.kind, BackendErrorKind::Unreachable);
+    assert!(error_text(&err).contains("the host name is not resolved"), "{}", error_text(&err));
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
-    let apache = Apache::start(Setup { tls: true, ..Setup::default() });
-    let err = apache.door("registry.json").list("").unwrap_err();
-    assert_eq!(err.kind, Kind::Unreachable);
-    let said = told(&err);
-    assert!(said.contains("TLS failed") && said.contains("SSL_CERT_FILE"), "{said}");
+    let apache = ApacheServer::start(ApacheOptions { tls: true, ..ApacheOptions::default() });
+    let err = apache.backend("registry.json").list("").unwrap_err();
+    assert_eq!(err.kind, BackendErrorKind::Unreachable);
+    let message = error_text(&err);
+    assert!(message.contains("TLS failed") && message.contains("SSL_CERT_FILE"), "{message}");
 }
 
 /// A forest's secrets are a document like the registry, stored in a subdirectory.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn secrets_document_is_updated_like_the_registry() {
-    let (apache, door) = start();
-    door.mkdir(secrets::DIR).unwrap();
+    let (apache, backend) = start();
+    backend.mkdir(secrets::RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();
-    let options = UpdateOptions { files: secrets::files(&forest), create_missing: true, intent: None };
+    let options = UpdateOptions { files: secrets::document_paths(&forest), create_missing: true, intent: None };
     let founder = "grove-node-1".parse().unwrap();
-    let (owner, limits) = (Owner::current("test"), Limits::default());
+    let (owner, limits) = (ProcessIdentity::current("test"), RegistryTimeouts::default());
     for _ in 0..2 {
-        update(&door, &SystemClock, &owner, &limits, &options, |secrets: &Secrets| {
-            Ok::<_, std::convert::Infallible>(secrets.found(&founder, "mark", Timestamp::now()))
+        update(&backend, &SystemClock, &owner, &limits, &options, |secrets: &ClusterDocument| {
+            Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "mark", Timestamp::now()))
         })
         .unwrap();
     }
-    let found = read::<Secrets>(&door, &SystemClock, &limits, &options.files).unwrap();
-    assert_eq!(found.doc.record().unwrap().founder, "grove-node-1");
+    let snapshot = read::<ClusterDocument>(&backend, &SystemClock, &limits, &options.files).unwrap();
+    assert_eq!(snapshot.doc.record().unwrap().founder, "grove-node-1");
     let names = fs::read_dir(apache.root().join("secrets")).unwrap().count();
     assert_eq!(names, 2, "expected the document and its last good copy");
-    assert!(read::<Registry>(&door, &SystemClock, &limits, &Files::default()).is_err());
+    assert!(read::<Registry>(&backend, &SystemClock, &limits, &DocumentPaths::default()).is_err());
     assert!(Registry::parse(b"{}").is_ok());
 }

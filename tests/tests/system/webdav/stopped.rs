@@ -8,89 +8,89 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{Limits, Owner, SystemClock};
-use forest_tests::apache::{Apache, Setup};
+use forest_core::registry::{RegistryTimeouts, ProcessIdentity, SystemClock};
+use forest_tests::apache::{ApacheServer, ApacheOptions};
 use forest_tests::process::signal;
-use forest_tests::wait::random_moment;
-use morpheus::testing::webdav::{Client, Login, Place, WebDav};
+use forest_tests::wait::sleep_random;
+use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend};
 use rustix::process::Signal;
 
 use crate::bench::{Bench, mark, marked};
-use crate::webdav_common::dav::Dav;
+use crate::webdav_common::dav::WebDavFixture;
 
-const URL: &str = "FOREST_TEST_DAV_URL";
-const LIVES: usize = 6;
-const PAUSES: usize = 3;
+const URL_ENV_VAR: &str = "FOREST_TEST_DAV_URL";
+const KILL_COUNT: usize = 6;
+const PAUSE_COUNT: usize = 3;
 
 /// Returns timeouts under which a lease goes stale after a few seconds, to keep the test short.
-fn limits() -> Limits {
-    Limits {
-        hold: Duration::from_secs(1),
-        stale: Duration::from_secs(3),
-        give_up: Duration::from_secs(600),
-        ..Limits::default()
+fn limits() -> RegistryTimeouts {
+    RegistryTimeouts {
+        lease_hold: Duration::from_secs(1),
+        stale_after: Duration::from_secs(3),
+        overall: Duration::from_secs(600),
+        ..RegistryTimeouts::default()
     }
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn acknowledged_updates_survive_killed_and_paused_writers() {
-    if let Some(url) = env::var_os(URL) {
-        write(url.to_str().unwrap());
+    if let Some(url) = env::var_os(URL_ENV_VAR) {
+        run_writer(url.to_str().unwrap());
     }
     // Without effective conditional requests, a writer that is paused between its last read and its PUT would overwrite
     // other updates.
-    let apache = Apache::start(Setup { digests: true, ..Setup::default() });
-    let bench = Dav::new(&apache, &Arc::new(apache.client()));
-    let url = apache.url(&bench.path());
+    let apache = ApacheServer::start(ApacheOptions { content_etags: true, ..ApacheOptions::default() });
+    let fixture = WebDavFixture::new(&apache, &Arc::new(apache.client()));
+    let url = apache.url(&fixture.registry_path());
     let acknowledged = Mutex::new(Vec::new());
-    let keep = |names: Vec<String>| acknowledged.lock().unwrap().extend(names);
+    let record_acks = |names: Vec<String>| acknowledged.lock().unwrap().extend(names);
     thread::scope(|scope| {
         scope.spawn(|| {
-            for _ in 0..LIVES {
-                let mut writer = Writer::start(&url);
-                let mut names = writer.acknowledged(2);
+            for _ in 0..KILL_COUNT {
+                let mut writer = WriterProcess::start(&url);
+                let mut names = writer.take_acks(2);
                 // Kill the writer at a random point of its next update.
-                random_moment(Duration::from_millis(50));
+                sleep_random(Duration::from_millis(50));
                 signal(writer.child.id(), Signal::KILL);
-                names.extend(writer.rest());
-                keep(names);
+                names.extend(writer.remaining_acks());
+                record_acks(names);
             }
         });
         scope.spawn(|| {
-            let mut writer = Writer::start(&url);
-            let mut names = writer.acknowledged(1);
-            for _ in 0..PAUSES {
-                random_moment(Duration::from_millis(50));
+            let mut writer = WriterProcess::start(&url);
+            let mut names = writer.take_acks(1);
+            for _ in 0..PAUSE_COUNT {
+                sleep_random(Duration::from_millis(50));
                 signal(writer.child.id(), Signal::STOP);
                 // Other writers make progress, which proves that any lease of the paused writer was broken.
-                let door = bench.other();
+                let backend = fixture.other();
                 for n in 0..3 {
                     let name = format!("meanwhile-{}-{n}", names.len());
-                    mark(&*door, &SystemClock, &Owner::current("other"), &limits(), &name).unwrap();
+                    mark(&*backend, &SystemClock, &ProcessIdentity::current("other"), &limits(), &name).unwrap();
                     names.push(name);
                 }
                 signal(writer.child.id(), Signal::CONT);
-                names.extend(writer.acknowledged(2));
+                names.extend(writer.take_acks(2));
             }
             signal(writer.child.id(), Signal::KILL);
-            names.extend(writer.rest());
-            keep(names);
+            names.extend(writer.remaining_acks());
+            record_acks(names);
         });
     });
-    let (registry, acknowledged) = (bench.registry(), acknowledged.into_inner().unwrap());
+    let (registry, acknowledged) = (fixture.registry(), acknowledged.into_inner().unwrap());
     let lost: Vec<_> = acknowledged.iter().filter(|name| !marked(&registry, name)).collect();
     assert!(lost.is_empty(), "lost: {lost:?}");
-    assert!(acknowledged.len() >= 2 * LIVES + 5 * PAUSES, "{acknowledged:?}");
+    assert!(acknowledged.len() >= 2 * KILL_COUNT + 5 * PAUSE_COUNT, "{acknowledged:?}");
 }
 
 /// A child process that updates the registry. It is killed when dropped.
-struct Writer {
+struct WriterProcess {
     child: Child,
     lines: Lines<BufReader<ChildStdout>>,
 }
 
-impl Writer {
+impl WriterProcess {
     fn start(url: &str) -> Self {
         let mut child = Command::new(env::current_exe().unwrap())
             .args([
@@ -99,7 +99,7 @@ impl Writer {
                 "webdav::stopped::acknowledged_updates_survive_killed_and_paused_writers",
                 "--nocapture",
             ])
-            .env(URL, url)
+            .env(URL_ENV_VAR, url)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .spawn()
@@ -109,14 +109,14 @@ impl Writer {
     }
 
     /// Waits for the next `count` acknowledged updates and returns their names.
-    fn acknowledged(&mut self, count: usize) -> Vec<String> {
+    fn take_acks(&mut self, count: usize) -> Vec<String> {
         let names: Vec<String> = self.names().take(count).collect();
         assert_eq!(names.len(), count, "the writer process exited early");
         names
     }
 
     /// Returns the remaining acknowledged updates, up to the writer's exit.
-    fn rest(&mut self) -> Vec<String> {
+    fn remaining_acks(&mut self) -> Vec<String> {
         self.names().collect()
     }
 
@@ -127,7 +127,7 @@ impl Writer {
     }
 }
 
-impl Drop for Writer {
+impl Drop for WriterProcess {
     fn drop(&mut self) {
         // The process may already have exited.
         let _ = self.child.kill();
@@ -136,19 +136,19 @@ impl Drop for Writer {
 }
 
 /// Updates the registry in a loop until the process is killed.
-fn write(url: &str) -> ! {
+fn run_writer(url: &str) -> ! {
     morpheus::install_tls();
-    let place = Place::parse(url).unwrap();
-    let login = Login {
+    let location = WebDavLocation::parse(url).unwrap();
+    let login = WebDavCredentials {
         username: forest_tests::apache::USER.to_owned(),
         password: forest_tests::apache::PASSWORD.into(),
     };
-    let client = Client::new(&place, login).unwrap();
-    let door = WebDav::new(place, Box::new(client));
-    let (owner, mut output) = (Owner::current("writer"), std::io::stdout());
+    let client = WebDavClient::new(&location, login).unwrap();
+    let backend = WebDavBackend::new(location, Box::new(client));
+    let (owner, mut output) = (ProcessIdentity::current("writer"), std::io::stdout());
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
-        mark(&door, &SystemClock, &owner, &limits(), &name).unwrap();
+        mark(&backend, &SystemClock, &owner, &limits(), &name).unwrap();
         // This fails and ends the process once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use anyhow::{Context as _, ensure};
-use forest_tests::node::built;
+use forest_tests::node::built_binary;
 use forest_tests::process;
 use forest_tests::process::signal;
 use rustix::process::Signal;
@@ -14,75 +14,75 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 /// A build of the `morpheus` and `forest-agent` binaries.
-pub(crate) struct Build {
+pub(crate) struct BenchBuild {
     pub(crate) name: &'static str,
     dir: PathBuf,
 }
 
-pub(crate) fn builds() -> Vec<Build> {
-    let ours = built("morpheus").parent().map(PathBuf::from).unwrap_or_default();
-    let before = std::env::var_os("FOREST_BEFORE").map(|dir| Build { name: "before", dir: dir.into() });
-    std::iter::once(Build { name: "now", dir: ours }).chain(before).collect()
+pub(crate) fn builds_to_compare() -> Vec<BenchBuild> {
+    let current_dir = built_binary("morpheus").parent().map(PathBuf::from).unwrap_or_default();
+    let previous = std::env::var_os("FOREST_BEFORE").map(|dir| BenchBuild { name: "before", dir: dir.into() });
+    std::iter::once(BenchBuild { name: "now", dir: current_dir }).chain(previous).collect()
 }
 
-impl Build {
+impl BenchBuild {
     /// Returns the path of the build's forest-agent.
-    pub(crate) fn agent(&self) -> PathBuf {
+    pub(crate) fn agent_binary(&self) -> PathBuf {
         self.dir.join("forest-agent")
     }
 
     /// Creates a CLI environment that has no forests.
-    pub(crate) fn laptop(&self) -> anyhow::Result<Laptop> {
-        Ok(Laptop { morpheus: self.dir.join("morpheus"), state: tempfile::tempdir()? })
+    pub(crate) fn new_cli_env(&self) -> anyhow::Result<CliEnv> {
+        Ok(CliEnv { morpheus: self.dir.join("morpheus"), state_dir: tempfile::tempdir()? })
     }
 }
 
 /// A CLI environment with its own state directory. All of its processes are killed on drop.
-pub(crate) struct Laptop {
+pub(crate) struct CliEnv {
     morpheus: PathBuf,
-    state: TempDir,
+    state_dir: TempDir,
 }
 
-impl Laptop {
+impl CliEnv {
     /// Runs a morpheus command to completion and returns its JSON output.
-    pub(crate) fn done(&self, args: &[&str]) -> anyhow::Result<Value> {
+    pub(crate) fn run_morpheus(&self, args: &[&str]) -> anyhow::Result<Value> {
         let mut command = Command::new(&self.morpheus);
-        command.args(args).args(["--yes", "--json"]).env("XDG_STATE_HOME", self.state.path());
-        command.env("XDG_CONFIG_HOME", self.state.path().join("config")).stdin(Stdio::null());
+        command.args(args).args(["--yes", "--json"]).env("XDG_STATE_HOME", self.state_dir.path());
+        command.env("XDG_CONFIG_HOME", self.state_dir.path().join("config")).stdin(Stdio::null());
         let output =
             command.output().with_context(|| format!("failed to run {}", self.morpheus.display()))?;
-        let told = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "{args:?} failed: {told}{}", String::from_utf8_lossy(&output.stderr));
-        serde_json::from_str(&told).with_context(|| format!("{args:?} printed invalid JSON: {told}"))
+        let stdout = String::from_utf8_lossy(&output.stdout);
+        ensure!(output.status.success(), "{args:?} failed: {stdout}{}", String::from_utf8_lossy(&output.stderr));
+        serde_json::from_str(&stdout).with_context(|| format!("{args:?} printed invalid JSON: {stdout}"))
     }
 
     /// Returns the addresses of a forest's nodes, in node order.
-    pub(crate) fn addresses(&self, forest: &str) -> anyhow::Result<Vec<IpAddr>> {
-        let status = self.done(&["status", forest])?;
+    pub(crate) fn node_addresses(&self, forest: &str) -> anyhow::Result<Vec<IpAddr>> {
+        let status = self.run_morpheus(&["status", forest])?;
         let nodes = status["nodes"].as_array().context("`morpheus status` lists no nodes")?;
         let ips: Option<Vec<_>> = nodes.iter().map(|node| node["ip"].as_str()?.parse().ok()).collect();
         ips.context("a node in `morpheus status` has no valid address")
     }
 
     /// Runs the agent subcommand `subcommand` for `node` to completion.
-    pub(crate) fn done_at(&self, forest: &str, node: &str, word: &str) -> anyhow::Result<()> {
-        let dir = self.state.path().join("morpheus/local/forests").join(forest).join(node);
+    pub(crate) fn run_agent_command(&self, forest: &str, node: &str, subcommand: &str) -> anyhow::Result<()> {
+        let dir = self.state_dir.path().join("morpheus/local/forests").join(forest).join(node);
         let mut command = Command::new(self.morpheus.with_file_name("forest-agent"));
-        let output = command.args([word, "--config"]).arg(dir.join("agent.yaml")).output()?;
-        ensure!(output.status.success(), "{word} failed on {node}: {}", String::from_utf8_lossy(&output.stderr));
+        let output = command.args([subcommand, "--config"]).arg(dir.join("agent.yaml")).output()?;
+        ensure!(output.status.success(), "{subcommand} failed on {node}: {}", String::from_utf8_lossy(&output.stderr));
         Ok(())
     }
 
     /// Returns the pids of this environment's agents.
-    pub(crate) fn agents(&self) -> Vec<u32> {
-        let all = process::of_directory(self.state.path()).into_iter();
-        all.filter(|(_, line)| line.contains("forest-agent")).map(|(pid, _)| pid).collect()
+    pub(crate) fn agent_pids(&self) -> Vec<u32> {
+        let processes = process::processes_using(self.state_dir.path()).into_iter();
+        processes.filter(|(_, command_line)| command_line.contains("forest-agent")).map(|(pid, _)| pid).collect()
     }
 }
 
-impl Drop for Laptop {
+impl Drop for CliEnv {
     fn drop(&mut self) {
-        for (pid, _) in process::of_directory(self.state.path()) {
+        for (pid, _) in process::processes_using(self.state_dir.path()) {
             signal(pid, Signal::KILL);
         }
     }

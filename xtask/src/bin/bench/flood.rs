@@ -3,11 +3,11 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use forest_tests::flood::Flood;
-use forest_tests::node::{Node, node};
+use forest_tests::flood::ConnectionFlood;
+use forest_tests::node::{Node, node_builder};
 use forest_tests::{nats, process};
 
-use crate::row;
+use crate::print_latency_row;
 
 const CONNECTIONS: usize = 10_000;
 const REQUESTS: usize = 1000;
@@ -16,25 +16,25 @@ pub(crate) fn run() -> anyhow::Result<()> {
     println!(
         "== /health with {CONNECTIONS} stalled connections (half sent a partial request), {REQUESTS} requests"
     );
-    let mut grove = node("grove-node-1", &nats::server()).start();
-    grove.until_pass();
-    let (mut quiet, before) = (ask(&grove)?, process::memory(grove.agent_pid()));
-    let flood = Flood::start(grove.health_address(), CONNECTIONS);
-    let (mut flooded, beside) = (ask(&grove)?, process::memory(grove.agent_pid()));
+    let mut grove = node_builder("grove-node-1", &nats::server()).start();
+    grove.wait_until_healthy();
+    let (mut baseline_latencies, memory_before) = (measure_latencies(&grove)?, process::resident_memory(grove.agent_pid()));
+    let flood = ConnectionFlood::start(grove.health_address(), CONNECTIONS);
+    let (mut flood_latencies, memory_during) = (measure_latencies(&grove)?, process::resident_memory(grove.agent_pid()));
     drop(flood);
-    row("during the flood", &mut flooded);
-    row("without other connections", &mut quiet);
-    println!("  agent memory: {} MiB during the flood, {} MiB before", beside >> 20, before >> 20);
+    print_latency_row("during the flood", &mut flood_latencies);
+    print_latency_row("without other connections", &mut baseline_latencies);
+    println!("  agent memory: {} MiB during the flood, {} MiB before", memory_during >> 20, memory_before >> 20);
     grove.stop();
     Ok(())
 }
 
-fn ask(node: &Node) -> anyhow::Result<Vec<Duration>> {
+fn measure_latencies(node: &Node) -> anyhow::Result<Vec<Duration>> {
     let mut times = Vec::with_capacity(REQUESTS);
     for _ in 0..REQUESTS {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         node.get("/health").context("/health did not respond")?;
-        times.push(begun.elapsed());
+        times.push(started_at.elapsed());
     }
     Ok(times)
 }

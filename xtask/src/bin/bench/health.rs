@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, ensure};
 use forest_tests::hangfs::HangFs;
 use forest_tests::nats;
-use forest_tests::node::node;
+use forest_tests::node::node_builder;
 
-use crate::row;
+use crate::print_latency_row;
 
 const CONNECTIONS: usize = 8;
 /// Requests per connection and round.
@@ -22,83 +22,83 @@ pub(crate) fn run() -> anyhow::Result<()> {
         "== /health over {CONNECTIONS} connections, {ROUNDS} alternating rounds of {REQUESTS} requests each"
     );
     let (backing, mountpoint) = (tempfile::tempdir()?, tempfile::tempdir()?);
-    let mirror = HangFs::mount(backing.path(), mountpoint.path())?;
+    let hang_fs = HangFs::mount(backing.path(), mountpoint.path())?;
     let mut grove =
-        node("grove-node-1", &nats::server()).registry(mountpoint.path().join("registry.json")).start();
-    grove.until_pass();
+        node_builder("grove-node-1", &nats::server()).registry(mountpoint.path().join("registry.json")).start();
+    grove.wait_until_healthy();
     let agent = (grove.health_address(), "/health");
     let server = (SocketAddr::new(grove.ip.into(), 8222), "/healthz?js-enabled-only=true");
-    let (mut ours, mut theirs, mut hanging) = (Rounds::default(), Rounds::default(), Rounds::default());
+    let (mut agent_samples, mut server_samples, mut hung_share_samples) = (LatencySamples::default(), LatencySamples::default(), LatencySamples::default());
     for _ in 0..ROUNDS {
-        ours.add(agent)?;
-        theirs.add(server)?;
+        agent_samples.measure_round(agent)?;
+        server_samples.measure_round(server)?;
     }
-    mirror.hang();
-    grove.until_reason("registry:entry", "registry_hung");
+    hang_fs.hang();
+    grove.wait_for_reason("registry:entry", "registry_hung");
     for _ in 0..ROUNDS {
-        hanging.add(agent)?;
+        hung_share_samples.measure_round(agent)?;
     }
-    mirror.resume();
-    ours.print("forest-agent: /health");
-    hanging.print("/health while the share hangs");
-    theirs.print("nats-server: /healthz");
+    hang_fs.resume();
+    agent_samples.print("forest-agent: /health");
+    hung_share_samples.print("/health while the share hangs");
+    server_samples.print("nats-server: /healthz");
     grove.stop();
     Ok(())
 }
 
 #[derive(Default)]
-struct Rounds {
+struct LatencySamples {
     times: Vec<Duration>,
-    took: Duration,
+    elapsed: Duration,
 }
 
-impl Rounds {
+impl LatencySamples {
     /// Runs one more round, over new connections.
-    fn add(&mut self, (address, path): (SocketAddr, &str)) -> anyhow::Result<()> {
-        let begun = Instant::now();
-        let asked = std::thread::scope(|scope| {
-            let all: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(|| ask(address, path))).collect();
-            all.into_iter().map(|one| one.join().expect("a client thread panicked")).collect::<Result<Vec<_>, _>>()
+    fn measure_round(&mut self, (address, path): (SocketAddr, &str)) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        let latencies = std::thread::scope(|scope| {
+            let threads: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(|| measure_latencies(address, path))).collect();
+            threads.into_iter().map(|thread| thread.join().expect("a client thread panicked")).collect::<Result<Vec<_>, _>>()
         })?;
-        self.took += begun.elapsed();
-        self.times.extend(asked.into_iter().flatten());
+        self.elapsed += started_at.elapsed();
+        self.times.extend(latencies.into_iter().flatten());
         Ok(())
     }
 
-    fn print(mut self, what: &str) {
+    fn print(mut self, label: &str) {
         #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
-        let rate = self.times.len() as f64 / self.took.as_secs_f64();
-        row(&format!("{what}, {rate:.0} requests/s"), &mut self.times);
+        let rate = self.times.len() as f64 / self.elapsed.as_secs_f64();
+        print_latency_row(&format!("{label}, {rate:.0} requests/s"), &mut self.times);
     }
 }
 
-fn ask(address: SocketAddr, path: &str) -> anyhow::Result<Vec<Duration>> {
+fn measure_latencies(address: SocketAddr, path: &str) -> anyhow::Result<Vec<Duration>> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_nodelay(true)?;
-    let mut answers = BufReader::new(stream.try_clone()?);
+    let mut reader = BufReader::new(stream.try_clone()?);
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n\r\n");
     let mut times = Vec::with_capacity(REQUESTS);
     for _ in 0..REQUESTS {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         stream.write_all(request.as_bytes())?;
-        answer(&mut answers).with_context(|| format!("http://{address}{path}"))?;
-        times.push(begun.elapsed());
+        read_response(&mut reader).with_context(|| format!("http://{address}{path}"))?;
+        times.push(started_at.elapsed());
     }
     Ok(times)
 }
 
-fn answer(from: &mut BufReader<TcpStream>) -> anyhow::Result<()> {
+fn read_response(reader: &mut BufReader<TcpStream>) -> anyhow::Result<()> {
     let (mut line, mut length) = (String::new(), None);
-    from.read_line(&mut line)?;
+    reader.read_line(&mut line)?;
     // Under this load, nats-server occasionally responds with 500.
     ensure!(line.contains(" 200 ") || line.contains(" 500 "), "unexpected HTTP status line {line:?}");
     while line != "\r\n" {
         line.clear();
-        ensure!(from.read_line(&mut line)? > 0, "the HTTP response is truncated");
+        ensure!(reader.read_line(&mut line)? > 0, "the HTTP response is truncated");
         let value =
             line.to_ascii_lowercase().strip_prefix("content-length:").map(|value| value.trim().parse());
         length = value.transpose()?.or(length);
     }
     let mut body = vec![0; length.context("the HTTP response has no Content-Length")?];
-    Ok(from.read_exact(&mut body)?)
+    Ok(reader.read_exact(&mut body)?)
 }

@@ -6,63 +6,63 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use forest_tests::wait::until;
+use forest_tests::wait::wait_until;
 use forest_tests::{http, nats};
 
-use crate::build::{Build, builds};
-use crate::row;
+use crate::build::{BenchBuild, builds_to_compare};
+use crate::print_latency_row;
 
 const ROUNDS: usize = 9;
-const FOUNDINGS: usize = 50;
+const BOOTSTRAP_RUNS: usize = 50;
 /// The minimum time before a server starts another election.
-const NEXT_VOTE: Duration = Duration::from_secs(4);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    let builds = builds();
+    let builds = builds_to_compare();
     for nodes in [1, 3, 5] {
         println!("== {nodes}-node forest, until JetStream is usable ({ROUNDS} alternating rounds)");
         let mut times = vec![Vec::new(); builds.len()];
-        let mut bare = Vec::new();
+        let mut baseline_times = Vec::new();
         for _ in 0..ROUNDS {
             for (build, times) in builds.iter().zip(&mut times) {
-                times.push(planted(build, nodes, &nats::server())?);
+                times.push(time_plant(build, nodes, &nats::server())?);
             }
-            bare.push(scripted(nodes)?);
+            baseline_times.push(time_bare_cluster(nodes)?);
         }
         for (build, times) in builds.iter().zip(&mut times) {
-            row(&format!("morpheus plant local, every /health passes: {}", build.name), times);
+            print_latency_row(&format!("morpheus plant local, every /health passes: {}", build.name), times);
         }
-        row("bare nats-servers from a script, no agent, no secrets", &mut bare);
+        print_latency_row("bare nats-servers from a script, no agent, no secrets", &mut baseline_times);
     }
     Ok(())
 }
 
 /// Bootstraps many single-node forests. The slow runs show how often the first election fails.
-pub(crate) fn founding() -> anyhow::Result<()> {
-    println!("== bootstrap of a single-node forest with its witness ({FOUNDINGS} runs)");
-    let build = &builds()[0];
+pub(crate) fn bench_bootstrap() -> anyhow::Result<()> {
+    println!("== bootstrap of a single-node forest with its witness ({BOOTSTRAP_RUNS} runs)");
+    let build = &builds_to_compare()[0];
     let server = nats::server();
-    let mut times: Vec<_> = (0..FOUNDINGS).map(|_| planted(build, 1, &server)).collect::<Result<_, _>>()?;
-    let late = times.iter().filter(|took| **took >= NEXT_VOTE).count();
+    let mut times: Vec<_> = (0..BOOTSTRAP_RUNS).map(|_| time_plant(build, 1, &server)).collect::<Result<_, _>>()?;
+    let slow_count = times.iter().filter(|elapsed| **elapsed >= ELECTION_TIMEOUT).count();
     let name = server.file_name().unwrap_or_default().display();
-    row(&format!("{name}, {late} needed a second election: now"), &mut times);
+    print_latency_row(&format!("{name}, {slow_count} needed a second election: now"), &mut times);
     Ok(())
 }
 
-fn planted(build: &Build, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
-    let laptop = build.laptop()?;
+fn time_plant(build: &BenchBuild, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
+    let cli = build.new_cli_env()?;
     let (server, count) = (server.display().to_string(), nodes.to_string());
-    let begun = Instant::now();
-    laptop.done(&["plant", "local", "--nodes", &count, "--name", "bench", "--engine-binary", &server])?;
-    let took = begun.elapsed();
-    laptop.done(&["teardown", "bench"])?;
-    Ok(took)
+    let started_at = Instant::now();
+    cli.run_morpheus(&["plant", "local", "--nodes", &count, "--name", "bench", "--engine-binary", &server])?;
+    let elapsed = started_at.elapsed();
+    cli.run_morpheus(&["teardown", "bench"])?;
+    Ok(elapsed)
 }
 
 /// The servers of one round, which are killed on drop.
-pub(crate) struct Servers(pub(crate) Vec<Child>);
+pub(crate) struct ChildProcesses(pub(crate) Vec<Child>);
 
-impl Drop for Servers {
+impl Drop for ChildProcesses {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let _ = child.kill();
@@ -71,31 +71,31 @@ impl Drop for Servers {
     }
 }
 
-fn scripted(nodes: u8) -> anyhow::Result<Duration> {
+fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
     let dir = tempfile::tempdir()?;
     let address = |n: u8| Ipv4Addr::new(127, 200, 200, n);
-    let mut servers = Servers(Vec::new());
-    let begun = Instant::now();
+    let mut servers = ChildProcesses(Vec::new());
+    let started_at = Instant::now();
     for n in 1..=nodes {
         let config = dir.path().join(format!("{n}.conf"));
-        std::fs::write(&config, self::config(dir.path(), n, nodes, address))?;
+        std::fs::write(&config, self::bare_server_config(dir.path(), n, nodes, address))?;
         let child = Command::new(nats::server()).arg("-c").arg(&config).stderr(Stdio::null()).spawn()?;
         servers.0.push(child);
     }
     for n in 1..=nodes {
         let monitor: SocketAddr = (address(n), 8222).into();
-        until("JetStream is usable", || {
+        wait_until("JetStream is usable", || {
             let jsz = http::get(monitor, "/jsz").ok()?.json();
             let usable =
                 nodes == 1 || jsz["meta_cluster"]["leader"].as_str().is_some_and(|leader| !leader.is_empty());
             usable.then_some(())
         });
     }
-    Ok(begun.elapsed())
+    Ok(started_at.elapsed())
 }
 
 /// Returns the configuration of bare server `n` out of `nodes`.
-pub(crate) fn config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
+pub(crate) fn bare_server_config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
     let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
     let (ip, routes) = (address(n), routes.join(", "));
     let cluster = match nodes {

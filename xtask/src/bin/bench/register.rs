@@ -7,18 +7,18 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_core::registry::{Document as _, Registry};
+use forest_core::registry::{SharedDocument as _, Registry};
 
-use crate::build::builds;
-use crate::row;
+use crate::build::builds_to_compare;
+use crate::print_latency_row;
 
 const ROUNDS: usize = 10;
 const NODES: usize = 64;
 /// The number of concurrent processes.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 /// The registration script of `xtask/vm/baseline.yaml`, generalized to any node. Its arguments are the registry path,
 /// the node id and the node's address.
-const CLASSIC: &str = r#"set -e
+const BASELINE_SCRIPT: &str = r#"set -e
 exec 9>"$1.lock"
 flock 9
 jq --arg id "$2" --arg ip "$3" '.nodes.grove = ((.nodes.grove // []) | map(select(.id != $id))) +
@@ -27,62 +27,62 @@ mv "$1.new" "$1"
 "#;
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== {NODES} nodes register on a local disk, {AT_ONCE} at a time ({ROUNDS} alternating rounds)");
-    let builds = builds();
+    println!("== {NODES} nodes register on a local disk, {CONCURRENCY} at a time ({ROUNDS} alternating rounds)");
+    let builds = builds_to_compare();
     let mut times = vec![Vec::new(); builds.len() + 1];
     for _ in 0..ROUNDS {
         for (build, times) in builds.iter().zip(&mut times) {
-            let agent = build.agent();
-            times.push(round(|bench, node| {
+            let agent = build.agent_binary();
+            times.push(time_round(|fixture, node| {
                 let mut command = Command::new(&agent);
-                command.arg("register").arg("--config").arg(bench.config(node)?);
+                command.arg("register").arg("--config").arg(fixture.write_config(node)?);
                 Ok(command)
             })?);
         }
-        times[builds.len()].push(round(|bench, node| {
+        times[builds.len()].push(time_round(|fixture, node| {
             let mut command = Command::new("sh");
-            command.args(["-c", CLASSIC, "baseline"]).arg(bench.registry());
-            command.arg(id(node)).arg(address(node));
+            command.args(["-c", BASELINE_SCRIPT, "baseline"]).arg(fixture.registry_path());
+            command.arg(node_id(node)).arg(node_address(node));
             Ok(command)
         })?);
     }
     let names = builds.iter().map(|build| format!("forest-agent register: {}", build.name));
     for (name, times) in names.chain(["flock, jq and mv from a script".to_owned()]).zip(&mut times) {
-        row(&name, times);
+        print_latency_row(&name, times);
     }
     Ok(())
 }
 
-fn id(node: usize) -> String {
+fn node_id(node: usize) -> String {
     format!("grove-node-{node}")
 }
 
-fn address(node: usize) -> String {
+fn node_address(node: usize) -> String {
     format!("127.88.0.{node}")
 }
 
-struct Bench(tempfile::TempDir);
+struct RegisterFixture(tempfile::TempDir);
 
-impl Bench {
-    fn registry(&self) -> PathBuf {
+impl RegisterFixture {
+    fn registry_path(&self) -> PathBuf {
         self.0.path().join("registry.json")
     }
 
-    fn config(&self, node: usize) -> anyhow::Result<PathBuf> {
+    fn write_config(&self, node: usize) -> anyhow::Result<PathBuf> {
         let dir = self.0.path().join(format!("node-{node}"));
         std::fs::create_dir(&dir)?;
-        let at = |name: &str| dir.join(name).display().to_string();
+        let path_of = |name: &str| dir.join(name).display().to_string();
         let text = format!(
             "forest_id: grove\nnode_id: {}\naddress: {}\nregistry: {}\nnode_info: {}\nstate_dir: {}\n\
              runtime_dir: {}\nengine: {{ kind: nats-server, binary: /bin/true, data_dir: {} }}\n\
              firewall: {{ manage: false }}\n",
-            id(node),
-            address(node),
-            self.registry().display(),
-            at("node-info.json"),
-            at("state"),
-            at("run"),
-            at("jetstream"),
+            node_id(node),
+            node_address(node),
+            self.registry_path().display(),
+            path_of("node-info.json"),
+            path_of("state"),
+            path_of("run"),
+            path_of("jetstream"),
         );
         std::fs::write(dir.join("agent.yaml"), text)?;
         Ok(dir.join("agent.yaml"))
@@ -90,23 +90,23 @@ impl Bench {
 }
 
 /// Registers every node once and returns the total time. Fails if an entry is missing afterwards.
-fn round(command: impl Fn(&Bench, usize) -> anyhow::Result<Command>) -> anyhow::Result<Duration> {
-    let bench = Bench(tempfile::tempdir()?);
-    std::fs::write(bench.registry(), "{\"version\":1,\"forests\":{},\"nodes\":{}}\n")?;
-    let commands: Vec<_> = (1..=NODES).map(|node| command(&bench, node)).collect::<Result<_, _>>()?;
+fn time_round(command: impl Fn(&RegisterFixture, usize) -> anyhow::Result<Command>) -> anyhow::Result<Duration> {
+    let fixture = RegisterFixture(tempfile::tempdir()?);
+    std::fs::write(fixture.registry_path(), "{\"version\":1,\"forests\":{},\"nodes\":{}}\n")?;
+    let commands: Vec<_> = (1..=NODES).map(|node| command(&fixture, node)).collect::<Result<_, _>>()?;
     let commands: Vec<_> = commands.into_iter().map(std::sync::Mutex::new).collect();
     let next = AtomicUsize::new(0);
-    let begun = Instant::now();
+    let started_at = Instant::now();
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..AT_ONCE).map(|_| scope.spawn(|| work(&commands, &next))).collect();
+        let workers: Vec<_> = (0..CONCURRENCY).map(|_| scope.spawn(|| run_worker(&commands, &next))).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
-    let took = begun.elapsed();
-    entered(&bench.registry())?;
-    Ok(took)
+    let elapsed = started_at.elapsed();
+    check_all_registered(&fixture.registry_path())?;
+    Ok(elapsed)
 }
 
-fn work(commands: &[std::sync::Mutex<Command>], next: &AtomicUsize) -> anyhow::Result<()> {
+fn run_worker(commands: &[std::sync::Mutex<Command>], next: &AtomicUsize) -> anyhow::Result<()> {
     while let Some(command) = commands.get(next.fetch_add(1, Ordering::Relaxed)) {
         let mut command = command.lock().expect("the command's mutex is poisoned");
         let output = command.stdin(Stdio::null()).output().context("failed to start the registration command")?;
@@ -115,9 +115,9 @@ fn work(commands: &[std::sync::Mutex<Command>], next: &AtomicUsize) -> anyhow::R
     Ok(())
 }
 
-fn entered(registry: &Path) -> anyhow::Result<()> {
+fn check_all_registered(registry: &Path) -> anyhow::Result<()> {
     let registry = Registry::parse(&std::fs::read(registry)?)?;
-    let entered = registry.entries(&"grove".parse()?).len();
-    ensure!(entered == NODES, "{entered} of {NODES} nodes are in the registry");
+    let registered_count = registry.entries(&"grove".parse()?).len();
+    ensure!(registered_count == NODES, "{registered_count} of {NODES} nodes are in the registry");
     Ok(())
 }

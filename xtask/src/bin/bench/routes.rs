@@ -7,42 +7,42 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use forest_core::authority::{Authority, LIFETIME};
-use forest_tests::wait::until;
+use forest_core::authority::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_tests::wait::wait_until;
 use forest_tests::{http, nats, route};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 
 const PAIRS: usize = 5;
 const MESSAGES: u32 = 200_000;
-const BYTES: usize = 256;
-const PLACES: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 200, 201, 1), Ipv4Addr::new(127, 200, 201, 2)];
+const MESSAGE_BYTES: usize = 256;
+const SERVER_IPS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 200, 201, 1), Ipv4Addr::new(127, 200, 201, 2)];
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let server = nats::server();
     let name = server.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
     println!(
-        "== {MESSAGES} messages of {BYTES} bytes over a route, {name} ({PAIRS} alternating pairs)"
+        "== {MESSAGES} messages of {MESSAGE_BYTES} bytes over a route, {name} ({PAIRS} alternating pairs)"
     );
-    let (mut clear, mut encrypted) = (Vec::new(), Vec::new());
+    let (mut unencrypted, mut encrypted) = (Vec::new(), Vec::new());
     for _ in 0..PAIRS {
-        clear.push(sent(&server, None)?);
-        let authority = Authority::generate(&"grove".parse()?, Timestamp::now())?;
-        encrypted.push(sent(&server, Some(&authority))?);
+        unencrypted.push(measure_route(&server, None)?);
+        let ca = CertificateAuthority::generate(&"grove".parse()?, Timestamp::now())?;
+        encrypted.push(measure_route(&server, Some(&ca))?);
     }
-    for (what, mut all) in [("unencrypted", clear), ("encrypted", encrypted)] {
-        all.sort();
-        let (took, memory) = all[all.len() / 2];
-        let rate = f64::from(MESSAGES) / took.as_secs_f64();
-        println!("  {what:<56} median {rate:9.0} messages/s, {} MiB in the sending server", memory >> 20);
+    for (label, mut samples) in [("unencrypted", unencrypted), ("encrypted", encrypted)] {
+        samples.sort();
+        let (elapsed, memory) = samples[samples.len() / 2];
+        let rate = f64::from(MESSAGES) / elapsed.as_secs_f64();
+        println!("  {label:<56} median {rate:9.0} messages/s, {} MiB in the sending server", memory >> 20);
     }
     Ok(())
 }
 
 /// A server process, which is killed on drop.
-struct Server(Child);
+struct ServerProcess(Child);
 
-impl Drop for Server {
+impl Drop for ServerProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -50,53 +50,53 @@ impl Drop for Server {
 }
 
 /// Sends all messages over a route. Returns the duration and the sending server's memory in bytes.
-fn sent(server: &Path, authority: Option<&Authority>) -> anyhow::Result<(Duration, u64)> {
+fn measure_route(server: &Path, ca: Option<&CertificateAuthority>) -> anyhow::Result<(Duration, u64)> {
     let dir = tempfile::tempdir()?;
     let mut servers = Vec::new();
-    for (place, other) in [(PLACES[0], PLACES[1]), (PLACES[1], PLACES[0])] {
-        let config = config(&dir.path().join(place.to_string()), place, other, authority)?;
-        servers.push(Server(Command::new(server).arg("-c").arg(config).stderr(Stdio::null()).spawn()?));
+    for (ip, peer_ip) in [(SERVER_IPS[0], SERVER_IPS[1]), (SERVER_IPS[1], SERVER_IPS[0])] {
+        let config = write_server_config(&dir.path().join(ip.to_string()), ip, peer_ip, ca)?;
+        servers.push(ServerProcess(Command::new(server).arg("-c").arg(config).stderr(Stdio::null()).spawn()?));
     }
-    for place in PLACES {
-        let monitor: SocketAddr = (place, 8222).into();
-        until("the route is connected", || {
+    for ip in SERVER_IPS {
+        let monitor: SocketAddr = (ip, 8222).into();
+        wait_until("the route is connected", || {
             let routes = http::get(monitor, "/routez").ok()?.json();
             routes["num_routes"].as_u64().filter(|count| *count > 0).map(drop)
         });
     }
     let runtime = tokio::runtime::Runtime::new()?;
-    let took = runtime.block_on(through())?;
-    let memory = http::get((PLACES[0], 8222).into(), "/varz")?.json()["mem"].as_u64();
-    Ok((took, memory.context("/varz has no `mem` field")?))
+    let elapsed = runtime.block_on(time_message_transfer())?;
+    let memory = http::get((SERVER_IPS[0], 8222).into(), "/varz")?.json()["mem"].as_u64();
+    Ok((elapsed, memory.context("/varz has no `mem` field")?))
 }
 
-fn config(
+fn write_server_config(
     dir: &Path,
-    place: Ipv4Addr,
-    other: Ipv4Addr,
-    authority: Option<&Authority>,
+    ip: Ipv4Addr,
+    peer_ip: Ipv4Addr,
+    ca: Option<&CertificateAuthority>,
 ) -> anyhow::Result<PathBuf> {
     std::fs::create_dir(dir)?;
-    let tls = authority.map_or_else(String::new, |authority| {
-        let own = route::certificate(authority, place.into(), Timestamp::now(), LIFETIME);
-        format!("{}\n", route::tls(&own, authority, dir))
+    let tls = ca.map_or_else(String::new, |ca| {
+        let certificate = route::issue_certificate(ca, ip.into(), Timestamp::now(), DEFAULT_CERTIFICATE_TTL);
+        format!("{}\n", route::tls_config(&certificate, ca, dir))
     });
     let text = format!(
-        "server_name: \"{place}\"\nlisten: \"{place}:4222\"\nhttp: \"{place}:8222\"\n\
-         cluster {{ name: bench, listen: \"{place}:6222\", routes: [\"nats://{other}:6222\"]\n{tls}}}\n"
+        "server_name: \"{ip}\"\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\
+         cluster {{ name: bench, listen: \"{ip}:6222\", routes: [\"nats://{peer_ip}:6222\"]\n{tls}}}\n"
     );
     let file = dir.join("server.conf");
     std::fs::write(&file, text)?;
     Ok(file)
 }
 
-async fn through() -> anyhow::Result<Duration> {
-    let client = async |place: Ipv4Addr| async_nats::connect(format!("nats://{place}:4222")).await;
-    let (sender, receiver) = (client(PLACES[0]).await?, client(PLACES[1]).await?);
+async fn time_message_transfer() -> anyhow::Result<Duration> {
+    let client = async |ip: Ipv4Addr| async_nats::connect(format!("nats://{ip}:4222")).await;
+    let (sender, receiver) = (client(SERVER_IPS[0]).await?, client(SERVER_IPS[1]).await?);
     let mut messages = receiver.subscribe("bench").await?;
     receiver.flush().await?;
     // The first delivered message shows that the subscription has propagated to the sending server.
-    let first = async {
+    let wait_for_interest = async {
         loop {
             sender.publish("bench", "".into()).await?;
             if let Ok(Some(_)) = tokio::time::timeout(Duration::from_millis(50), messages.next()).await {
@@ -104,23 +104,23 @@ async fn through() -> anyhow::Result<Duration> {
             }
         }
     };
-    first.await?;
+    wait_for_interest.await?;
     while let Ok(Some(_)) = tokio::time::timeout(Duration::from_millis(200), messages.next()).await {}
-    let payload = vec![b'x'; BYTES];
-    let begun = Instant::now();
-    let sends = async {
+    let payload = vec![b'x'; MESSAGE_BYTES];
+    let started_at = Instant::now();
+    let publish_all = async {
         for _ in 0..MESSAGES {
             sender.publish("bench", payload.clone().into()).await?;
         }
         sender.flush().await?;
         anyhow::Ok(())
     };
-    let takes = async {
+    let receive_all = async {
         for _ in 0..MESSAGES {
             messages.next().await.context("the subscription ended")?;
         }
         anyhow::Ok(())
     };
-    futures::try_join!(sends, takes)?;
-    Ok(begun.elapsed())
+    futures::try_join!(publish_all, receive_all)?;
+    Ok(started_at.elapsed())
 }

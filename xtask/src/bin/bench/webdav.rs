@@ -6,116 +6,116 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use forest_core::registry::{
-    Clock as _, Document as _, Door, FsDoor, Limits, Owner, Registry, SystemClock, UpdateOptions, bury,
+    Clock as _, SharedDocument as _, Backend, FsBackend, RegistryTimeouts, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone,
     update,
 };
-use forest_tests::apache::{Apache, Setup};
-use forest_tests::crowd::{CROWD, enter};
-use morpheus::testing::webdav::{Answer, Client, Http, Request};
+use forest_tests::apache::{ApacheServer, ApacheOptions};
+use forest_tests::crowd::{CONCURRENT_FOREST_ID, register_concurrently};
+use morpheus::testing::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpRequest};
 use url::Url;
 
-use crate::row;
+use crate::print_latency_row;
 
 const WRITERS: usize = 8;
 const UPDATES: usize = 40;
-const ALL: usize = WRITERS * UPDATES;
+const TOTAL_UPDATES: usize = WRITERS * UPDATES;
 /// The number of nodes that register concurrently.
-const CROWDED: usize = 100;
+const CONCURRENT_NODES: usize = 100;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== registry over WebDAV (Apache), {WRITERS} writers x {UPDATES}");
-    let naive = naive()?;
+    let naive = run_naive_updates()?;
     println!(
-        "  {:<56} preserved {:>3} of {ALL} in {:6.2} s",
+        "  {:<56} preserved {:>3} of {TOTAL_UPDATES} in {:6.2} s",
         "naive: GET, PUT with If-Match, retry on 412",
         naive.0,
         naive.1.as_secs_f64()
     );
-    for (what, files) in [("WebDAV writers only", false), ("WebDAV and file system writers", true)]
+    for (label, with_fs_writers) in [("WebDAV writers only", false), ("WebDAV and file system writers", true)]
     {
-        let (kept, all, took) = leased(files)?;
-        println!("  {what:<56} preserved {kept:>3} of {all} in {:6.2} s", took.as_secs_f64());
-        anyhow::ensure!(kept == all, "updates were lost");
+        let (preserved_count, total, elapsed) = run_leased_updates(with_fs_writers)?;
+        println!("  {label:<56} preserved {preserved_count:>3} of {total} in {:6.2} s", elapsed.as_secs_f64());
+        anyhow::ensure!(preserved_count == total, "updates were lost");
     }
     Ok(())
 }
 
 /// Measures concurrent registration, with one commit per node and with group commit.
-pub(crate) fn crowd() -> anyhow::Result<()> {
-    println!("== {CROWDED} nodes register concurrently over WebDAV (Apache)");
-    for (what, together) in [("one commit per node", false), ("group commit (used by agents)", true)] {
-        let apache = Apache::start(Setup::default());
+pub(crate) fn bench_concurrent_register() -> anyhow::Result<()> {
+    println!("== {CONCURRENT_NODES} nodes register concurrently over WebDAV (Apache)");
+    for (label, group_commit) in [("one commit per node", false), ("group commit (used by agents)", true)] {
+        let apache = ApacheServer::start(ApacheOptions::default());
         let client = Arc::new(apache.client());
-        let took =
-            enter(|| apache.door_over("registry.json", Arc::clone(&client)), "node", CROWDED, together);
+        let elapsed =
+            register_concurrently(|| apache.backend_with_transport("registry.json", Arc::clone(&client)), "node", CONCURRENT_NODES, group_commit);
         let registry = Registry::parse(&std::fs::read(apache.root().join("registry.json"))?)?;
-        let entered = registry.entries(&CROWD.parse()?).len();
-        anyhow::ensure!(entered == CROWDED, "{entered} of {CROWDED} nodes are in the registry");
-        row(what, &mut [took]);
+        let registered_count = registry.entries(&CONCURRENT_FOREST_ID.parse()?).len();
+        anyhow::ensure!(registered_count == CONCURRENT_NODES, "{registered_count} of {CONCURRENT_NODES} nodes are in the registry");
+        print_latency_row(label, &mut [elapsed]);
     }
     Ok(())
 }
 
 /// Runs the full update algorithm. Returns the number of updates that were preserved, the number attempted, and the
 /// duration.
-fn leased(files: bool) -> anyhow::Result<(usize, usize, Duration)> {
-    let apache = Apache::start(Setup::default());
+fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Duration)> {
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
-    let begun = Instant::now();
+    let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             let (apache, client) = (&apache, Arc::clone(&client));
-            scope.spawn(move || write(&apache.door_over("registry.json", client), &format!("dav{writer}")));
-            if files {
-                let open = || FsDoor::open(&apache.root(), None).expect("failed to open the registry directory");
-                scope.spawn(move || write(&open(), &format!("file{writer}")));
+            scope.spawn(move || write_updates(&apache.backend_with_transport("registry.json", client), &format!("dav{writer}")));
+            if with_fs_writers {
+                let open = || FsBackend::open(&apache.root(), None).expect("failed to open the registry directory");
+                scope.spawn(move || write_updates(&open(), &format!("file{writer}")));
             }
         }
     });
-    let took = begun.elapsed();
+    let elapsed = started_at.elapsed();
     let registry = Registry::parse(&std::fs::read(apache.root().join("registry.json"))?)?;
     let removed = registry.forest(&"grove".parse()?).and_then(|record| record["removed"].as_object());
-    let kept = removed.context("the registry contains none of the updates")?.len();
-    Ok((kept, if files { 2 * ALL } else { ALL }, took))
+    let preserved_count = removed.context("the registry contains none of the updates")?.len();
+    Ok((preserved_count, if with_fs_writers { 2 * TOTAL_UPDATES } else { TOTAL_UPDATES }, elapsed))
 }
 
-fn write(door: &dyn Door, name: &str) {
-    let limits = Limits { give_up: Duration::from_secs(600), ..Limits::default() };
+fn write_updates(backend: &dyn Backend, name: &str) {
+    let timeouts = RegistryTimeouts { overall: Duration::from_secs(600), ..RegistryTimeouts::default() };
     let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
-    let owner = Owner::current(name);
+    let owner = ProcessIdentity::current(name);
     for n in 0..UPDATES {
         let node = format!("{name}-{n}").parse().expect("invalid ID");
-        update(door, &SystemClock, &owner, &limits, &options, |registry: &Registry| {
+        update(backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {
             let forest = "grove".parse().expect("invalid ID");
-            Ok::<_, std::convert::Infallible>(bury(registry, &forest, &node, SystemClock.now()))
+            Ok::<_, std::convert::Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))
         })
         .expect("failed to update the registry");
     }
 }
 
 /// Lets all writers increment one counter. Returns its final value and the duration.
-fn naive() -> anyhow::Result<(usize, Duration)> {
-    let apache = Apache::start(Setup::default());
+fn run_naive_updates() -> anyhow::Result<(usize, Duration)> {
+    let apache = ApacheServer::start(ApacheOptions::default());
     let client = apache.client();
     let url = Url::parse(&apache.url("count.json"))?;
     send(&client, "PUT", &url, Vec::new(), b"0".to_vec())?;
-    let begun = Instant::now();
+    let started_at = Instant::now();
     std::thread::scope(|scope| {
         let writers: Vec<_> = (0..WRITERS)
             .map(|_| scope.spawn(|| (0..UPDATES).try_for_each(|_| increment(&client, &url))))
             .collect();
         writers.into_iter().try_for_each(|writer| writer.join().expect("a writer thread panicked"))
     })?;
-    let took = begun.elapsed();
-    Ok((std::fs::read_to_string(apache.root().join("count.json"))?.parse()?, took))
+    let elapsed = started_at.elapsed();
+    Ok((std::fs::read_to_string(apache.root().join("count.json"))?.parse()?, elapsed))
 }
 
 /// Increments the counter with `If-Match` and retries on 412. A weak ETag never matches, so it waits for a strong one.
-fn increment(client: &Client, url: &Url) -> anyhow::Result<()> {
+fn increment(client: &WebDavClient, url: &Url) -> anyhow::Result<()> {
     loop {
-        let found = send(client, "GET", url, Vec::new(), Vec::new())?;
-        let count: usize = std::str::from_utf8(&found.body)?.parse()?;
-        let etag = found.etag.context("the GET response has no ETag")?;
+        let response = send(client, "GET", url, Vec::new(), Vec::new())?;
+        let count: usize = std::str::from_utf8(&response.body)?.parse()?;
+        let etag = response.etag.context("the GET response has no ETag")?;
         if etag.starts_with("W/") {
             SystemClock.sleep(Duration::from_millis(50));
             continue;
@@ -130,11 +130,11 @@ fn increment(client: &Client, url: &Url) -> anyhow::Result<()> {
 }
 
 fn send(
-    client: &Client,
+    client: &WebDavClient,
     method: &'static str,
     url: &Url,
     headers: Vec<(&'static str, String)>,
     body: Vec<u8>,
-) -> anyhow::Result<Answer> {
-    Ok(client.send(Request { method, url: url.clone(), headers, body })?)
+) -> anyhow::Result<HttpResponse> {
+    Ok(client.send(HttpRequest { method, url: url.clone(), headers, body })?)
 }

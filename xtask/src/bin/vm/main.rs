@@ -23,31 +23,31 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Instant;
 
-use crate::machines::Guest;
+use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use stage::Stage;
+use stage::VmFixture;
 
 /// A scenario, as (name, the lane in which `make vm` runs it by default, function).
-type Scenario = (&'static str, Option<u8>, fn(&mut Stage, &mut Vec<Guest>) -> anyhow::Result<()>);
+type Scenario = (&'static str, Option<u8>, fn(&mut VmFixture, &mut Vec<GuestVm>) -> anyhow::Result<()>);
 
 /// All scenarios. The default ones form two lanes of similar duration, for two cores.
 const SCENARIOS: &[Scenario] = &[
-    ("power-on", Some(1), power_on::play),
-    ("unit", Some(1), unit::play),
-    ("outages", Some(1), outages::play),
-    ("idle", Some(1), rest::play),
-    ("startup-errors", Some(2), refusals::play),
-    ("registry", Some(2), registry::play),
-    ("power", Some(2), power::play),
-    ("nimsforest", None, nimsforest::play),
-    ("baseline", None, classic::play),
-    ("packages", None, packages::play),
-    ("cloud", None, cloud::play),
+    ("power-on", Some(1), power_on::run),
+    ("unit", Some(1), unit::run),
+    ("outages", Some(1), outages::run),
+    ("idle", Some(1), rest::run),
+    ("startup-errors", Some(2), refusals::run),
+    ("registry", Some(2), registry::run),
+    ("power", Some(2), power::run),
+    ("nimsforest", None, nimsforest::run),
+    ("baseline", None, classic::run),
+    ("packages", None, packages::run),
+    ("cloud", None, cloud::run),
 ];
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    match play(&args) {
+    match run_scenarios(&args) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(err) => {
@@ -57,71 +57,71 @@ fn main() -> ExitCode {
     }
 }
 
-fn play(args: &[String]) -> anyhow::Result<bool> {
-    let [dir, image, kept, names @ ..] = args else { anyhow::bail!("missing arguments; start this program with `make vm`") };
-    let chosen = chosen(names)?;
-    let mut stage = Stage::new(Path::new(dir), Path::new(image), Path::new(kept))?;
+fn run_scenarios(args: &[String]) -> anyhow::Result<bool> {
+    let [dir, image, log_dir, names @ ..] = args else { anyhow::bail!("missing arguments; start this program with `make vm`") };
+    let selected = select_scenarios(names)?;
+    let mut fixture = VmFixture::new(Path::new(dir), Path::new(image), Path::new(log_dir))?;
     let (mut passed, mut failures) = (0, Vec::new());
-    for scenario in chosen {
-        let Err(first) = attempt(&mut stage, scenario)? else {
+    for scenario in selected {
+        let Err(first_error) = run_attempt(&mut fixture, scenario)? else {
             passed += 1;
             continue;
         };
-        match attempt(&mut stage, scenario)? {
+        match run_attempt(&mut fixture, scenario)? {
             Ok(()) => {
                 passed += 1;
-                println!("flaky: {}: {first}", scenario.0);
+                println!("flaky: {}: {first_error}", scenario.0);
             }
-            Err(again) => {
-                failures.push(format!("FAILED twice: {}: {first}\n    second attempt: {again}", scenario.0));
+            Err(second_error) => {
+                failures.push(format!("FAILED twice: {}: {first_error}\n    second attempt: {second_error}", scenario.0));
             }
         }
     }
     // Repeat the failures at the end, which is the part of a long output that is read first.
-    println!("\n{}{passed} passed, {} failed", lines(&failures), failures.len());
+    println!("\n{}{passed} passed, {} failed", join_lines(&failures), failures.len());
     Ok(failures.is_empty())
 }
 
-fn lines(failures: &[String]) -> String {
+fn join_lines(failures: &[String]) -> String {
     failures.iter().map(|failure| format!("{failure}\n")).collect()
 }
 
 /// Runs a scenario once. The inner error is the scenario's failure. The outer error means that its logs could not be
 /// saved.
-fn attempt(stage: &mut Stage, (name, _, scenario): &Scenario) -> anyhow::Result<Result<(), String>> {
+fn run_attempt(fixture: &mut VmFixture, (name, _, scenario): &Scenario) -> anyhow::Result<Result<(), String>> {
     println!("\n==> {name}");
-    let begun = Instant::now();
+    let started_at = Instant::now();
     let mut guests = Vec::new();
-    let result = stage.fresh().and_then(|()| scenario(stage, &mut guests));
-    let seconds = begun.elapsed().as_secs();
+    let result = fixture.reset().and_then(|()| scenario(fixture, &mut guests));
+    let seconds = started_at.elapsed().as_secs();
     let Err(err) = result else {
         println!("==> {name}: passed ({seconds} s)");
         return Ok(Ok(()));
     };
     println!("==> {name}: FAILED ({seconds} s): {err:#}");
-    let kept = stage.lab.keep(name, &guests.iter().collect::<Vec<_>>())?;
-    println!("    consoles and journals: {}", kept.display());
+    let log_dir = fixture.lab.save_logs(name, &guests.iter().collect::<Vec<_>>())?;
+    println!("    consoles and journals: {}", log_dir.display());
     // Also print the last lines, because the saved files are not always accessible.
     for guest in &guests {
-        println!("    last output of {}: {}", guest.name(), guest.last_words());
+        println!("    last output of {}: {}", guest.name(), guest.diagnostics());
     }
     // Truncate the error, because it may contain a complete health report.
     Ok(Err(format!("{err:#}").chars().take(700).collect()))
 }
 
-fn chosen(words: &[String]) -> anyhow::Result<Vec<&'static Scenario>> {
-    if let [option, lane] = words
+fn select_scenarios(args: &[String]) -> anyhow::Result<Vec<&'static Scenario>> {
+    if let [option, lane] = args
         && option == "--lane"
     {
         let lane = lane.parse().context("--lane requires a number")?;
-        return Ok(SCENARIOS.iter().filter(|(_, unasked, _)| *unasked == Some(lane)).collect());
+        return Ok(SCENARIOS.iter().filter(|(_, default_lane, _)| *default_lane == Some(lane)).collect());
     }
     let known = || SCENARIOS.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
-    let found: Vec<_> = words.iter().map(|name| SCENARIOS.iter().find(|(known, ..)| known == name)).collect();
+    let matches: Vec<_> = args.iter().map(|name| SCENARIOS.iter().find(|(known, ..)| known == name)).collect();
     ensure!(
-        !found.is_empty() && found.iter().all(Option::is_some),
-        "unknown scenario in {words:?}; available scenarios: {}",
+        !matches.is_empty() && matches.iter().all(Option::is_some),
+        "unknown scenario in {args:?}; available scenarios: {}",
         known()
     );
-    found.into_iter().collect::<Option<_>>().context("unknown scenario")
+    matches.into_iter().collect::<Option<_>>().context("unknown scenario")
 }

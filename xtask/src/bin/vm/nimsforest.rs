@@ -5,82 +5,82 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Instant;
 
-use crate::machines::Guest;
+use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use forest_core::program::{Download, EngineKind, Sha256};
-use forest_tests::client::Client;
+use forest_core::program::{DownloadSource, EngineKind, Sha256};
+use forest_tests::client::JetStreamClient;
 use forest_tests::nats;
-use forest_tests::nimsforest::{Record, SUBJECT, message, stored};
-use forest_tests::wait::until_value;
+use forest_tests::nimsforest::{NimsForestEventLog, SUBJECT, river_message, stored_river_numbers};
+use forest_tests::wait::wait_for_value;
 
-use crate::stage::{Stage, number, saw};
+use crate::stage::{VmFixture, env_number, print_observation};
 
 const ROUNDS: u64 = 2;
 /// The number of messages published before each reboot.
 const MESSAGES: u64 = 100;
-const STAND_IN: &str = "fake-nimsforest";
-const SERVER: &str = "nats-oldest";
-const RECORD: &str = "/var/lib/nimsforest/home/events.jsonl";
+const FAKE_NIMSFOREST: &str = "fake-nimsforest";
+const SERVER_BINARY: &str = "nats-oldest";
+const EVENT_LOG: &str = "/var/lib/nimsforest/home/events.jsonl";
 /// The wrapper script that the agent downloads as its engine. It waits for its binaries, which are copied in once the
 /// share is mounted.
-const ENGINE: &str = "#!/bin/sh
+const ENGINE_SCRIPT: &str = "#!/bin/sh
 until [ -e /opt/fake/ready ]; do sleep 0.1; done
 export FAKE_NIMSFOREST_NATS_SERVER=/opt/fake/nats-oldest FAKE_NIMSFOREST_TIMEOUT=100000
 export FAKE_NIMSFOREST_EVENT_LOG=/var/lib/nimsforest/home/events.jsonl
 exec /opt/fake/fake-nimsforest \"$@\"
 ";
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    let rounds = number("FOREST_VM_ROUNDS").unwrap_or(ROUNDS);
-    guests.push(planted(stage)?);
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+    let rounds = env_number("FOREST_VM_ROUNDS").unwrap_or(ROUNDS);
+    guests.push(boot_vm(fixture)?);
     let guest = &mut guests[0];
-    guest.healthy()?;
+    guest.wait_until_healthy()?;
     let mut sent = Vec::new();
     let mut times = Vec::new();
     for round in 0..rounds {
         publish(guest, &mut sent)?;
-        let begun = Instant::now();
+        let started_at = Instant::now();
         guest.reboot()?;
-        let health = guest.healthy().with_context(|| format!("after reboot {}", round + 1))?;
+        let health = guest.wait_until_healthy().with_context(|| format!("after reboot {}", round + 1))?;
         ensure!(health["role"] == "active", "NimsForest is not active on this node: {health}");
-        times.push(begun.elapsed().as_secs());
+        times.push(started_at.elapsed().as_secs());
     }
-    saw("reboots, and seconds until healthy after each", format!("{rounds}: {times:?}"));
-    nothing_is_lost(stage, guest, &sent)
+    print_observation("reboots, and seconds until healthy after each", format!("{rounds}: {times:?}"));
+    check_no_message_lost(fixture, guest, &sent)
 }
 
-fn planted(stage: &Stage) -> anyhow::Result<Guest> {
+fn boot_vm(fixture: &VmFixture) -> anyhow::Result<GuestVm> {
     let server = fs::read(nats::oldest_supported())?;
-    stage.lab.storage.put(&format!("bin/{SERVER}"), &server)?;
-    stage.lab.storage.put("bin/forest", ENGINE.as_bytes())?;
-    stage.put_built(STAND_IN)?;
-    let at = |name: &str, bytes: &[u8]| -> anyhow::Result<Download> {
-        Ok(Download { url: format!("file:///mnt/forest/bin/{name}").parse()?, sha256: Sha256::of(bytes) })
+    fixture.lab.storage.put(&format!("bin/{SERVER_BINARY}"), &server)?;
+    fixture.lab.storage.put("bin/forest", ENGINE_SCRIPT.as_bytes())?;
+    fixture.upload_binary(FAKE_NIMSFOREST)?;
+    let download_for = |name: &str, bytes: &[u8]| -> anyhow::Result<DownloadSource> {
+        Ok(DownloadSource { url: format!("file:///mnt/forest/bin/{name}").parse()?, sha256: Sha256::digest(bytes) })
     };
-    let mut plan = stage.plan(1);
-    plan.engine.kind = EngineKind::Nimsforest;
-    plan.engine.download = Some(at("forest", ENGINE.as_bytes())?);
-    plan.witness = Some(at(SERVER, &server)?);
-    let mut guest = stage.planted(1, &plan)?;
+    let mut user_data = fixture.user_data(1);
+    user_data.engine.kind = EngineKind::Nimsforest;
+    user_data.engine.download = Some(download_for("forest", ENGINE_SCRIPT.as_bytes())?);
+    user_data.witness = Some(download_for(SERVER_BINARY, &server)?);
+    let mut guest = fixture.boot_guest(1, &user_data)?;
     let copy = format!(
         "test -s /mnt/forest/bin/forest && install -D -m 755 -t /opt/fake \
-         /mnt/forest/bin/{SERVER} /mnt/forest/bin/{STAND_IN} && touch /opt/fake/ready"
+         /mnt/forest/bin/{SERVER_BINARY} /mnt/forest/bin/{FAKE_NIMSFOREST} && touch /opt/fake/ready"
     );
-    guest.wait("the share is mounted", |guest| Ok(guest.sh(&copy).ok()))?;
+    guest.wait_until("the share is mounted", |guest| Ok(guest.sh(&copy).ok()))?;
     Ok(guest)
 }
 
-fn client(guest: &Guest) -> anyhow::Result<(impl Drop + use<>, Client)> {
-    let tunnel = guest.forward(4222)?;
-    Ok((tunnel, Client::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))])))
+fn connect_client(guest: &GuestVm) -> anyhow::Result<(impl Drop + use<>, JetStreamClient)> {
+    let tunnel = guest.forward_port(4222)?;
+    Ok((tunnel, JetStreamClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))])))
 }
 
-fn publish(guest: &Guest, sent: &mut Vec<u64>) -> anyhow::Result<()> {
-    let (_tunnel, client) = client(guest)?;
+fn publish(guest: &GuestVm, sent: &mut Vec<u64>) -> anyhow::Result<()> {
+    let (_tunnel, client) = connect_client(guest)?;
     let first = sent.len() as u64;
     client.run(async |jetstream| {
         for number in first..first + MESSAGES {
-            jetstream.publish(SUBJECT, message(number).into()).await?.await?;
+            jetstream.publish(SUBJECT, river_message(number).into()).await?.await?;
             sent.push(number);
         }
         Ok(())
@@ -88,25 +88,25 @@ fn publish(guest: &Guest, sent: &mut Vec<u64>) -> anyhow::Result<()> {
 }
 
 /// Checks that every message has reached the application or is still in the stream.
-fn nothing_is_lost(stage: &Stage, guest: &Guest, sent: &[u64]) -> anyhow::Result<()> {
-    let (_tunnel, client) = client(guest)?;
-    let path = stage.dir.join("events.jsonl");
-    let record = || -> anyhow::Result<Record> {
-        fs::write(&path, guest.sh(&format!("cat {RECORD}"))?)?;
-        Ok(Record::read(&path))
+fn check_no_message_lost(fixture: &VmFixture, guest: &GuestVm, sent: &[u64]) -> anyhow::Result<()> {
+    let (_tunnel, client) = connect_client(guest)?;
+    let path = fixture.dir.join("events.jsonl");
+    let event_log = || -> anyhow::Result<NimsForestEventLog> {
+        fs::write(&path, guest.sh(&format!("cat {EVENT_LOG}"))?)?;
+        Ok(NimsForestEventLog::read(&path))
     };
-    until_value(
+    wait_for_value(
         "none of the acknowledged messages is missing",
         || {
-            let left = stored(&client);
-            record().ok()?.missing(sent, &left)
+            let in_stream = stored_river_numbers(&client);
+            event_log().ok()?.missing_numbers(sent, &in_stream)
         },
         |missing| missing.as_ref().is_some_and(Vec::is_empty),
     );
-    let record = record()?;
-    let overlaps = record.overlaps();
+    let event_log = event_log()?;
+    let overlaps = event_log.overlaps();
     ensure!(overlaps.is_empty(), "NimsForest runs overlapped: {overlaps:?}");
-    saw("messages acknowledged, and none lost", sent.len());
-    saw("NimsForest runs", record.lives().len());
+    print_observation("messages acknowledged, and none lost", sent.len());
+    print_observation("NimsForest runs", event_log.runs().len());
     Ok(())
 }

@@ -8,209 +8,209 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::machines::Guest;
+use crate::machines::GuestVm;
 use crate::machines::storage_box::PASSWORD;
 use anyhow::{Context, ensure};
 use forest_tests::http;
-use forest_tests::wait::moment;
+use forest_tests::wait::sleep_before_fault;
 use serde_json::Value;
 
-use crate::stage::{FOREST, Stage, saw};
+use crate::stage::{FOREST, VmFixture, print_observation};
 
 /// The minimum duration of an outage.
-const OUTAGE: Duration = Duration::from_secs(60);
+const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(60);
 /// Maximum `/health` latency. A response that waited for the share would exceed it, while one from memory takes
 /// milliseconds.
-const AT_ONCE: Duration = Duration::from_secs(5);
+const MAX_HEALTH_LATENCY: Duration = Duration::from_secs(5);
 
-struct Outage {
+struct ShareOutage {
     name: &'static str,
-    begin: fn(&mut Stage, &Guest) -> anyhow::Result<()>,
+    begin: fn(&mut VmFixture, &GuestVm) -> anyhow::Result<()>,
     /// The health check that must report the outage, with one of the reason codes below.
     check: &'static str,
     reasons: &'static [&'static str],
-    end: fn(&mut Stage, &Guest) -> anyhow::Result<()>,
+    end: fn(&mut VmFixture, &GuestVm) -> anyhow::Result<()>,
 }
 
-const SHARE: &str = "share:mounted";
-const ENTRY: &str = "registry:entry";
+const SHARE_CHECK: &str = "share:mounted";
+const ENTRY_CHECK: &str = "registry:entry";
 
-const OUTAGES: &[Outage] = &[
-    Outage {
+const OUTAGES: &[ShareOutage] = &[
+    ShareOutage {
         name: "Samba killed",
-        begin: |stage, _| {
-            stage.lab.storage.kill_samba();
+        begin: |fixture, _| {
+            fixture.lab.storage.kill_samba();
             Ok(())
         },
-        check: SHARE,
+        check: SHARE_CHECK,
         reasons: &["share_dead", "share_unreachable"],
-        end: |stage, _| stage.lab.storage.start_samba(false),
+        end: |fixture, _| fixture.lab.storage.start_samba(false),
     },
-    Outage {
+    ShareOutage {
         name: "packets dropped",
-        begin: |stage, _| stage.lab.storage.reachable(false),
-        check: SHARE,
+        begin: |fixture, _| fixture.lab.storage.set_reachable(false),
+        check: SHARE_CHECK,
         reasons: &["share_hung", "share_dead", "share_unreachable"],
-        end: |stage, _| stage.lab.storage.reachable(true),
+        end: |fixture, _| fixture.lab.storage.set_reachable(true),
     },
-    Outage {
+    ShareOutage {
         name: "share password changed, then restored",
-        begin: |stage, _| {
-            stage.lab.storage.kill_samba();
-            stage.lab.storage.samba_password("another")?;
-            stage.lab.storage.start_samba(false)
+        begin: |fixture, _| {
+            fixture.lab.storage.kill_samba();
+            fixture.lab.storage.set_samba_password("another")?;
+            fixture.lab.storage.start_samba(false)
         },
-        check: SHARE,
+        check: SHARE_CHECK,
         reasons: &["share_wrong_password"],
-        end: |stage, _| stage.lab.storage.samba_password(PASSWORD),
+        end: |fixture, _| fixture.lab.storage.set_samba_password(PASSWORD),
     },
-    Outage {
+    ShareOutage {
         name: "share password changed, then updated on the node",
-        begin: |stage, _| {
-            stage.lab.storage.kill_samba();
-            stage.lab.storage.samba_password("another")?;
-            stage.lab.storage.start_samba(false)
+        begin: |fixture, _| {
+            fixture.lab.storage.kill_samba();
+            fixture.lab.storage.set_samba_password("another")?;
+            fixture.lab.storage.start_samba(false)
         },
-        check: SHARE,
+        check: SHARE_CHECK,
         reasons: &["share_wrong_password"],
-        end: |_, guest| guest.sh_with("cat >/etc/morpheus/storagebox.password", "another\n").map(drop),
+        end: |_, guest| guest.sh_with_stdin("cat >/etc/morpheus/storagebox.password", "another\n").map(drop),
     },
-    Outage {
+    ShareOutage {
         name: "share full",
-        begin: |stage, _| {
-            stage.lab.storage.fill()?;
-            stage.lab.storage.room(32 << 10)?;
-            forget_entries(stage)?;
-            stage.lab.storage.fill()
+        begin: |fixture, _| {
+            fixture.lab.storage.fill()?;
+            fixture.lab.storage.free_bytes(32 << 10)?;
+            delete_registry_entries(fixture)?;
+            fixture.lab.storage.fill()
         },
-        check: ENTRY,
+        check: ENTRY_CHECK,
         reasons: &["registry_full"],
-        end: |stage, _| stage.lab.storage.free(),
+        end: |fixture, _| fixture.lab.storage.remove_filler(),
     },
-    Outage {
+    ShareOutage {
         name: "share read-only",
-        begin: |stage, _| {
-            stage.lab.storage.kill_samba();
-            forget_entries(stage)?;
-            stage.lab.storage.start_samba(true)
+        begin: |fixture, _| {
+            fixture.lab.storage.kill_samba();
+            delete_registry_entries(fixture)?;
+            fixture.lab.storage.start_samba(true)
         },
-        check: ENTRY,
+        check: ENTRY_CHECK,
         reasons: &["registry_read_only"],
-        end: |stage, _| {
-            stage.lab.storage.kill_samba();
-            stage.lab.storage.start_samba(false)
+        end: |fixture, _| {
+            fixture.lab.storage.kill_samba();
+            fixture.lab.storage.start_samba(false)
         },
     },
 ];
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    guests.push(stage.planted(1, &stage.plan(1))?);
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+    guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
-    guest.healthy()?;
-    guest.booted()?;
-    let before = processes(guest)?;
+    guest.wait_until_healthy()?;
+    guest.wait_until_booted()?;
+    let pids_before = process_ids(guest)?;
     for outage in OUTAGES {
-        suffer(stage, guest, outage).with_context(|| outage.name.to_owned())?;
+        run_outage(fixture, guest, outage).with_context(|| outage.name.to_owned())?;
         ensure!(
-            processes(guest)? == before,
+            process_ids(guest)? == pids_before,
             "processes restarted during `{}`: pids changed from {} to {}",
             outage.name,
-            before,
-            processes(guest)?
+            pids_before,
+            process_ids(guest)?
         );
     }
     let restarts = guest.sh("systemctl show forest-agent -p NRestarts --value")?;
     ensure!(restarts == "0", "the agent was restarted {restarts} times");
-    saw("agent, engine and witness", format!("not restarted, pids {before}"));
+    print_observation("agent, engine and witness", format!("not restarted, pids {pids_before}"));
     Ok(())
 }
 
 /// Returns the pids of the agent, the engine and the witness.
-fn processes(guest: &Guest) -> anyhow::Result<String> {
+fn process_ids(guest: &GuestVm) -> anyhow::Result<String> {
     let line = "echo $(systemctl show forest-agent -p MainPID --value) $(pgrep -x nats-server | sort -n)";
     guest.sh(line)
 }
 
-fn suffer(stage: &mut Stage, guest: &mut Guest, outage: &Outage) -> anyhow::Result<()> {
-    let watch = Watch::start(SocketAddr::new(guest.ip().into(), 8223));
-    let begun = Instant::now();
-    (outage.begin)(stage, guest)?;
-    let named = |health: &Value| {
+fn run_outage(fixture: &mut VmFixture, guest: &mut GuestVm, outage: &ShareOutage) -> anyhow::Result<()> {
+    let poller = HealthPoller::start(SocketAddr::new(guest.ip().into(), 8223));
+    let started_at = Instant::now();
+    (outage.begin)(fixture, guest)?;
+    let is_reported = |health: &Value| {
         let reason = health["checks"][outage.check][0]["reason"].as_str().unwrap_or_default();
         outage.reasons.contains(&reason)
     };
-    let health = guest.until_health(outage.name, named)?;
-    saw(
+    let health = guest.wait_for_health(outage.name, is_reported)?;
+    print_observation(
         outage.name,
         format!(
             "reported after {:.0} s: {}",
-            begun.elapsed().as_secs_f32(),
+            started_at.elapsed().as_secs_f32(),
             health["checks"][outage.check][0]["output"]
         ),
     );
-    moment(OUTAGE.saturating_sub(begun.elapsed()));
-    (outage.end)(stage, guest)?;
-    let ended = Instant::now();
-    guest.healthy()?;
-    let entries = stage.entries()?;
+    sleep_before_fault(MIN_OUTAGE_DURATION.saturating_sub(started_at.elapsed()));
+    (outage.end)(fixture, guest)?;
+    let ended_at = Instant::now();
+    guest.wait_until_healthy()?;
+    let entries = fixture.entries()?;
     ensure!(entries.len() == 1, "expected one registry entry: {entries:?}");
-    let seen = watch.stop()?;
-    saw("    recovered", format!("{:.0} s after the outage ended", ended.elapsed().as_secs_f32()));
-    saw(
+    let stats = poller.stop()?;
+    print_observation("    recovered", format!("{:.0} s after the outage ended", ended_at.elapsed().as_secs_f32()));
+    print_observation(
         "    /health",
-        format!("{} responses, the slowest took {:.0} ms", seen.answers, seen.slowest.as_secs_f32() * 1000.0),
+        format!("{} responses, the slowest took {:.0} ms", stats.responses, stats.slowest.as_secs_f32() * 1000.0),
     );
-    saw("    reasons", format!("{:?}", seen.reasons));
-    ensure!(seen.answers > 0 && seen.slowest < AT_ONCE, "/health responded too slowly or not at all");
+    print_observation("    reasons", format!("{:?}", stats.reasons));
+    ensure!(stats.responses > 0 && stats.slowest < MAX_HEALTH_LATENCY, "/health responded too slowly or not at all");
     Ok(())
 }
 
 /// Removes all node entries from the registry, so that the agent has to write to the share.
-fn forget_entries(stage: &Stage) -> anyhow::Result<()> {
-    let mut registry = stage.registry()?;
+fn delete_registry_entries(fixture: &VmFixture) -> anyhow::Result<()> {
+    let mut registry = fixture.registry()?;
     registry["nodes"][FOREST] = Value::Array(Vec::new());
-    stage.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
+    fixture.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
 }
 
 /// A background poller of `/health`.
-struct Watch {
+struct HealthPoller {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<anyhow::Result<Answers>>,
+    thread: JoinHandle<anyhow::Result<HealthStats>>,
 }
 
 #[derive(Default)]
-struct Answers {
-    answers: u32,
+struct HealthStats {
+    responses: u32,
     slowest: Duration,
     /// The number of times that each reason code was reported.
     reasons: BTreeMap<String, u32>,
 }
 
-impl Watch {
-    fn start(at: SocketAddr) -> Self {
+impl HealthPoller {
+    fn start(address: SocketAddr) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = std::thread::spawn(move || {
-            let mut seen = Answers::default();
+            let mut stats = HealthStats::default();
             while !stopped.load(Ordering::Relaxed) {
-                let asked = Instant::now();
-                let answer = http::get(at, "/health").context("/health did not respond")?;
-                seen.slowest = seen.slowest.max(asked.elapsed());
-                seen.answers += 1;
-                let health: Value = serde_json::from_str(&answer.body)?;
+                let requested_at = Instant::now();
+                let response = http::get(address, "/health").context("/health did not respond")?;
+                stats.slowest = stats.slowest.max(requested_at.elapsed());
+                stats.responses += 1;
+                let health: Value = serde_json::from_str(&response.body)?;
                 for (key, check) in health["checks"].as_object().into_iter().flatten() {
                     if let Some(reason) = check[0]["reason"].as_str() {
-                        *seen.reasons.entry(format!("{key} {reason}")).or_default() += 1;
+                        *stats.reasons.entry(format!("{key} {reason}")).or_default() += 1;
                     }
                 }
-                moment(Duration::from_millis(500));
+                sleep_before_fault(Duration::from_millis(500));
             }
-            Ok(seen)
+            Ok(stats)
         });
         Self { stop, thread }
     }
 
-    fn stop(self) -> anyhow::Result<Answers> {
+    fn stop(self) -> anyhow::Result<HealthStats> {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().expect("the /health poller panicked")
     }

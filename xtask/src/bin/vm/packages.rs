@@ -5,97 +5,97 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::machines::Guest;
+use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 
-use crate::stage::{Stage, saw};
-use crate::unit::{property, servers};
+use crate::stage::{VmFixture, print_observation};
+use crate::unit::{unit_property, server_processes};
 
 /// The paths of the node's data, state and configuration.
-const KEPT: &str = "/var/lib/nimsforest/jetstream /var/lib/forest-agent /etc/morpheus/agent.yaml";
+const DATA_PATHS: &str = "/var/lib/nimsforest/jetstream /var/lib/forest-agent /etc/morpheus/agent.yaml";
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    let older = package(stage, "0.1.0", false)?;
-    let newer = package(stage, "0.1.1", true)?;
-    guests.push(stage.planted(1, &stage.plan(1))?);
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+    let old_package = publish_package(fixture, "0.1.0", false)?;
+    let new_package = publish_package(fixture, "0.1.1", true)?;
+    guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
-    guest.healthy()?;
-    guest.booted()?;
-    let before = servers(guest)?;
+    guest.wait_until_healthy()?;
+    guest.wait_until_booted()?;
+    let servers_before = server_processes(guest)?;
     // Copy the packages now, because removing the agent unmounts the share.
     guest.sh("cp /mnt/forest/bin/*.deb /root/")?;
 
-    installed(guest, &older, &before)?;
-    installed(guest, &newer, &before)?;
+    install_and_check(guest, &old_package, &servers_before)?;
+    install_and_check(guest, &new_package, &servers_before)?;
 
     guest.sh("dpkg --remove forest-agent")?;
-    guest.sh(&format!("ls -d {KEPT}")).context("removing the package deleted the node's data")?;
-    gone(guest)?;
-    saw("removed", "agent and engine stopped, share unmounted, data preserved");
+    guest.sh(&format!("ls -d {DATA_PATHS}")).context("removing the package deleted the node's data")?;
+    check_uninstalled(guest)?;
+    print_observation("removed", "agent and engine stopped, share unmounted, data preserved");
 
-    guest.sh(&format!("dpkg -i {newer} && /usr/bin/forest-agent install"))?;
-    guest.healthy()?;
-    saw("reinstalled", "the same node is healthy");
+    guest.sh(&format!("dpkg -i {new_package} && /usr/bin/forest-agent install"))?;
+    guest.wait_until_healthy()?;
+    print_observation("reinstalled", "the same node is healthy");
 
     guest.sh("echo 'forest-agent forest-agent/delete-data boolean true' | debconf-set-selections")?;
     guest.sh("DEBIAN_FRONTEND=noninteractive dpkg --purge forest-agent")?;
-    gone(guest)?;
-    let left = guest.sh(&format!("ls -d {KEPT} 2>/dev/null || true"))?;
-    ensure!(left.is_empty(), "purging with delete-data=true left these paths: {left}");
-    saw("purged with delete-data=true", "nothing is left");
+    check_uninstalled(guest)?;
+    let leftovers = guest.sh(&format!("ls -d {DATA_PATHS} 2>/dev/null || true"))?;
+    ensure!(leftovers.is_empty(), "purging with delete-data=true left these paths: {leftovers}");
+    print_observation("purged with delete-data=true", "nothing is left");
     Ok(())
 }
 
 /// Packages the current agent and puts the package on the share. Returns the path to which the VM copies it.
-fn package(stage: &Stage, version: &str, is_newer: bool) -> anyhow::Result<String> {
-    let built = stage.dir.join(version);
-    fs::create_dir_all(&built)?;
-    let mut agent = fs::read(stage.agent())?;
+fn publish_package(fixture: &VmFixture, version: &str, is_newer: bool) -> anyhow::Result<String> {
+    let build_dir = fixture.dir.join(version);
+    fs::create_dir_all(&build_dir)?;
+    let mut agent = fs::read(fixture.agent())?;
     if is_newer {
         // Change the file's contents without changing its behaviour.
         agent.push(b'\n');
     }
-    let program = built.join("forest-agent");
-    fs::write(&program, agent)?;
-    fs::set_permissions(&program, fs::metadata(stage.agent())?.permissions())?;
-    let manuals = std::env::current_exe()?.with_file_name("xtask");
-    fs::copy(manuals, built.join("xtask"))?;
-    let package = made(&built, version)?;
+    let binary = build_dir.join("forest-agent");
+    fs::write(&binary, agent)?;
+    fs::set_permissions(&binary, fs::metadata(fixture.agent())?.permissions())?;
+    let xtask_binary = std::env::current_exe()?.with_file_name("xtask");
+    fs::copy(xtask_binary, build_dir.join("xtask"))?;
+    let package = build_package(&build_dir, version)?;
     let name = package.file_name().context("the package path has no file name")?.to_string_lossy().into_owned();
-    stage.lab.storage.put(&format!("bin/{name}"), &fs::read(&package)?)?;
+    fixture.lab.storage.put(&format!("bin/{name}"), &fs::read(&package)?)?;
     Ok(format!("/root/{name}"))
 }
 
-fn made(built: &Path, version: &str) -> anyhow::Result<PathBuf> {
+fn build_package(build_dir: &Path, version: &str) -> anyhow::Result<PathBuf> {
     let output =
-        Command::new("tools/package.sh").arg("forest-agent").arg(built).arg(version).arg(built).output();
+        Command::new("tools/package.sh").arg("forest-agent").arg(build_dir).arg(version).arg(build_dir).output();
     let output = output.context("failed to run tools/package.sh")?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "tools/package.sh failed: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "tools/package.sh failed: {stderr}");
     Ok(PathBuf::from(String::from_utf8_lossy(&output.stdout).trim()))
 }
 
 /// Installs `package`, then checks that its agent runs and that the servers were not restarted.
-fn installed(guest: &mut Guest, package: &str, servers_before: &str) -> anyhow::Result<()> {
+fn install_and_check(guest: &mut GuestVm, package: &str, servers_before: &str) -> anyhow::Result<()> {
     guest.sh(&format!("dpkg -i {package}"))?;
-    guest.wait("the packaged agent is running", |guest| {
-        let pid = property(guest, "MainPID")?;
+    guest.wait_until("the packaged agent is running", |guest| {
+        let pid = unit_property(guest, "MainPID")?;
         // The link of a process whose binary was replaced ends in "(deleted)", so it does not match.
-        let runs = guest.ssh(&format!("readlink /proc/{pid}/exe"), "")?.stdout == b"/usr/bin/forest-agent\n";
-        Ok((runs && property(guest, "SubState")? == "running").then_some(()))
+        let is_running = guest.ssh(&format!("readlink /proc/{pid}/exe"), "")?.stdout == b"/usr/bin/forest-agent\n";
+        Ok((is_running && unit_property(guest, "SubState")? == "running").then_some(()))
     })?;
-    guest.healthy()?;
-    let servers = servers(guest)?;
+    guest.wait_until_healthy()?;
+    let servers = server_processes(guest)?;
     ensure!(servers == servers_before, "{package} restarted the servers: {servers_before} -> {servers}");
     let version = guest.sh("dpkg-query -W -f '${Version}' forest-agent")?;
-    saw("installed", format!("{version}; engine and witness kept running: {servers}"));
+    print_observation("installed", format!("{version}; engine and witness kept running: {servers}"));
     Ok(())
 }
 
-fn gone(guest: &Guest) -> anyhow::Result<()> {
-    let left =
+fn check_uninstalled(guest: &GuestVm) -> anyhow::Result<()> {
+    let leftovers =
         guest.sh("pgrep -l 'forest-agent|nats-server' || true; grep /mnt/forest /proc/mounts || true")?;
-    ensure!(left.is_empty(), "processes or mounts remain: {left}");
+    ensure!(leftovers.is_empty(), "processes or mounts remain: {leftovers}");
     let unit = guest.sh("ls /etc/systemd/system/forest-* 2>/dev/null || true")?;
     ensure!(unit.is_empty(), "unit files remain: {unit}");
     Ok(())

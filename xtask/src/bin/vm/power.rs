@@ -4,140 +4,140 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use crate::machines::Guest;
+use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 use async_nats::jetstream::stream;
-use forest_tests::client::Client;
-use forest_tests::wait::moment;
+use forest_tests::client::JetStreamClient;
+use forest_tests::wait::sleep_before_fault;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::stage::{FOREST, Stage, number, saw};
+use crate::stage::{FOREST, VmFixture, env_number, print_observation};
 
 /// The default number of power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
 const ROUNDS: u64 = 2;
 /// The maximum duration of a first registration, which also bootstraps the forest and starts the engine. Later ones are
 /// shorter.
-const FIRST: Duration = Duration::from_millis(1500);
-const AGAIN: Duration = Duration::from_millis(100);
+const FIRST_REGISTRATION_WINDOW: Duration = Duration::from_millis(1500);
+const REREGISTRATION_WINDOW: Duration = Duration::from_millis(100);
 /// The number of messages published in each round.
 const MESSAGES: u64 = 50;
 const STREAM: &str = "orders";
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    let seed = number("FOREST_VM_SEED").unwrap_or_else(rand::random);
-    let rounds = number("FOREST_VM_ROUNDS").unwrap_or(ROUNDS);
-    saw("seed", format!("FOREST_VM_SEED={seed}; {rounds} power cuts"));
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+    let seed = env_number("FOREST_VM_SEED").unwrap_or_else(rand::random);
+    let rounds = env_number("FOREST_VM_ROUNDS").unwrap_or(ROUNDS);
+    print_observation("seed", format!("FOREST_VM_SEED={seed}; {rounds} power cuts"));
     let mut random = StdRng::seed_from_u64(seed);
-    let mut node = Node::default();
+    let mut node = ExpectedNodeState::default();
     for round in 0..rounds {
-        let first = round % 2 == 0;
-        if first {
+        let is_first = round % 2 == 0;
+        if is_first {
             guests.clear();
-            stage.fresh()?;
-            node = Node::default();
-            guests.push(stage.planted(1, &stage.plan(1))?);
+            fixture.reset()?;
+            node = ExpectedNodeState::default();
+            guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
         } else {
-            forget(stage)?;
+            delete_registry_entry(fixture)?;
         }
         let guest = guests.last_mut().context("no VM is running")?;
-        let after = if first { FIRST } else { AGAIN }.mul_f64(random.random());
-        registering(stage, guest)?;
-        moment(after);
+        let delay = if is_first { FIRST_REGISTRATION_WINDOW } else { REREGISTRATION_WINDOW }.mul_f64(random.random());
+        wait_until_registering(fixture, guest)?;
+        sleep_before_fault(delay);
         guest.power_cut();
-        let left = left(stage);
+        let share_state = describe_share_state(fixture);
         guest.power_on()?;
-        let begun = Instant::now();
-        guest.healthy().with_context(|| format!("round {round}: cut after {after:?}; {left}"))?;
-        let kind = if first { "the first registration" } else { "a re-registration" };
-        saw(
-            &format!("power cut {} ms into {kind}", after.as_millis()),
-            format!("{left}; healthy {:.0} s after power came back", begun.elapsed().as_secs_f32()),
+        let started_at = Instant::now();
+        guest.wait_until_healthy().with_context(|| format!("round {round}: cut after {delay:?}; {share_state}"))?;
+        let kind = if is_first { "the first registration" } else { "a re-registration" };
+        print_observation(
+            &format!("power cut {} ms into {kind}", delay.as_millis()),
+            format!("{share_state}; healthy {:.0} s after power came back", started_at.elapsed().as_secs_f32()),
         );
-        node.is_the_same(stage, guest)?;
-        node.works(guest)?;
+        node.check_unchanged(fixture, guest)?;
+        node.publish_and_sync(guest)?;
     }
     let guest = guests.last_mut().context("no VM is running")?;
     reboot(guest)?;
-    node.is_the_same(stage, guest)
+    node.check_unchanged(fixture, guest)
 }
 
 /// Removes the node's registry entry, so that it registers again.
-fn forget(stage: &Stage) -> anyhow::Result<()> {
-    let mut registry = stage.registry()?;
+fn delete_registry_entry(fixture: &VmFixture) -> anyhow::Result<()> {
+    let mut registry = fixture.registry()?;
     registry["nodes"][FOREST] = serde_json::json!([]);
-    stage.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
+    fixture.lab.storage.replace("registry.json", format!("{registry:#}\n").as_bytes())
 }
 
 /// Waits until the node starts to acquire the registry lease.
-fn registering(stage: &Stage, guest: &mut Guest) -> anyhow::Result<()> {
-    let dir = stage.lab.storage.forest();
-    let begun = Instant::now();
+fn wait_until_registering(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::Result<()> {
+    let dir = fixture.lab.storage.forest_dir();
+    let started_at = Instant::now();
     loop {
         let names = std::fs::read_dir(&dir)?.flatten().map(|entry| entry.file_name());
         if names.into_iter().any(|name| name.to_string_lossy().starts_with(".registry.lease")) {
             return Ok(());
         }
-        ensure!(begun.elapsed() < Duration::from_secs(600), "timed out waiting for {} to register", guest.name());
-        moment(Duration::from_millis(1));
+        ensure!(started_at.elapsed() < Duration::from_secs(600), "timed out waiting for {} to register", guest.name());
+        sleep_before_fault(Duration::from_millis(1));
     }
 }
 
 /// Describes the state of the share after the power cut.
-fn left(stage: &Stage) -> String {
-    let there = |name: &str| stage.lab.storage.forest().join(name).exists();
-    let entries = stage.entries().map_or_else(|err| format!("{err:#}"), |found| found.len().to_string());
-    let lease = if there(".registry.lease") { "a lease" } else { "no lease" };
-    let founded = if there("secrets/grove.json") { "bootstrapped" } else { "not bootstrapped" };
-    format!("share state: {entries} registry entries, {lease}, {founded}")
+fn describe_share_state(fixture: &VmFixture) -> String {
+    let exists = |name: &str| fixture.lab.storage.forest_dir().join(name).exists();
+    let entries = fixture.entries().map_or_else(|err| format!("{err:#}"), |entries| entries.len().to_string());
+    let lease = if exists(".registry.lease") { "a lease" } else { "no lease" };
+    let bootstrap_state = if exists("secrets/grove.json") { "bootstrapped" } else { "not bootstrapped" };
+    format!("share state: {entries} registry entries, {lease}, {bootstrap_state}")
 }
 
 /// The node state that must survive a power cut.
 #[derive(Default)]
-struct Node {
-    instance: Option<String>,
-    founding: Option<String>,
+struct ExpectedNodeState {
+    instance_id: Option<String>,
+    bootstrapped_at: Option<String>,
     messages: u64,
 }
 
-impl Node {
-    fn is_the_same(&mut self, stage: &Stage, guest: &Guest) -> anyhow::Result<()> {
+impl ExpectedNodeState {
+    fn check_unchanged(&mut self, fixture: &VmFixture, guest: &GuestVm) -> anyhow::Result<()> {
         let id = format!("{FOREST}-node-1");
         let info: serde_json::Value = serde_json::from_str(&guest.sh("cat /etc/morpheus/node-info.json")?)?;
         ensure!(info["node_id"] == *id, "{info}");
-        let entries = stage.entries()?;
+        let entries = fixture.entries()?;
         ensure!(entries.len() == 1 && entries[0]["id"] == *id, "expected one entry for {id}: {entries:?}");
         let instance = entries[0]["metadata"]["instance"].as_str().map(str::to_owned);
-        let secrets =
-            std::fs::read(stage.lab.storage.forest().join("secrets").join(format!("{FOREST}.json")))?;
-        let secrets: serde_json::Value = serde_json::from_slice(&secrets).context("failed to parse the cluster record")?;
-        let founding = secrets["bootstrapped_at"].as_str().map(str::to_owned);
+        let cluster_record =
+            std::fs::read(fixture.lab.storage.forest_dir().join("secrets").join(format!("{FOREST}.json")))?;
+        let cluster_record: serde_json::Value = serde_json::from_slice(&cluster_record).context("failed to parse the cluster record")?;
+        let bootstrapped_at = cluster_record["bootstrapped_at"].as_str().map(str::to_owned);
         ensure!(
-            instance.is_some() && founding.is_some() && secrets["founder"] == *id,
+            instance.is_some() && bootstrapped_at.is_some() && cluster_record["founder"] == *id,
             "missing instance ID or bootstrap time, or wrong founder: entries {entries:?}, founder {}",
-            secrets["founder"]
+            cluster_record["founder"]
         );
         ensure!(
-            self.instance.is_none() || self.instance == instance,
+            self.instance_id.is_none() || self.instance_id == instance,
             "the instance ID changed from {:?} to {instance:?}",
-            self.instance
+            self.instance_id
         );
-        ensure!(self.founding.is_none() || self.founding == founding, "the forest was bootstrapped twice");
-        (self.instance, self.founding) = (instance, founding);
-        let found = self.messages_there(guest)?;
+        ensure!(self.bootstrapped_at.is_none() || self.bootstrapped_at == bootstrapped_at, "the forest was bootstrapped twice");
+        (self.instance_id, self.bootstrapped_at) = (instance, bootstrapped_at);
+        let message_count = self.count_messages(guest)?;
         ensure!(
-            found == self.messages,
-            "{} messages were acknowledged and synced, but the stream has {found}",
+            message_count == self.messages,
+            "{} messages were acknowledged and synced, but the stream has {message_count}",
             self.messages
         );
-        saw(
+        print_observation(
             "    node identity preserved",
-            format!("{id}, instance {}, {found} messages", self.instance.as_deref().unwrap_or_default()),
+            format!("{id}, instance {}, {message_count} messages", self.instance_id.as_deref().unwrap_or_default()),
         );
         Ok(())
     }
 
-    fn messages_there(&self, guest: &Guest) -> anyhow::Result<u64> {
+    fn count_messages(&self, guest: &GuestVm) -> anyhow::Result<u64> {
         if self.messages == 0 {
             return Ok(0);
         }
@@ -147,7 +147,7 @@ impl Node {
     }
 
     /// Publishes messages and flushes them to disk.
-    fn works(&mut self, guest: &Guest) -> anyhow::Result<()> {
+    fn publish_and_sync(&mut self, guest: &GuestVm) -> anyhow::Result<()> {
         with_jetstream(guest, |jetstream| async move {
             let config =
                 stream::Config { name: STREAM.into(), subjects: vec!["orders.>".into()], ..Default::default() };
@@ -165,21 +165,21 @@ impl Node {
 }
 
 fn with_jetstream<T, F: Future<Output = anyhow::Result<T>>>(
-    guest: &Guest,
+    guest: &GuestVm,
     job: impl FnOnce(async_nats::jetstream::Context) -> F,
 ) -> anyhow::Result<T> {
-    let _tunnel = guest.forward(4222)?;
-    Client::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))]).run(job)
+    let _tunnel = guest.forward_port(4222)?;
+    JetStreamClient::connect(&[SocketAddr::from((Ipv4Addr::LOCALHOST, 4222))]).run(job)
 }
 
-fn reboot(guest: &mut Guest) -> anyhow::Result<()> {
-    let boot = |guest: &Guest| guest.sh("cat /proc/sys/kernel/random/boot_id");
-    let before = boot(guest)?;
-    let begun = Instant::now();
+fn reboot(guest: &mut GuestVm) -> anyhow::Result<()> {
+    let boot_id = |guest: &GuestVm| guest.sh("cat /proc/sys/kernel/random/boot_id");
+    let previous_boot_id = boot_id(guest)?;
+    let started_at = Instant::now();
     guest.reboot()?;
-    guest.wait("ssh responds after the reboot", |guest| Ok(boot(guest).ok()))?;
-    ensure!(boot(guest)? != before, "the boot ID did not change after the reboot");
-    guest.healthy()?;
-    saw("rebooted", format!("healthy after {:.0} s", begun.elapsed().as_secs_f32()));
+    guest.wait_until("ssh responds after the reboot", |guest| Ok(boot_id(guest).ok()))?;
+    ensure!(boot_id(guest)? != previous_boot_id, "the boot ID did not change after the reboot");
+    guest.wait_until_healthy()?;
+    print_observation("rebooted", format!("healthy after {:.0} s", started_at.elapsed().as_secs_f32()));
     Ok(())
 }

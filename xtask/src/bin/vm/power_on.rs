@@ -2,55 +2,55 @@
 
 use std::time::Instant;
 
-use crate::machines::Guest;
-use crate::machines::storage_box::NEEDLE;
+use crate::machines::GuestVm;
+use crate::machines::storage_box::PASSWORD_FRAGMENT;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use crate::stage::{FOREST, Stage, saw};
+use crate::stage::{FOREST, VmFixture, print_observation};
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    let begun = Instant::now();
-    guests.push(stage.planted(1, &stage.plan(1))?);
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+    let started_at = Instant::now();
+    guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
-    let health = guest.healthy()?;
-    saw(
+    let health = guest.wait_until_healthy()?;
+    print_observation(
         "/health from outside the VM",
-        format!("{} after {:.1} s", health["status"], begun.elapsed().as_secs_f32()),
+        format!("{} after {:.1} s", health["status"], started_at.elapsed().as_secs_f32()),
     );
-    guest.booted()?;
-    saw("cloud-init finished after", format!("{:.1} s", begun.elapsed().as_secs_f32()));
-    cloud_init(guest)?;
-    unit(guest)?;
-    share(guest)?;
-    node(stage, guest)?;
-    nothing_installed(guest)?;
-    no_password(guest)
+    guest.wait_until_booted()?;
+    print_observation("cloud-init finished after", format!("{:.1} s", started_at.elapsed().as_secs_f32()));
+    check_cloud_init(guest)?;
+    check_unit(guest)?;
+    check_share(guest)?;
+    check_node(fixture, guest)?;
+    check_no_packages_installed(guest)?;
+    check_no_password_leak(guest)
 }
 
-fn cloud_init(guest: &Guest) -> anyhow::Result<()> {
+fn check_cloud_init(guest: &GuestVm) -> anyhow::Result<()> {
     let status = guest.sh("cloud-init status")?;
-    saw("cloud-init", &status);
+    print_observation("cloud-init", &status);
     ensure!(status == "status: done");
     let result: Value = serde_json::from_str(&guest.sh("cat /run/cloud-init/result.json")?)?;
     ensure!(result["v1"]["errors"].as_array().is_some_and(Vec::is_empty), "cloud-init reported errors: {result}");
-    let complaints = guest.sh("grep -E 'WARNING|ERROR|CRITICAL' /var/log/cloud-init.log || true")?;
-    ensure!(complaints.is_empty(), "cloud-init logged warnings or errors:\n{complaints}");
+    let warnings = guest.sh("grep -E 'WARNING|ERROR|CRITICAL' /var/log/cloud-init.log || true")?;
+    ensure!(warnings.is_empty(), "cloud-init logged warnings or errors:\n{warnings}");
     let schema = guest.sh("cloud-init schema --config-file /var/lib/cloud/instance/user-data.txt 2>&1")?;
-    saw("cloud-init schema", &schema);
+    print_observation("cloud-init schema", &schema);
     ensure!(schema.contains("Valid"), "{schema}");
     Ok(())
 }
 
-fn unit(guest: &Guest) -> anyhow::Result<()> {
-    let shown = guest.sh(
+fn check_unit(guest: &GuestVm) -> anyhow::Result<()> {
+    let output = guest.sh(
         "systemctl show forest-agent -p Type -p ActiveState -p SubState -p StatusText -p NRestarts -p WatchdogUSec",
     )?;
-    saw("unit", shown.replace('\n', " "));
+    print_observation("unit", output.replace('\n', " "));
     for line in ["Type=notify", "ActiveState=active", "SubState=running", "NRestarts=0", "WatchdogUSec=30s"] {
-        ensure!(shown.lines().any(|shown| shown == line), "{line} is missing: {shown}");
+        ensure!(output.lines().any(|output| output == line), "{line} is missing: {output}");
     }
-    ensure!(shown.contains("StatusText=ready"), "{shown}");
+    ensure!(output.contains("StatusText=ready"), "{output}");
     ensure!(guest.sh("systemctl is-enabled forest-agent")? == "enabled");
     let journal = guest.sh("journalctl -u forest-agent -o json --no-pager | head -n 3")?;
     ensure!(
@@ -62,9 +62,9 @@ fn unit(guest: &Guest) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn share(guest: &Guest) -> anyhow::Result<()> {
+fn check_share(guest: &GuestVm) -> anyhow::Result<()> {
     let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
-    saw("mount", &mount);
+    print_observation("mount", &mount);
     let fields: Vec<_> = mount.split(' ').collect();
     ensure!(
         fields.first() == Some(&"//box.test/backup/morpheus") && fields.get(2) == Some(&"cifs"),
@@ -80,55 +80,55 @@ fn share(guest: &Guest) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn node(stage: &Stage, guest: &Guest) -> anyhow::Result<()> {
+fn check_node(fixture: &VmFixture, guest: &GuestVm) -> anyhow::Result<()> {
     let id = format!("{FOREST}-node-1");
     let info: Value = serde_json::from_str(&guest.sh("cat /etc/morpheus/node-info.json")?)?;
-    saw("node-info.json", &info);
+    print_observation("node-info.json", &info);
     ensure!(info["forest_id"] == FOREST && info["node_id"] == *id, "{info}");
-    let entries = stage.entries()?;
-    saw("registry.json", serde_json::to_string(&entries)?);
+    let entries = fixture.entries()?;
+    print_observation("registry.json", serde_json::to_string(&entries)?);
     ensure!(entries.len() == 1 && entries[0]["id"] == *id && entries[0]["ip"] == guest.ip().to_string());
     let data = guest.sh("ls -A /var/lib/nimsforest/jetstream")?;
-    saw("JetStream directory", data.replace('\n', " "));
+    print_observation("JetStream directory", data.replace('\n', " "));
     ensure!(!data.is_empty(), "the JetStream directory is empty");
     let processes = guest.sh("ps -eo pid,rss,args | grep '[n]ats-server\\|[f]orest-agent'")?;
-    saw("processes", format!("\n{processes}"));
+    print_observation("processes", format!("\n{processes}"));
     ensure!(processes.matches("nats-server -c").count() == 2, "expected an engine and a witness: {processes}");
     Ok(())
 }
 
-fn nothing_installed(guest: &Guest) -> anyhow::Result<()> {
+fn check_no_packages_installed(guest: &GuestVm) -> anyhow::Result<()> {
     // `/etc/machine-id` is written during the first boot, so newer files were changed after it.
-    let traces = guest.sh(
+    let changed_files = guest.sh(
         "find /var/log/apt /var/log/dpkg.log /var/cache/apt /var/lib/dpkg -newer /etc/machine-id -type f \
          2>&1 | grep -v 'No such file' || true",
     )?;
-    ensure!(traces.is_empty(), "apt or dpkg changed files during boot: {traces}");
-    saw("installed by apt", "nothing");
+    ensure!(changed_files.is_empty(), "apt or dpkg changed files during boot: {changed_files}");
+    print_observation("installed by apt", "nothing");
     Ok(())
 }
 
 /// Checks that the password is only in root-only files, and not in any log, command line or process environment.
-fn no_password(guest: &Guest) -> anyhow::Result<()> {
-    let files = guest.sh_with(
+fn check_no_password_leak(guest: &GuestVm) -> anyhow::Result<()> {
+    let files = guest.sh_with_stdin(
         "cat >/run/needle; chmod 600 /run/needle; \
          find / -xdev -type f ! -path /run/needle -print0 | xargs -0 grep -lFf /run/needle 2>/dev/null | xargs -r stat -c '%a %U %n'; \
          find /run -xdev -type f ! -path /run/needle -print0 | xargs -0 grep -lFf /run/needle 2>/dev/null | xargs -r stat -c '%a %U %n'; \
          true",
-        &format!("{NEEDLE}\n"),
+        &format!("{PASSWORD_FRAGMENT}\n"),
     )?;
-    saw("files with the password", format!("\n{files}"));
+    print_observation("files with the password", format!("\n{files}"));
     ensure!(files.contains("/etc/morpheus/storagebox.password"), "the scan missed the password file: {files}");
     for line in files.lines() {
         let mode = line.split(' ').next().unwrap_or_default();
         ensure!(mode.ends_with("00") && line.contains(" root "), "non-root users can read the password: {line}");
         ensure!(!line.contains("/var/log/"), "a log file contains the password: {line}");
     }
-    let shown = guest.sh(
+    let output = guest.sh(
         "cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ 2>/dev/null | tr '\\0' '\\n' | grep -cFf /run/needle; \
          journalctl --no-pager -a | grep -cFf /run/needle; dmesg | grep -cFf /run/needle; rm /run/needle",
     )?;
-    saw("password matches in command lines and environments, journal, kernel log", shown.replace('\n', " "));
-    ensure!(shown == "0\n0\n0", "the password leaked: {shown}");
+    print_observation("password matches in command lines and environments, journal, kernel log", output.replace('\n', " "));
+    ensure!(output == "0\n0\n0", "the password leaked: {output}");
     Ok(())
 }

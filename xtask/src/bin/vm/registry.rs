@@ -11,187 +11,187 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::machines::Guest;
-use crate::machines::lab::BOX;
+use crate::machines::GuestVm;
+use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::storage_box::{PASSWORD, USER};
 use anyhow::{Context, bail, ensure};
 use forest_core::registry::{
-    Clock as _, Document as _, FsDoor, Limits, Owner, Registry, SystemClock, UpdateOptions, bury, update,
+    Clock as _, SharedDocument as _, FsBackend, RegistryTimeouts, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone, update,
 };
 use forest_core::secret::Secret;
-use forest_tests::crowd::CROWD;
-use forest_tests::readers::{Readings, read_once};
-use forest_tests::wait::moment;
-use morpheus::testing::webdav::{Client, Login, Place, WebDav};
+use forest_tests::crowd::CONCURRENT_FOREST_ID;
+use forest_tests::readers::{ReadStats, read_once};
+use forest_tests::wait::sleep_before_fault;
+use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend};
 use serde_json::Value;
 
-use crate::stage::{FOREST, Stage, saw};
+use crate::stage::{FOREST, VmFixture, print_observation};
 
 /// The number of updates per writer.
 const UPDATES: usize = 100;
 /// The duration of the Samba outage.
-const AWAY: Duration = Duration::from_secs(5);
+const SAMBA_OUTAGE_DURATION: Duration = Duration::from_secs(5);
 /// Maximum number of power cuts to try until the VM dies while it holds the lease.
-const CUTS: usize = 5;
+const MAX_POWER_CUTS: usize = 5;
 /// The number of nodes that each VM registers concurrently.
-const CROWDED: usize = 50;
+const NODES_PER_VM: usize = 50;
 /// Delay between reads on the host.
-const PAUSE: Duration = Duration::from_millis(20);
+const READ_INTERVAL: Duration = Duration::from_millis(20);
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
     for n in [1, 2] {
-        guests.push(stage.planted(n, &stage.plan(n))?);
+        guests.push(fixture.boot_guest(n, &fixture.user_data(n))?);
     }
-    stage.put_built("share-client")?;
+    fixture.upload_binary("share-client")?;
     for guest in &mut *guests {
-        guest.healthy()?;
-        guest.booted()?;
+        guest.wait_until_healthy()?;
+        guest.wait_until_booted()?;
         guest.sh("install -m 755 /mnt/forest/bin/share-client /usr/local/bin/")?;
     }
-    let readers = Readers::start(stage, guests)?;
-    let acknowledged = plain_and_samba_killed(stage, guests)?;
-    kept(stage, &acknowledged)?;
+    let readers = RegistryReaders::start(fixture, guests)?;
+    let acknowledged = write_during_samba_outage(fixture, guests)?;
+    check_no_update_lost(fixture, &acknowledged)?;
     readers.stop("with three writers and a Samba outage")?;
-    crowd(stage, guests)?;
+    register_concurrently(fixture, guests)?;
 
-    let readers = Readers::start(stage, &guests[..1])?;
-    let acknowledged = holder_killed(stage, guests)?;
-    kept(stage, &acknowledged)?;
+    let readers = RegistryReaders::start(fixture, &guests[..1])?;
+    let acknowledged = kill_lease_holder(fixture, guests)?;
+    check_no_update_lost(fixture, &acknowledged)?;
     readers.stop("while the lease holder lost power")?;
-    guests[0].until_health("the surviving node's registry check passes", |health| {
+    guests[0].wait_for_health("the surviving node's registry check passes", |health| {
         health["checks"]["registry:entry"][0]["status"] == "pass"
     })?;
     Ok(())
 }
 
 /// Registers 100 nodes concurrently, half from each VM, first with one commit per node and then with group commit.
-fn crowd(stage: &Stage, guests: &[Guest]) -> anyhow::Result<()> {
-    for way in ["alone", "together"] {
-        let begun = Instant::now();
-        let enter = |guest: &Guest, half| {
-            guest.start(&format!("share-client register /etc/morpheus/agent.yaml {way}-{half} {CROWDED} {way}"))
+fn register_concurrently(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Result<()> {
+    for mode in ["alone", "together"] {
+        let started_at = Instant::now();
+        let register = |guest: &GuestVm, half| {
+            guest.spawn_ssh(&format!("share-client register /etc/morpheus/agent.yaml {mode}-{half} {NODES_PER_VM} {mode}"))
         };
-        for machine in [enter(&guests[0], "a")?, enter(&guests[1], "b")?] {
+        for machine in [register(&guests[0], "a")?, register(&guests[1], "b")?] {
             let output = machine.wait_with_output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         }
-        let text = std::fs::read(stage.lab.storage.forest().join("registry.json"))?;
-        let entries = Registry::parse(&text)?.entries(&CROWD.parse()?);
-        let entered = entries.iter().filter(|entry| entry.id.starts_with(way)).count();
-        saw(
-            &format!("concurrent registrations ({way})"),
-            format!("{entered} in {:.1} s", begun.elapsed().as_secs_f32()),
+        let text = std::fs::read(fixture.lab.storage.forest_dir().join("registry.json"))?;
+        let entries = Registry::parse(&text)?.entries(&CONCURRENT_FOREST_ID.parse()?);
+        let registered_count = entries.iter().filter(|entry| entry.id.starts_with(mode)).count();
+        print_observation(
+            &format!("concurrent registrations ({mode})"),
+            format!("{registered_count} in {:.1} s", started_at.elapsed().as_secs_f32()),
         );
-        ensure!(entered == 2 * CROWDED, "only {entered} of {} nodes registered", 2 * CROWDED);
+        ensure!(registered_count == 2 * NODES_PER_VM, "only {registered_count} of {} nodes registered", 2 * NODES_PER_VM);
     }
     Ok(())
 }
 
-fn plain_and_samba_killed(stage: &mut Stage, guests: &[Guest]) -> anyhow::Result<Vec<String>> {
-    let begun = Instant::now();
+fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> anyhow::Result<Vec<String>> {
+    let started_at = Instant::now();
     let writers =
-        [Writer::machine(&guests[0], "a")?, Writer::machine(&guests[1], "b")?, Writer::laptop("cli")?];
-    let done = |writers: &[Writer]| writers.iter().map(Writer::count).sum::<usize>();
-    wait_for("a third of the updates", || done(&writers) > UPDATES)?;
-    stage.lab.storage.kill_samba();
-    moment(AWAY);
-    stage.lab.storage.start_samba(false)?;
-    let mut all = Vec::new();
+        [RegistryWriter::start_on_vm(&guests[0], "a")?, RegistryWriter::start_on_vm(&guests[1], "b")?, RegistryWriter::start_over_webdav("cli")?];
+    let total_updates = |writers: &[RegistryWriter]| writers.iter().map(RegistryWriter::count).sum::<usize>();
+    wait_for("a third of the updates", || total_updates(&writers) > UPDATES)?;
+    fixture.lab.storage.kill_samba();
+    sleep_before_fault(SAMBA_OUTAGE_DURATION);
+    fixture.lab.storage.start_samba(false)?;
+    let mut acknowledged = Vec::new();
     for writer in writers {
-        let (name, written) = (writer.name.clone(), writer.end()?);
-        if let Some(first) = written.complaints.lines().next() {
-            saw(&format!("    {name}'s first failure"), first);
+        let (name, outcome) = (writer.name.clone(), writer.join()?);
+        if let Some(first) = outcome.errors.lines().next() {
+            print_observation(&format!("    {name}'s first failure"), first);
         }
         ensure!(
-            written.names.len() == UPDATES,
+            outcome.names.len() == UPDATES,
             "{name} completed only {} updates: {}",
-            written.names.len(),
-            written.complaints
+            outcome.names.len(),
+            outcome.errors
         );
-        let failed = written.complaints.lines().count();
-        saw(&name, format!("{} updates acknowledged, {failed} attempts failed", written.names.len()));
-        all.extend(written.names);
+        let failed = outcome.errors.lines().count();
+        print_observation(&name, format!("{} updates acknowledged, {failed} attempts failed", outcome.names.len()));
+        acknowledged.extend(outcome.names);
     }
-    saw(
+    print_observation(
         "two VMs and the CLI",
         format!(
             "{} updates in {:.0} s, Samba killed for {} s",
-            all.len(),
-            begun.elapsed().as_secs_f32(),
-            AWAY.as_secs()
+            acknowledged.len(),
+            started_at.elapsed().as_secs_f32(),
+            SAMBA_OUTAGE_DURATION.as_secs()
         ),
     );
-    Ok(all)
+    Ok(acknowledged)
 }
 
 /// Cuts the power of the VM that holds the lease. The VM may release the lease between the check and the cut, in which
 /// case the attempt is repeated.
-fn holder_killed(stage: &mut Stage, guests: &mut [Guest]) -> anyhow::Result<Vec<String>> {
-    let mut all = Vec::new();
-    for round in 1..=CUTS {
-        if holder_killed_once(stage, guests, round, &mut all)? {
-            return Ok(all);
+fn kill_lease_holder(fixture: &mut VmFixture, guests: &mut [GuestVm]) -> anyhow::Result<Vec<String>> {
+    let mut acknowledged = Vec::new();
+    for round in 1..=MAX_POWER_CUTS {
+        if try_kill_lease_holder(fixture, guests, round, &mut acknowledged)? {
+            return Ok(acknowledged);
         }
         let guest = &mut guests[1];
         guest.power_on()?;
-        guest.booted()?;
-        guest.healthy()?;
+        guest.wait_until_booted()?;
+        guest.wait_until_healthy()?;
         // Reinstall the client, because the power cut lost any data that was not synced.
         guest.sh("install -m 755 /mnt/forest/bin/share-client /usr/local/bin/")?;
     }
-    bail!("the VM did not hold the registry lease at any of {CUTS} power cuts")
+    bail!("the VM did not hold the registry lease at any of {MAX_POWER_CUTS} power cuts")
 }
 
 /// Makes one attempt. Returns `false` if the VM did not hold the lease when it died.
-fn holder_killed_once(
-    stage: &Stage,
-    guests: &mut [Guest],
+fn try_kill_lease_holder(
+    fixture: &VmFixture,
+    guests: &mut [GuestVm],
     round: usize,
-    all: &mut Vec<String>,
+    acknowledged: &mut Vec<String>,
 ) -> anyhow::Result<bool> {
-    let dying = format!("d{round}");
+    let victim_name = format!("d{round}");
     let writers = [
-        Writer::machine(&guests[0], &format!("c{round}"))?,
-        Writer::machine(&guests[1], &dying)?,
-        Writer::laptop(&format!("cli{}", round + 1))?,
+        RegistryWriter::start_on_vm(&guests[0], &format!("c{round}"))?,
+        RegistryWriter::start_on_vm(&guests[1], &victim_name)?,
+        RegistryWriter::start_over_webdav(&format!("cli{}", round + 1))?,
     ];
     wait_for("the first updates from vm2", || writers[1].count() > 5)?;
-    let lease = stage.lab.storage.forest().join(".registry.lease");
-    wait_for("vm2 to acquire the registry lease", || holder(&lease).as_deref() == Some(&dying))?;
+    let lease = fixture.lab.storage.forest_dir().join(".registry.lease");
+    wait_for("vm2 to acquire the registry lease", || lease_holder(&lease).as_deref() == Some(&victim_name))?;
     guests[1].power_cut();
-    let cut = Instant::now();
+    let cut_at = Instant::now();
     // Wait a second for requests in flight, which may include the lease's release. A dead holder's lease lasts a
     // minute.
-    moment(Duration::from_secs(1));
-    let holds = holder(&lease);
-    saw("power cut on vm2", format!("the lease is then held by {holds:?}"));
-    let held = holds.as_deref() == Some(&dying);
-    if held {
+    sleep_before_fault(Duration::from_secs(1));
+    let current_holder = lease_holder(&lease);
+    print_observation("power cut on vm2", format!("the lease is then held by {current_holder:?}"));
+    let victim_holds_lease = current_holder.as_deref() == Some(&victim_name);
+    if victim_holds_lease {
         let before = writers[0].count() + writers[2].count();
         wait_for("the other writers to resume", || writers[0].count() + writers[2].count() > before + 1)?;
-        saw("    the other writers resumed after", format!("{:.0} s", cut.elapsed().as_secs_f32()));
+        print_observation("    the other writers resumed after", format!("{:.0} s", cut_at.elapsed().as_secs_f32()));
     }
-    for (writer, dies) in writers.into_iter().zip([false, true, false]) {
-        let (name, written) = (writer.name.clone(), writer.end()?);
-        let count = written.names.len();
-        ensure!(dies || count == UPDATES, "{name} completed only {count} updates: {}", written.complaints);
-        saw(&name, format!("{count} updates acknowledged{}", if dies { " before the power cut" } else { "" }));
-        all.extend(written.names);
+    for (writer, is_victim) in writers.into_iter().zip([false, true, false]) {
+        let (name, outcome) = (writer.name.clone(), writer.join()?);
+        let count = outcome.names.len();
+        ensure!(is_victim || count == UPDATES, "{name} completed only {count} updates: {}", outcome.errors);
+        print_observation(&name, format!("{count} updates acknowledged{}", if is_victim { " before the power cut" } else { "" }));
+        acknowledged.extend(outcome.names);
     }
-    Ok(held)
+    Ok(victim_holds_lease)
 }
 
-fn wait_for(what: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
-    let begun = Instant::now();
+fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     while !condition() {
-        ensure!(begun.elapsed() < Duration::from_secs(300), "timed out waiting for {what}");
-        moment(Duration::from_millis(1));
+        ensure!(started_at.elapsed() < Duration::from_secs(300), "timed out waiting for {description}");
+        sleep_before_fault(Duration::from_millis(1));
     }
     Ok(())
 }
 
 /// Returns the lease holder recorded in the lease's file.
-fn holder(lease: &std::path::Path) -> Option<String> {
+fn lease_holder(lease: &std::path::Path) -> Option<String> {
     let file = std::fs::read_dir(lease)
         .ok()?
         .flatten()
@@ -201,8 +201,8 @@ fn holder(lease: &std::path::Path) -> Option<String> {
 }
 
 /// Checks that the registry contains every acknowledged update.
-fn kept(stage: &Stage, names: &[String]) -> anyhow::Result<()> {
-    let text = std::fs::read(stage.lab.storage.forest().join("registry.json"))?;
+fn check_no_update_lost(fixture: &VmFixture, names: &[String]) -> anyhow::Result<()> {
+    let text = std::fs::read(fixture.lab.storage.forest_dir().join("registry.json"))?;
     let registry = Registry::parse(&text)?;
     let forest = FOREST.parse()?;
     let mut lost = Vec::new();
@@ -213,85 +213,85 @@ fn kept(stage: &Stage, names: &[String]) -> anyhow::Result<()> {
     }
     ensure!(lost.is_empty(), "lost {} of {} acknowledged updates: {lost:?}", lost.len(), names.len());
     ensure!(registry.entries(&forest).len() == 2, "expected two node entries: {:?}", registry.entries(&forest));
-    saw("updates lost", format!("0 of {}", names.len()));
+    print_observation("updates lost", format!("0 of {}", names.len()));
     Ok(())
 }
 
 /// A registry writer that runs on its own thread.
-struct Writer {
+struct RegistryWriter {
     name: String,
     count: Arc<AtomicUsize>,
-    thread: JoinHandle<anyhow::Result<Written>>,
+    thread: JoinHandle<anyhow::Result<WriterResult>>,
 }
 
 #[derive(Default)]
-struct Written {
+struct WriterResult {
     names: Vec<String>,
-    complaints: String,
+    errors: String,
 }
 
-impl Writer {
-    fn machine(guest: &Guest, name: &str) -> anyhow::Result<Self> {
+impl RegistryWriter {
+    fn start_on_vm(guest: &GuestVm, name: &str) -> anyhow::Result<Self> {
         let mut child =
-            guest.start(&format!("share-client update /etc/morpheus/agent.yaml {name} {UPDATES}"))?;
+            guest.spawn_ssh(&format!("share-client update /etc/morpheus/agent.yaml {name} {UPDATES}"))?;
         let output = BufReader::new(child.stdout.take().context("ssh has no output pipe")?);
-        let mut complaints = child.stderr.take().context("ssh has no output pipe")?;
+        let mut stderr = child.stderr.take().context("ssh has no output pipe")?;
         let count = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&count);
-        let complaining = std::thread::spawn(move || {
+        let shared_count = Arc::clone(&count);
+        let stderr_reader = std::thread::spawn(move || {
             let mut text = String::new();
-            complaints.read_to_string(&mut text).map(|_| text)
+            stderr.read_to_string(&mut text).map(|_| text)
         });
         let thread = std::thread::spawn(move || {
-            let mut written = Written::default();
+            let mut outcome = WriterResult::default();
             for line in output.lines() {
                 let Ok(line) = line else { break };
-                written.names.extend(line.strip_prefix("ack ").map(str::to_owned));
-                counted.store(written.names.len(), Ordering::Relaxed);
+                outcome.names.extend(line.strip_prefix("ack ").map(str::to_owned));
+                shared_count.store(outcome.names.len(), Ordering::Relaxed);
             }
             // If the VM died, this returns when ssh times out.
             child.wait()?;
-            written.complaints = complaining.join().expect("the stderr reader panicked")?;
-            Ok(written)
+            outcome.errors = stderr_reader.join().expect("the stderr reader panicked")?;
+            Ok(outcome)
         });
         Ok(Self { name: name.to_owned(), count, thread })
     }
 
-    fn laptop(name: &str) -> anyhow::Result<Self> {
-        let door = laptop_door()?;
+    fn start_over_webdav(name: &str) -> anyhow::Result<Self> {
+        let backend = webdav_backend()?;
         let count = Arc::new(AtomicUsize::new(0));
-        let counted = Arc::clone(&count);
+        let shared_count = Arc::clone(&count);
         let label = name.to_owned();
         let thread = std::thread::spawn(move || {
-            let (owner, forest) = (Owner::current(&label), FOREST.parse()?);
-            let mut written = Written::default();
-            while written.names.len() < UPDATES {
-                let mark = format!("{label}-{}", written.names.len());
-                let node = mark.parse()?;
-                let done = update(
-                    &door,
+            let (owner, forest) = (ProcessIdentity::current(&label), FOREST.parse()?);
+            let mut outcome = WriterResult::default();
+            while outcome.names.len() < UPDATES {
+                let marker = format!("{label}-{}", outcome.names.len());
+                let node = marker.parse()?;
+                let result = update(
+                    &backend,
                     &SystemClock,
                     &owner,
-                    &Limits::default(),
+                    &RegistryTimeouts::default(),
                     &UpdateOptions::default(),
                     |registry: &Registry| {
-                        Ok::<_, std::convert::Infallible>(bury(registry, &forest, &node, SystemClock.now()))
+                        Ok::<_, std::convert::Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))
                     },
                 );
-                match done {
-                    Ok(_) => written.names.push(mark),
+                match result {
+                    Ok(_) => outcome.names.push(marker),
                     Err(err) => {
-                        written.complaints.push_str(&format!("{}\n", forest_core::error::chain(&err)));
+                        outcome.errors.push_str(&format!("{}\n", forest_core::error::format_chain(&err)));
                     }
                 }
-                counted.store(written.names.len(), Ordering::Relaxed);
+                shared_count.store(outcome.names.len(), Ordering::Relaxed);
                 ensure!(
-                    written.complaints.len() < 10_000,
+                    outcome.errors.len() < 10_000,
                     "too many WebDAV updates failed: {}",
-                    written.complaints
+                    outcome.errors
                 );
             }
-            Ok(written)
+            Ok(outcome)
         });
         Ok(Self { name: name.to_owned(), count, thread })
     }
@@ -300,60 +300,60 @@ impl Writer {
         self.count.load(Ordering::Relaxed)
     }
 
-    fn end(self) -> anyhow::Result<Written> {
+    fn join(self) -> anyhow::Result<WriterResult> {
         self.thread.join().expect("a writer thread panicked")
     }
 }
 
-fn laptop_door() -> anyhow::Result<WebDav> {
-    let place = Place::parse(&format!("https://[{BOX}]/morpheus/registry.json"))?;
-    forest_agent::testing::jetstream::monitor::install_crypto();
-    let login = Login { username: USER.into(), password: Secret::from(PASSWORD) };
-    let client = Client::new(&place, login).map_err(|err| anyhow::anyhow!("{err:?}"))?;
-    Ok(WebDav::new(place, Box::new(client)))
+fn webdav_backend() -> anyhow::Result<WebDavBackend> {
+    let location = WebDavLocation::parse(&format!("https://[{STORAGE_BOX_IP}]/morpheus/registry.json"))?;
+    forest_agent::testing::jetstream::monitor::install_crypto_provider();
+    let login = WebDavCredentials { username: USER.into(), password: Secret::from(PASSWORD) };
+    let client = WebDavClient::new(&location, login).map_err(|err| anyhow::anyhow!("{err:?}"))?;
+    Ok(WebDavBackend::new(location, Box::new(client)))
 }
 
 /// Registry readers in the VMs, over WebDAV, and directly in the Storage Box's directory.
-struct Readers {
-    machines: Vec<(String, Child)>,
+struct RegistryReaders {
+    vm_readers: Vec<(String, Child)>,
     stop: Arc<AtomicBool>,
-    here: Vec<(&'static str, JoinHandle<Readings>)>,
+    host_readers: Vec<(&'static str, JoinHandle<ReadStats>)>,
 }
 
-impl Readers {
-    fn start(stage: &Stage, guests: &[Guest]) -> anyhow::Result<Self> {
-        let mut machines = Vec::new();
+impl RegistryReaders {
+    fn start(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Result<Self> {
+        let mut vm_readers = Vec::new();
         for guest in guests {
-            machines.push((guest.name(), guest.start("share-client read /etc/morpheus/agent.yaml")?));
+            vm_readers.push((guest.name(), guest.spawn_ssh("share-client read /etc/morpheus/agent.yaml")?));
         }
         let stop = Arc::new(AtomicBool::new(false));
-        let dir: PathBuf = stage.lab.storage.forest();
-        let here = vec![
-            ("the Storage Box host", reader(&stop, move || FsDoor::open(&dir, None))),
-            ("the CLI over WebDAV", reader(&stop, laptop_door)),
+        let dir: PathBuf = fixture.lab.storage.forest_dir();
+        let host_readers = vec![
+            ("the Storage Box host", spawn_reader(&stop, move || FsBackend::open(&dir, None))),
+            ("the CLI over WebDAV", spawn_reader(&stop, webdav_backend)),
         ];
-        Ok(Self { machines, stop, here })
+        Ok(Self { vm_readers, stop, host_readers })
     }
 
     /// Stops the readers and prints their counts. Fails if any of them saw a corrupt or missing registry.
-    fn stop(self, when: &str) -> anyhow::Result<()> {
+    fn stop(self, phase: &str) -> anyhow::Result<()> {
         self.stop.store(true, Ordering::Relaxed);
-        let mut seen = Vec::new();
-        for (name, mut child) in self.machines {
+        let mut results = Vec::new();
+        for (name, mut child) in self.vm_readers {
             drop(child.stdin.take());
             let output = child.wait_with_output()?;
-            let readings: Readings = serde_json::from_slice(&output.stdout).with_context(|| {
+            let readings: ReadStats = serde_json::from_slice(&output.stdout).with_context(|| {
                 format!("the reader on {name} printed invalid JSON: {}", String::from_utf8_lossy(&output.stderr))
             })?;
-            seen.push((name, readings));
+            results.push((name, readings));
         }
-        for (name, thread) in self.here {
-            seen.push((name.to_owned(), thread.join().expect("a reader thread panicked")));
+        for (name, thread) in self.host_readers {
+            results.push((name.to_owned(), thread.join().expect("a reader thread panicked")));
         }
-        for (name, readings) in seen {
-            saw(&format!("read by {name}, {when}"), serde_json::to_string(&readings)?);
+        for (name, readings) in results {
+            print_observation(&format!("read by {name}, {phase}"), serde_json::to_string(&readings)?);
             ensure!(
-                readings.whole > 0 && readings.torn == 0 && readings.missing == 0,
+                readings.complete > 0 && readings.torn == 0 && readings.missing == 0,
                 "{name} read a corrupt or missing registry: {readings:?}"
             );
         }
@@ -361,21 +361,21 @@ impl Readers {
     }
 }
 
-fn reader<D, E>(
+fn spawn_reader<D, E>(
     stop: &Arc<AtomicBool>,
     open: impl Fn() -> Result<D, E> + Send + 'static,
-) -> JoinHandle<Readings>
+) -> JoinHandle<ReadStats>
 where
-    D: forest_core::registry::Door + 'static,
+    D: forest_core::registry::Backend + 'static,
     E: std::fmt::Display + 'static,
 {
     let stop = Arc::clone(stop);
     std::thread::spawn(move || {
-        let mut seen = Readings::default();
+        let mut results = ReadStats::default();
         while !stop.load(Ordering::Relaxed) {
-            seen.note(read_once(&open));
-            moment(PAUSE);
+            results.record(read_once(&open));
+            sleep_before_fault(READ_INTERVAL);
         }
-        seen
+        results
     })
 }

@@ -3,55 +3,55 @@
 
 use std::time::{Duration, Instant};
 
-use crate::machines::Guest;
+use crate::machines::GuestVm;
 use anyhow::ensure;
-use forest_tests::wait::moment;
+use forest_tests::wait::sleep_before_fault;
 use serde_json::json;
 
-use crate::stage::{FOREST, Stage, saw};
+use crate::stage::{FOREST, VmFixture, print_observation};
 
 /// Time for an inactive node to switch to its idle schedule.
-const SETTLES: Duration = Duration::from_secs(45);
-const MINUTES: u64 = 2;
+const IDLE_DELAY: Duration = Duration::from_secs(45);
+const MEASUREMENT_MINUTES: u64 = 2;
 /// Prints the number of SMB commands and of round trips. The kernel counts each command, but sends up to three in one
 /// packet with one response.
-const COUNTS: &str = "awk '/^SMBs:/ { n += $2 } END { print n }' /proc/fs/cifs/Stats; \
+const SMB_COUNTERS_COMMAND: &str = "awk '/^SMBs:/ { n += $2 } END { print n }' /proc/fs/cifs/Stats; \
     ss -Hti dport = :445 | grep -o 'data_segs_out:[0-9]*' | cut -d: -f2";
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
-    guests.push(stage.planted(1, &stage.plan(1))?);
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
+    guests.push(fixture.boot_guest(1, &fixture.user_data(1))?);
     let guest = &mut guests[0];
-    guest.healthy()?;
-    guest.booted()?;
-    moment(SETTLES);
-    let before = counts(guest)?;
-    moment(Duration::from_mins(MINUTES));
-    let after = counts(guest)?;
-    let [commands, trips] = [0, 1].map(|at| (after[at] - before[at]) / MINUTES);
-    saw("SMB traffic per minute", format!("{trips} round trips with {commands} commands"));
+    guest.wait_until_healthy()?;
+    guest.wait_until_booted()?;
+    sleep_before_fault(IDLE_DELAY);
+    let before = read_smb_counters(guest)?;
+    sleep_before_fault(Duration::from_mins(MEASUREMENT_MINUTES));
+    let after = read_smb_counters(guest)?;
+    let [commands, round_trips] = [0, 1].map(|index| (after[index] - before[index]) / MEASUREMENT_MINUTES);
+    print_observation("SMB traffic per minute", format!("{round_trips} round trips with {commands} commands"));
 
-    let mut registry = stage.registry()?;
+    let mut registry = fixture.registry()?;
     registry["nodes"][FOREST] = json!([]);
-    stage.lab.storage.replace("registry.json", registry.to_string().as_bytes())?;
-    let begun = Instant::now();
-    guest.wait("the node has re-registered", |_| Ok(stage.entries().is_ok_and(|all| all.len() == 1).then_some(())))?;
-    saw("deleted registry entry restored after", format!("{:.1?}", begun.elapsed()));
+    fixture.lab.storage.replace("registry.json", registry.to_string().as_bytes())?;
+    let started_at = Instant::now();
+    guest.wait_until("the node has re-registered", |_| Ok(fixture.entries().is_ok_and(|entries| entries.len() == 1).then_some(())))?;
+    print_observation("deleted registry entry restored after", format!("{:.1?}", started_at.elapsed()));
 
-    moment(SETTLES);
-    stage.lab.storage.reachable(false)?;
-    let begun = Instant::now();
-    guest.until_health("the share check warns", |health| {
+    sleep_before_fault(IDLE_DELAY);
+    fixture.lab.storage.set_reachable(false)?;
+    let started_at = Instant::now();
+    guest.wait_for_health("the share check warns", |health| {
         health["checks"]["share:mounted"][0]["status"] == "warn"
     })?;
-    saw("share outage detected after", format!("{:.1?}", begun.elapsed()));
-    stage.lab.storage.reachable(true)?;
-    guest.healthy()?;
-    ensure!(trips <= 60, "the idle agent makes more than one SMB round trip per second");
+    print_observation("share outage detected after", format!("{:.1?}", started_at.elapsed()));
+    fixture.lab.storage.set_reachable(true)?;
+    guest.wait_until_healthy()?;
+    ensure!(round_trips <= 60, "the idle agent makes more than one SMB round trip per second");
     Ok(())
 }
 
-fn counts(guest: &Guest) -> anyhow::Result<[u64; 2]> {
-    let said = guest.sh(COUNTS)?;
-    let counts: Vec<u64> = said.lines().map(str::parse).collect::<Result<_, _>>()?;
-    counts.try_into().map_err(|_| anyhow::anyhow!("expected the counters of exactly one SMB connection: {said}"))
+fn read_smb_counters(guest: &GuestVm) -> anyhow::Result<[u64; 2]> {
+    let output = guest.sh(SMB_COUNTERS_COMMAND)?;
+    let counts: Vec<u64> = output.lines().map(str::parse).collect::<Result<_, _>>()?;
+    counts.try_into().map_err(|_| anyhow::anyhow!("expected the counters of exactly one SMB connection: {output}"))
 }

@@ -1,138 +1,138 @@
-use forest_core::registry::Document;
-use forest_core::secrets::Secrets;
+use forest_core::registry::SharedDocument;
+use forest_core::secrets::ClusterDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
-use crate::cluster::machine::{self, EnginePlan, WitnessPlan, WitnessState};
-use crate::cluster::marker::{Marker, Phase};
-use crate::engine::store::Store;
-use crate::jetstream::sys::Member;
+use crate::cluster::machine::{self, EnginePlan, WitnessPlan, LocalWitnessState};
+use crate::cluster::marker::{JoinMarker, JoinPhase};
+use crate::engine::store::StoreKind;
+use crate::jetstream::sys::MetaGroupMember;
 
-fn founded() -> Secrets {
-    Secrets::empty().found(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
+fn bootstrapped_document() -> ClusterDocument {
+    ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
 }
 
-fn group(leader: &str, members: &[(&str, bool)]) -> Group {
+fn group(leader: &str, members: &[(&str, bool)]) -> MetaGroup {
     let members =
-        members.iter().map(|(name, current)| Member { name: (*name).to_owned(), current: *current });
-    Group { leader: leader.to_owned(), members: members.collect() }
+        members.iter().map(|(name, current)| MetaGroupMember { name: (*name).to_owned(), current: *current });
+    MetaGroup { leader: leader.to_owned(), members: members.collect() }
 }
 
 fn names(count: usize) -> BTreeSet<String> {
     (1..=count).map(|n| format!("n{n}")).collect()
 }
 
-fn ask(me: &str, nodes: usize, secrets: &Secrets, group: Option<&Group>, wanted: Option<bool>) -> Next {
+fn plan_for(local_node: &str, nodes: usize, document: &ClusterDocument, group: Option<&MetaGroup>, requested_force: Option<bool>) -> LeaveAction {
     let nodes = names(nodes);
-    let record = secrets.record().unwrap();
-    next(&Inputs {
-        me,
+    let record = document.record().unwrap();
+    next_leave_action(&LeaveInputs {
+        local_node,
         nodes: &nodes,
         record,
-        fresh: true,
-        wanted,
+        is_fresh: true,
+        requested_force,
         group,
-        engine_runs: true,
-        listed: true,
-        orders: None,
+        engine_running: true,
+        is_registered: true,
+        has_system_access: None,
     })
 }
 
 #[test]
 fn leave_is_refused_for_the_last_node_or_without_quorum_unless_forced() {
-    let secrets = founded();
+    let document = bootstrapped_document();
     let alone = group("n1", &[("n1", true), ("w-n1-1", true)]);
-    assert_eq!(ask("n1", 1, &secrets, Some(&alone), Some(false)), Next::Refuse(Refusal::LastNode));
-    assert_eq!(ask("n1", 1, &secrets, Some(&alone), Some(true)), Next::Begin);
-    let none = secrets.discharge_witness("w-n1-1").unwrap();
+    assert_eq!(plan_for("n1", 1, &document, Some(&alone), Some(false)), LeaveAction::Refuse(LeaveRefusal::LastNode));
+    assert_eq!(plan_for("n1", 1, &document, Some(&alone), Some(true)), LeaveAction::Begin);
+    let no_witness = document.unassign_witness("w-n1-1").unwrap();
     let three = group("n1", &[("n1", true), ("n2", true), ("n3", false)]);
-    let refusal = Refusal::Quorum { alive: 2, of: 3, away: vec!["n3".to_owned()] };
-    assert_eq!(ask("n1", 3, &none, Some(&three), Some(false)), Next::Refuse(refusal));
-    let away = ask("n1", 3, &none, None, Some(false));
-    assert!(matches!(away, Next::Refuse(Refusal::Quorum { alive: 0, .. })), "{away:?}");
+    let refusal = LeaveRefusal::NoQuorum { reachable: 2, total: 3, unreachable: vec!["n3".to_owned()] };
+    assert_eq!(plan_for("n1", 3, &no_witness, Some(&three), Some(false)), LeaveAction::Refuse(refusal));
+    let action = plan_for("n1", 3, &no_witness, None, Some(false));
+    assert!(matches!(action, LeaveAction::Refuse(LeaveRefusal::NoQuorum { reachable: 0, .. })), "{action:?}");
     let five = [("n1", true), ("n2", true), ("n3", true), ("n4", true), ("n5", false)];
-    assert_eq!(ask("n1", 5, &none, Some(&group("n1", &five)), Some(false)), Next::Begin, "a quorum remains");
+    assert_eq!(plan_for("n1", 5, &no_witness, Some(&group("n1", &five)), Some(false)), LeaveAction::Begin, "a quorum remains");
 }
 
 #[test]
 fn witness_moves_to_a_remaining_node_before_evacuation_starts() {
-    let begun = founded().begin_leaving(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
+    let leaving = bootstrapped_document().begin_leave(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let two = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true)]);
-    assert_eq!(ask("n1", 2, &begun, Some(&two), Some(false)), Next::Wait(Wait::Witness));
-    let taken = begun.take_witness(&"n2".parse().unwrap()).unwrap();
-    assert_eq!(ask("n1", 2, &taken, Some(&two), Some(false)), Next::Wait(Wait::Witness));
+    assert_eq!(plan_for("n1", 2, &leaving, Some(&two), Some(false)), LeaveAction::Wait(LeaveWait::ReplacementWitness));
+    let reassigned = leaving.assign_witness(&"n2".parse().unwrap()).unwrap();
+    assert_eq!(plan_for("n1", 2, &reassigned, Some(&two), Some(false)), LeaveAction::Wait(LeaveWait::ReplacementWitness));
     let four = group("n1", &[("n1", true), ("n2", true), ("w-n1-1", true), ("w-n2-2", true)]);
     assert_eq!(
-        ask("n1", 2, &taken, Some(&four), Some(false)),
-        Next::Wait(Wait::OwnWitness("w-n1-1".to_owned()))
+        plan_for("n1", 2, &reassigned, Some(&four), Some(false)),
+        LeaveAction::Wait(LeaveWait::LocalWitnessRemoval("w-n1-1".to_owned()))
     );
-    let gone = taken.discharge_left_witness("w-n1-1").unwrap();
-    assert_eq!(ask("n1", 2, &gone, Some(&four), Some(false)), Next::Move);
+    let witness_removed = reassigned.clear_leaving_witness("w-n1-1").unwrap();
+    assert_eq!(plan_for("n1", 2, &witness_removed, Some(&four), Some(false)), LeaveAction::Evacuate);
 }
 
 #[test]
 fn remaining_node_peer_removes_a_dead_node_and_its_witness() {
-    let dead = founded().forget(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
+    let dead = bootstrapped_document().mark_dead(&"n1".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
     let both = [("n1", false), ("n2", true), ("w-n1-1", false), ("w-n2-2", true)];
-    let taken = dead.take_witness(&"n2".parse().unwrap()).unwrap();
-    assert_eq!(ask("n2", 2, &taken, Some(&group("n2", &both)), None), Next::RemovePeer("n1".to_owned()));
-    let left = group("w-n2-2", &both[1..]);
-    assert_eq!(ask("n2", 2, &taken, Some(&left), None), Next::RemovePeer("w-n1-1".to_owned()));
-    let out = group("n2", &[both[1], both[3]]);
-    assert_eq!(ask("n2", 2, &taken, Some(&out), None), Next::Bury("n1".to_owned()));
+    let reassigned = dead.assign_witness(&"n2".parse().unwrap()).unwrap();
+    assert_eq!(plan_for("n2", 2, &reassigned, Some(&group("n2", &both)), None), LeaveAction::PeerRemove("n1".to_owned()));
+    let witness_leads = group("w-n2-2", &both[1..]);
+    assert_eq!(plan_for("n2", 2, &reassigned, Some(&witness_leads), None), LeaveAction::PeerRemove("w-n1-1".to_owned()));
+    let after_removal = group("n2", &[both[1], both[3]]);
+    assert_eq!(plan_for("n2", 2, &reassigned, Some(&after_removal), None), LeaveAction::WriteTombstone("n1".to_owned()));
 }
 
 /// Model of a forest with one leaving node. Agents follow the membership and leave plans, and servers vote and get
 /// killed.
 #[derive(Debug, Clone)]
-struct Forest {
-    secrets: Secrets,
+struct ForestModel {
+    document: ClusterDocument,
     nodes: BTreeSet<String>,
-    buried: bool,
+    has_tombstone: bool,
     voters: BTreeSet<String>,
     leader: Option<String>,
     up: BTreeSet<String>,
     stored: BTreeSet<String>,
     /// Whether the leaving node has the only replica of a stream.
-    alone: bool,
-    leaver: String,
+    has_sole_replica: bool,
+    leaving_node: String,
 }
 
-impl Forest {
+impl ForestModel {
     /// Creates the model. `just_grew` means that the forest has just grown and still has its witness.
-    fn new(count: usize, leaver: usize, keeper: usize, late: bool) -> Self {
+    fn new(count: usize, leaving_node: usize, witness_host: usize, just_grew: bool) -> Self {
         let nodes = names(count);
-        let mut secrets = founded().discharge_witness("w-n1-1").unwrap();
+        let mut document = bootstrapped_document().unassign_witness("w-n1-1").unwrap();
         let mut voters = nodes.clone();
-        if count < ENOUGH || late {
-            secrets = secrets.take_witness(&format!("n{}", keeper % count + 1).parse().unwrap()).unwrap();
-            voters.extend(secrets.record().unwrap().witness.clone().map(|duty| duty.name));
+        if count < MIN_NODES_WITHOUT_WITNESS || just_grew {
+            document = document.assign_witness(&format!("n{}", witness_host % count + 1).parse().unwrap()).unwrap();
+            voters.extend(document.record().unwrap().witness.clone().map(|assignment| assignment.name));
         }
         let leader = voters.first().cloned();
-        let leaver = format!("n{}", leaver % count + 1);
+        let leaving_node = format!("n{}", leaving_node % count + 1);
         Self {
-            secrets,
+            document,
             nodes,
-            buried: false,
+            has_tombstone: false,
             up: voters.clone(),
             stored: voters.clone(),
             voters,
             leader,
-            alone: true,
-            leaver,
+            has_sole_replica: true,
+            leaving_node,
         }
     }
 
-    fn group(&self) -> Option<Group> {
+    fn group(&self) -> Option<MetaGroup> {
         let leader = self.leader.clone()?;
         let members =
-            self.voters.iter().map(|name| Member { name: name.clone(), current: self.up.contains(name) });
-        Some(Group { leader, members: members.collect() })
+            self.voters.iter().map(|name| MetaGroupMember { name: name.clone(), current: self.up.contains(name) });
+        Some(MetaGroup { leader, members: members.collect() })
     }
 
     /// Elects a meta leader if a quorum is up, and clears the leader otherwise.
-    fn settle(&mut self) {
+    fn elect_leader(&mut self) {
         let alive = self.voters.iter().filter(|name| self.up.contains(*name)).count();
         self.leader = self.leader.take().filter(|name| self.up.contains(name) && self.voters.contains(name));
         if alive * 2 <= self.voters.len() {
@@ -150,12 +150,12 @@ impl Forest {
         }
     }
 
-    fn change(&mut self, next: Option<Secrets>) {
-        self.secrets = next.unwrap_or(self.secrets.clone());
+    fn update_document(&mut self, next: Option<ClusterDocument>) {
+        self.document = next.unwrap_or(self.document.clone());
     }
 
     /// Peer-removes a voter and asserts that the remaining voters still have a quorum.
-    fn remove(&mut self, name: &str) {
+    fn peer_remove(&mut self, name: &str) {
         assert_ne!(self.leader.as_deref(), Some(name), "the meta leader was peer-removed");
         self.voters.remove(name);
         let alive = self.voters.iter().filter(|name| self.up.contains(*name)).count();
@@ -163,111 +163,111 @@ impl Forest {
         assert!(self.voters.len() > 1, "only one voter remains: {self:?}");
     }
 
-    fn pass(&mut self, me: &str) {
-        if me == self.leaver && self.buried {
-            self.up.remove(me);
+    fn reconcile(&mut self, local_node: &str) {
+        if local_node == self.leaving_node && self.has_tombstone {
+            self.up.remove(local_node);
             return;
         }
-        let record = self.secrets.record().unwrap().clone();
-        let stopping = record.leaving.as_ref().is_some_and(|l| l.node == me && l.stage >= Stage::Stopping);
+        let record = self.document.record().unwrap().clone();
+        let stopping = record.leaving.as_ref().is_some_and(|l| l.node == local_node && l.stage >= LeaveStage::Stopping);
         if stopping {
-            self.up.remove(me);
-        } else if !self.up.contains(me) {
-            self.start(me);
+            self.up.remove(local_node);
+        } else if !self.up.contains(local_node) {
+            self.start(local_node);
         }
-        self.settle();
-        self.witness(me, &record);
-        self.settle();
-        self.leave(me);
-        self.settle();
+        self.elect_leader();
+        self.apply_witness_plan(local_node, &record);
+        self.elect_leader();
+        self.apply_leave_plan(local_node);
+        self.elect_leader();
     }
 
-    fn witness(&mut self, me: &str, record: &Record) {
-        let kept = machine::kept_duty(record, me).map(|duty| duty.name.clone()).unwrap_or_default();
+    fn apply_witness_plan(&mut self, local_node: &str, record: &ClusterRecord) {
+        let witness_name = machine::witness_assignment_for(record, local_node).map(|assignment| assignment.name.clone()).unwrap_or_default();
         let group = self.group();
-        let marker = Marker { founding: record.founding.clone(), phase: Phase::Member };
-        let plan = machine::decide(&machine::Inputs {
-            overdue: false,
-            me,
+        let marker = JoinMarker { bootstrap_id: record.bootstrap_id.clone(), phase: JoinPhase::Member };
+        let plan = machine::plan_membership(&machine::MembershipPlanInputs {
+            bootstrap_peer_overdue: false,
+            local_node,
             nodes: &self.nodes,
             record: Some(record),
-            fresh: true,
+            is_fresh: true,
             marker: Some(&marker),
-            store: Store::Clustered,
-            engine_runs: self.up.contains(me),
-            witness: WitnessState { runs: self.up.contains(&kept), stored: self.stored.contains(&kept) },
-            member_reports_leader: group.is_some(),
-            stale: &BTreeSet::new(),
-            own_reports_leader: group.is_some(),
+            store: StoreKind::Clustered,
+            engine_running: self.up.contains(local_node),
+            witness: LocalWitnessState { running: self.up.contains(&witness_name), has_store: self.stored.contains(&witness_name) },
+            peer_reports_leader: group.is_some(),
+            stale_slot_holders: &BTreeSet::new(),
+            local_reports_leader: group.is_some(),
             group: group.as_ref(),
         });
         assert_eq!(plan.engine, EnginePlan::Run);
-        let id = me.parse().unwrap();
+        let id = local_node.parse().unwrap();
         match plan.witness {
-            WitnessPlan::Leave | WitnessPlan::Wait(_) => {}
+            WitnessPlan::NoChange | WitnessPlan::Wait(_) => {}
             WitnessPlan::Absent => {
-                let mine: Vec<_> =
-                    self.up.iter().filter(|name| name.starts_with(&format!("w-{me}-"))).cloned().collect();
-                for name in mine {
+                let local_witnesses: Vec<_> =
+                    self.up.iter().filter(|name| name.starts_with(&format!("w-{local_node}-"))).cloned().collect();
+                for name in local_witnesses {
                     assert!(!self.voters.contains(&name), "{name} was stopped while still a voter: {self:?}");
                     self.up.remove(&name);
                 }
             }
-            WitnessPlan::Run(duty) => self.start(&duty.name),
-            WitnessPlan::FallBack(_) => unreachable!("the meta group is already bootstrapped"),
-            WitnessPlan::Take => self.change(self.secrets.take_witness(&id)),
-            WitnessPlan::RemoveGhost(name) => self.remove(&name),
-            WitnessPlan::Retire(duty) => self.change(self.secrets.retire_witness(&duty.name)),
-            WitnessPlan::StepDown(duty) => {
+            WitnessPlan::Run(assignment) => self.start(&assignment.name),
+            WitnessPlan::BootstrapWithWitness(_) => unreachable!("the meta group is already bootstrapped"),
+            WitnessPlan::AssignHere => self.update_document(self.document.assign_witness(&id)),
+            WitnessPlan::PeerRemoveOrphan(name) => self.peer_remove(&name),
+            WitnessPlan::MarkRetiring(assignment) => self.update_document(self.document.retire_witness(&assignment.name)),
+            WitnessPlan::StepDown(assignment) => {
                 self.leader =
-                    self.voters.iter().find(|name| **name != duty.name && self.up.contains(*name)).cloned();
+                    self.voters.iter().find(|name| **name != assignment.name && self.up.contains(*name)).cloned();
             }
-            WitnessPlan::Remove(duty) => self.remove(&duty.name),
-            WitnessPlan::Stop(duty) => _ = self.up.remove(&duty.name),
-            WitnessPlan::Discharge(duty) => {
-                self.stored.remove(&duty.name);
-                let next = self.secrets.discharge_witness(&duty.name);
-                self.change(next.or_else(|| self.secrets.discharge_left_witness(&duty.name)));
+            WitnessPlan::PeerRemove(assignment) => self.peer_remove(&assignment.name),
+            WitnessPlan::Stop(assignment) => _ = self.up.remove(&assignment.name),
+            WitnessPlan::Unassign(assignment) => {
+                self.stored.remove(&assignment.name);
+                let next = self.document.unassign_witness(&assignment.name);
+                self.update_document(next.or_else(|| self.document.clear_leaving_witness(&assignment.name)));
             }
         }
     }
 
-    fn leave(&mut self, me: &str) {
-        let record = self.secrets.record().unwrap().clone();
+    fn apply_leave_plan(&mut self, local_node: &str) {
+        let record = self.document.record().unwrap().clone();
         let group = self.group();
-        let listed = self.nodes.contains(&self.leaver) || !self.buried;
-        let inputs = Inputs {
-            me,
+        let is_registered = self.nodes.contains(&self.leaving_node) || !self.has_tombstone;
+        let inputs = LeaveInputs {
+            local_node,
             nodes: &self.nodes,
             record: &record,
-            fresh: true,
-            wanted: (me == self.leaver).then_some(false),
+            is_fresh: true,
+            requested_force: (local_node == self.leaving_node).then_some(false),
             group: group.as_ref(),
-            engine_runs: self.up.contains(me),
-            listed,
-            orders: None,
+            engine_running: self.up.contains(local_node),
+            is_registered,
+            has_system_access: None,
         };
-        let id = me.parse().unwrap();
-        match next(&inputs) {
-            Next::Nothing | Next::Wait(_) | Next::Refuse(_) => {}
-            Next::Begin => self.change(self.secrets.begin_leaving(&id, Timestamp::UNIX_EPOCH)),
-            Next::Move if self.alone => self.alone = self.leader.is_none(),
-            Next::Move if self.leader.as_deref() == Some(me) => {
-                self.leader = self.voters.iter().find(|name| *name != me && self.up.contains(*name)).cloned();
+        let id = local_node.parse().unwrap();
+        match next_leave_action(&inputs) {
+            LeaveAction::Nothing | LeaveAction::Wait(_) | LeaveAction::Refuse(_) => {}
+            LeaveAction::Begin => self.update_document(self.document.begin_leave(&id, Timestamp::UNIX_EPOCH)),
+            LeaveAction::Evacuate if self.has_sole_replica => self.has_sole_replica = self.leader.is_none(),
+            LeaveAction::Evacuate if self.leader.as_deref() == Some(local_node) => {
+                self.leader = self.voters.iter().find(|name| *name != local_node && self.up.contains(*name)).cloned();
             }
-            Next::Move => self.change(self.secrets.advance_leaving(&id, Stage::Stopping)),
-            Next::NoteStopped => self.change(self.secrets.advance_leaving(&id, Stage::Stopped)),
-            Next::RemovePeer(name) => {
-                assert!(name != self.leaver || !self.alone, "peer-removed before evacuation: {self:?}");
+            LeaveAction::Evacuate => self.update_document(self.document.advance_leave(&id, LeaveStage::Stopping)),
+            LeaveAction::RecordStopped => self.update_document(self.document.advance_leave(&id, LeaveStage::Stopped)),
+            LeaveAction::PeerRemove(name) => {
+                assert!(name != self.leaving_node || !self.has_sole_replica, "peer-removed before evacuation: {self:?}");
                 assert!(!self.up.contains(&name), "peer-removed while running: {self:?}");
-                self.remove(&name);
+                self.peer_remove(&name);
             }
-            Next::Bury(name) => {
+            LeaveAction::WriteTombstone(name) => {
                 assert!(!self.voters.contains(&name));
                 self.nodes.remove(&name);
-                self.buried = true;
+                self.has_tombstone = true;
             }
-            Next::Clear(name) => self.change(self.secrets.left(&name.parse().unwrap(), &id)),
+            LeaveAction::ClearLeave(name) => self.update_document(self.document.finish_leave(&name.parse().unwrap(), &id)),
         }
     }
 }
@@ -280,34 +280,34 @@ proptest! {
     #[test]
     fn leave_completes_safely_when_servers_are_killed(
         count in 2usize..6,
-        leaver in any::<usize>(),
-        keeper in any::<usize>(),
-        late in any::<bool>(),
-        turns in proptest::collection::vec((any::<usize>(), proptest::option::weighted(0.2, any::<usize>())), 0..60),
+        leaving_node in any::<usize>(),
+        witness_host in any::<usize>(),
+        just_grew in any::<bool>(),
+        steps in proptest::collection::vec((any::<usize>(), proptest::option::weighted(0.2, any::<usize>())), 0..60),
     ) {
-        let mut forest = Forest::new(count, leaver, keeper, late);
+        let mut forest = ForestModel::new(count, leaving_node, witness_host, just_grew);
         let ids: Vec<String> = forest.nodes.iter().cloned().collect();
-        for (turn, kill) in turns {
-            forest.pass(&ids[turn % ids.len()]);
+        for (node_index, kill) in steps {
+            forest.reconcile(&ids[node_index % ids.len()]);
             // Kill one server at a time, and only if the quorum survives. The agents cannot repair more than that.
             let all: Vec<_> = forest.up.iter().cloned().collect();
             let spare = forest.voters.iter().filter(|name| forest.up.contains(*name)).count();
             if let Some(kill) = kill && spare > 0 && (spare - 1) * 2 > forest.voters.len() {
                 forest.up.remove(&all[kill % all.len()]);
-                forest.settle();
+                forest.elect_leader();
             }
         }
         for _ in 0..24 {
-            ids.iter().for_each(|id| forest.pass(id));
+            ids.iter().for_each(|id| forest.reconcile(id));
         }
-        prop_assert!(!forest.nodes.contains(&forest.leaver) && forest.buried, "{:?}", forest);
-        let record = forest.secrets.record().unwrap();
+        prop_assert!(!forest.nodes.contains(&forest.leaving_node) && forest.has_tombstone, "{:?}", forest);
+        let record = forest.document.record().unwrap();
         prop_assert_eq!(&record.leaving, &None);
-        prop_assert_ne!(&record.founder, &forest.leaver);
-        let mut due = forest.nodes.clone();
-        due.extend(record.witness.clone().map(|duty| duty.name));
-        prop_assert_eq!(record.witness.is_some(), count - 1 < ENOUGH);
-        prop_assert_eq!(&forest.voters, &due);
-        prop_assert!(forest.leader.is_some() && !forest.alone);
+        prop_assert_ne!(&record.founder, &forest.leaving_node);
+        let mut expected = forest.nodes.clone();
+        expected.extend(record.witness.clone().map(|assignment| assignment.name));
+        prop_assert_eq!(record.witness.is_some(), count - 1 < MIN_NODES_WITHOUT_WITNESS);
+        prop_assert_eq!(&forest.voters, &expected);
+        prop_assert!(forest.leader.is_some() && !forest.has_sole_replica);
     }
 }

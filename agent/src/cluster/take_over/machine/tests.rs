@@ -5,48 +5,48 @@ use proptest::prelude::*;
 use serde_json::Value;
 
 use super::*;
-use crate::cluster::take_over::journal::Position;
+use crate::cluster::take_over::journal::ConsumerPosition;
 
-const NAMES: [&str; 3] = ["a", "b", "empty"];
+const STREAM_NAMES: [&str; 3] = ["a", "b", "empty"];
 
 /// A stream in the modelled forest. `from_snapshot` means that it was restored from a snapshot.
 #[derive(Debug, Clone, PartialEq)]
-enum Stream {
-    Half,
-    There { ours: bool, last_seq: u64 },
+enum StreamModel {
+    NameOnly,
+    Present { from_snapshot: bool, last_seq: u64 },
 }
 
 #[derive(Debug, Clone)]
-struct Node {
-    journal: Option<Journal>,
-    store: Store,
-    aside: bool,
-    streams: BTreeMap<String, Stream>,
+struct NodeModel {
+    journal: Option<ImportJournal>,
+    store: StoreKind,
+    store_moved: bool,
+    streams: BTreeMap<String, StreamModel>,
     /// Streams whose consumer positions are wrong.
-    fallen: BTreeSet<String>,
+    wrong_positions: BTreeSet<String>,
     /// Number of other clients' messages that were lost in deleted streams.
-    destroyed: u64,
+    lost_messages: u64,
 }
 
 /// An event that happens between two actions of the command.
 #[derive(Debug, Clone)]
-enum Event {
+enum InjectedEvent {
     Kill,
-    Make(usize, u64),
-    Write(usize),
+    CreateStream(usize, u64),
+    Publish(usize),
     /// The server resets a stream's consumers to the beginning.
-    Fall(usize),
+    ResetConsumers(usize),
     /// The server abandons an interrupted restore, or completes it.
-    Settle(usize, bool),
+    ResolveRestore(usize, bool),
     /// A power cut loses a restored stream that was not flushed.
     PowerCut(usize),
 }
 
-fn extent(name: &str, ours: bool, last_seq: u64) -> Extent {
-    let first = if ours { format!("old {name}") } else { format!("new {name}") };
+fn message_range(name: &str, from_snapshot: bool, last_seq: u64) -> MessageRange {
+    let first = if from_snapshot { format!("old {name}") } else { format!("new {name}") };
     let last =
-        if ours && last_seq == noted(name) { "old last".to_owned() } else { format!("{ours} {last_seq}") };
-    Extent {
+        if from_snapshot && last_seq == snapshot_last_seq(name) { "old last".to_owned() } else { format!("{from_snapshot} {last_seq}") };
+    MessageRange {
         messages: last_seq,
         bytes: last_seq,
         first_seq: u64::from(last_seq > 0),
@@ -56,11 +56,11 @@ fn extent(name: &str, ours: bool, last_seq: u64) -> Extent {
     }
 }
 
-fn whole(name: &str) -> Stream {
-    Stream::There { ours: true, last_seq: noted(name) }
+fn restored_stream(name: &str) -> StreamModel {
+    StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) }
 }
 
-fn noted(name: &str) -> u64 {
+fn snapshot_last_seq(name: &str) -> u64 {
     match name {
         "a" => 5,
         "b" => 2,
@@ -68,91 +68,91 @@ fn noted(name: &str) -> u64 {
     }
 }
 
-fn carried(name: &str) -> Carried {
-    Carried {
+fn imported_stream(name: &str) -> ImportedStream {
+    ImportedStream {
         name: name.to_owned(),
         snapshot: name.to_owned(),
         config: Value::Null,
         state: Value::Null,
-        extent: extent(name, true, noted(name)),
-        consumers: vec![Position { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
-        progress: Progress::Waiting,
+        range: message_range(name, true, snapshot_last_seq(name)),
+        consumers: vec![ConsumerPosition { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
+        progress: RestoreProgress::Pending,
     }
 }
 
-impl Node {
+impl NodeModel {
     fn new() -> Self {
         Self {
             journal: None,
-            store: Store::Standalone,
-            aside: false,
+            store: StoreKind::Standalone,
+            store_moved: false,
             streams: BTreeMap::new(),
-            fallen: BTreeSet::new(),
-            destroyed: 0,
+            wrong_positions: BTreeSet::new(),
+            lost_messages: 0,
         }
     }
 
-    fn found(&self) -> BTreeMap<String, Found> {
-        let found = |(name, stream): (&String, &Stream)| {
-            let found = match stream {
-                Stream::Half => Found::Half,
-                Stream::There { ours, last_seq } => {
-                    let consumers = if *ours { ["worker".to_owned()].into() } else { BTreeSet::new() };
-                    Found::There { extent: extent(name, *ours, *last_seq), consumers }
+    fn observed_streams(&self) -> BTreeMap<String, ObservedStream> {
+        let observed = |(name, stream): (&String, &StreamModel)| {
+            let observed = match stream {
+                StreamModel::NameOnly => ObservedStream::NameOnly,
+                StreamModel::Present { from_snapshot, last_seq } => {
+                    let consumers = if *from_snapshot { ["worker".to_owned()].into() } else { BTreeSet::new() };
+                    ObservedStream::Present { range: message_range(name, *from_snapshot, *last_seq), consumers }
                 }
             };
-            (name.clone(), found)
+            (name.clone(), observed)
         };
-        self.streams.iter().map(found).collect()
+        self.streams.iter().map(observed).collect()
     }
 
-    fn next(&self) -> Next {
-        let streams = self.found();
-        let streams = (self.store == Store::Clustered).then_some(&streams);
-        next(&World { journal: self.journal.as_ref(), store: self.store, aside_stands: self.aside, streams })
+    fn next_action(&self) -> ImportAction {
+        let streams = self.observed_streams();
+        let streams = (self.store == StoreKind::Clustered).then_some(&streams);
+        next_import_action(&ImportInputs { journal: self.journal.as_ref(), store: self.store, old_store_path_exists: self.store_moved, streams })
     }
 
-    fn progress(&mut self, name: &str, progress: Progress) {
+    fn set_progress(&mut self, name: &str, progress: RestoreProgress) {
         let streams = self.journal.as_mut().unwrap().streams.iter_mut();
         streams.filter(|stream| stream.name == name).for_each(|stream| stream.progress = progress);
     }
 
-    fn stage(&mut self, stage: Stage) {
+    fn set_stage(&mut self, stage: ImportStage) {
         self.journal.as_mut().unwrap().stage = stage;
     }
 
-    fn happen(&mut self, event: &Event) {
-        let moved = self.store == Store::Clustered;
+    fn inject(&mut self, event: &InjectedEvent) {
+        let moved = self.store == StoreKind::Clustered;
         match event {
-            Event::Make(index, last_seq) if moved => {
-                let made = Stream::There { ours: false, last_seq: *last_seq };
-                self.streams.entry(NAMES[*index].to_owned()).or_insert(made);
+            InjectedEvent::CreateStream(index, last_seq) if moved => {
+                let created = StreamModel::Present { from_snapshot: false, last_seq: *last_seq };
+                self.streams.entry(STREAM_NAMES[*index].to_owned()).or_insert(created);
             }
-            Event::Write(index) => {
-                if let Some(Stream::There { last_seq, .. }) = self.streams.get_mut(NAMES[*index]) {
+            InjectedEvent::Publish(index) => {
+                if let Some(StreamModel::Present { last_seq, .. }) = self.streams.get_mut(STREAM_NAMES[*index]) {
                     *last_seq += 1;
                 }
             }
-            Event::Fall(index) => {
-                let name = NAMES[*index].to_owned();
+            InjectedEvent::ResetConsumers(index) => {
+                let name = STREAM_NAMES[*index].to_owned();
                 if self.streams.contains_key(&name) {
-                    self.fallen.insert(name);
+                    self.wrong_positions.insert(name);
                 }
             }
-            Event::Settle(index, whole) => {
-                let name = NAMES[*index];
-                if self.streams.get(name) == Some(&Stream::Half) {
+            InjectedEvent::ResolveRestore(index, completes) => {
+                let name = STREAM_NAMES[*index];
+                if self.streams.get(name) == Some(&StreamModel::NameOnly) {
                     self.streams.remove(name);
-                    if *whole {
+                    if *completes {
                         self.streams
-                            .insert(name.to_owned(), Stream::There { ours: true, last_seq: noted(name) });
+                            .insert(name.to_owned(), StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) });
                     }
                 }
             }
-            Event::PowerCut(index) => {
-                let finished = self.journal.as_ref().is_some_and(|journal| journal.stage == Stage::Done);
-                let name = NAMES[*index];
-                let fresh = Stream::There { ours: true, last_seq: noted(name) };
+            InjectedEvent::PowerCut(index) => {
+                let finished = self.journal.as_ref().is_some_and(|journal| journal.stage == ImportStage::Done);
+                let name = STREAM_NAMES[*index];
+                let fresh = StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) };
                 if !finished && self.streams.get(name) == Some(&fresh) {
                     self.streams.remove(name);
                 }
@@ -162,9 +162,9 @@ impl Node {
     }
 
     /// Runs the command. Returns `true` if it finished and `false` if it was killed.
-    fn run(&mut self, events: &mut impl Iterator<Item = Event>) -> bool {
+    fn run(&mut self, events: &mut impl Iterator<Item = InjectedEvent>) -> bool {
         if let Some(journal) = &mut self.journal {
-            journal.doubt();
+            journal.mark_for_verification();
         }
         // One event follows each action. A kill does not undo completed actions.
         macro_rules! deed {
@@ -172,105 +172,105 @@ impl Node {
                 $deed;
                 let event = events.next();
                 if let Some(event) = &event {
-                    self.happen(event);
+                    self.inject(event);
                 }
-                if matches!(event, Some(Event::Kill | Event::PowerCut(_))) {
+                if matches!(event, Some(InjectedEvent::Kill | InjectedEvent::PowerCut(_))) {
                     return false;
                 }
             };
         }
         loop {
-            match self.next() {
-                Next::Read => {
+            match self.next_action() {
+                ImportAction::TakeSnapshots => {
                     deed!(self.journal = Some(journal()));
                     deed!({
                         let journal = self.journal.as_mut().unwrap();
-                        journal.streams = NAMES.map(carried).to_vec();
-                        journal.stage = Stage::Moving;
+                        journal.streams = STREAM_NAMES.map(imported_stream).to_vec();
+                        journal.stage = ImportStage::Moving;
                     });
-                    deed!((self.store, self.aside) = (Store::Empty, true));
+                    deed!((self.store, self.store_moved) = (StoreKind::Empty, true));
                 }
-                Next::Moved => {
-                    deed!(self.stage(Stage::Restoring));
+                ImportAction::RecordMoved => {
+                    deed!(self.set_stage(ImportStage::Restoring));
                 }
                 // The agent has bootstrapped the meta group by now.
-                Next::Ask => self.store = Store::Clustered,
-                Next::Restore(name) => {
+                ImportAction::QueryStreams => self.store = StoreKind::Clustered,
+                ImportAction::Restore(name) => {
                     assert!(!self.streams.contains_key(&name));
-                    deed!(self.progress(&name, Progress::Begun));
+                    deed!(self.set_progress(&name, RestoreProgress::Started));
                     // The restore is refused if another client created the stream first.
                     if !self.streams.contains_key(&name) {
                         deed!({
-                            self.streams.insert(name.clone(), Stream::Half);
+                            self.streams.insert(name.clone(), StreamModel::NameOnly);
                         });
-                        self.restored(&name);
-                        if matches!(self.streams.get(&name), Some(Stream::There { ours: true, .. })) {
-                            let due = self.verified(&name);
-                            deed!(self.progress(&name, due));
+                        self.complete_restore(&name);
+                        if matches!(self.streams.get(&name), Some(StreamModel::Present { from_snapshot: true, .. })) {
+                            let progress = self.progress_after_verify(&name);
+                            deed!(self.set_progress(&name, progress));
                         }
                     }
                 }
-                Next::Replace(name) => {
-                    if let Some(Stream::There { ours: false, last_seq }) = self.streams.remove(&name) {
-                        self.destroyed += last_seq;
+                ImportAction::Replace(name) => {
+                    if let Some(StreamModel::Present { from_snapshot: false, last_seq }) = self.streams.remove(&name) {
+                        self.lost_messages += last_seq;
                     }
                 }
-                Next::Accept(name) => {
-                    let due = self.verified(&name);
-                    deed!(self.progress(&name, due));
+                ImportAction::RecordRestored(name) => {
+                    let progress = self.progress_after_verify(&name);
+                    deed!(self.set_progress(&name, progress));
                 }
                 // No client can write to the stream after this check.
-                Next::Undo(name) if self.streams[&name] == whole(&name) => {
+                ImportAction::RollBack(name) if self.streams[&name] == restored_stream(&name) => {
                     deed!(self.streams.remove(&name));
                 }
-                Next::Undo(name) => {
-                    deed!(self.progress(&name, Progress::Begun));
+                ImportAction::RollBack(name) => {
+                    deed!(self.set_progress(&name, RestoreProgress::Started));
                 }
-                Next::Finish => {
-                    deed!(self.stage(Stage::Done));
+                ImportAction::Finish => {
+                    deed!(self.set_stage(ImportStage::Done));
                 }
-                Next::Already | Next::Conflict(_) => return true,
+                ImportAction::AlreadyDone | ImportAction::Conflict(_) => return true,
                 other => panic!("{other:?} {self:?}"),
             }
         }
     }
 
     /// Completes a restore, as its last chunk does.
-    fn restored(&mut self, name: &str) {
-        if self.streams.get(name) == Some(&Stream::Half) {
-            self.streams.insert(name.to_owned(), whole(name));
-            self.fallen.remove(name);
+    fn complete_restore(&mut self, name: &str) {
+        if self.streams.get(name) == Some(&StreamModel::NameOnly) {
+            self.streams.insert(name.to_owned(), restored_stream(name));
+            self.wrong_positions.remove(name);
         }
     }
 
     /// Returns the progress to record after verifying a stream.
-    fn verified(&self, name: &str) -> Progress {
-        let as_noted = self.streams.get(name) == Some(&whole(name));
-        if as_noted && self.fallen.contains(name) { Progress::Undoing } else { Progress::Restored }
+    fn progress_after_verify(&self, name: &str) -> RestoreProgress {
+        let matches_snapshot = self.streams.get(name) == Some(&restored_stream(name));
+        if matches_snapshot && self.wrong_positions.contains(name) { RestoreProgress::RollingBack } else { RestoreProgress::Restored }
     }
 }
 
-fn journal() -> Journal {
-    Journal {
+fn journal() -> ImportJournal {
+    ImportJournal {
         forest_id: "grove".to_owned(),
         node_id: "grove-node-1".to_owned(),
-        begun: jiff::Timestamp::UNIX_EPOCH,
-        ended: None,
-        stage: Stage::Reading,
-        aside: "/aside".into(),
+        started_at: jiff::Timestamp::UNIX_EPOCH,
+        finished_at: None,
+        stage: ImportStage::Reading,
+        old_store_path: "/aside".into(),
         streams: Vec::new(),
         left_behind: Vec::new(),
     }
 }
 
-fn events() -> impl Strategy<Value = Vec<Event>> {
+fn events() -> impl Strategy<Value = Vec<InjectedEvent>> {
     let event = prop_oneof![
-        3 => Just(Event::Kill),
-        1 => (0..3usize, 0..9u64).prop_map(|(index, last)| Event::Make(index, last)),
-        1 => (0..3usize).prop_map(Event::Write),
-        1 => (0..3usize).prop_map(Event::Fall),
-        1 => (0..3usize, any::<bool>()).prop_map(|(index, whole)| Event::Settle(index, whole)),
-        1 => (0..3usize).prop_map(Event::PowerCut),
+        3 => Just(InjectedEvent::Kill),
+        1 => (0..3usize, 0..9u64).prop_map(|(index, last)| InjectedEvent::CreateStream(index, last)),
+        1 => (0..3usize).prop_map(InjectedEvent::Publish),
+        1 => (0..3usize).prop_map(InjectedEvent::ResetConsumers),
+        1 => (0..3usize, any::<bool>()).prop_map(|(index, completes)| InjectedEvent::ResolveRestore(index, completes)),
+        1 => (0..3usize).prop_map(InjectedEvent::PowerCut),
     ];
     proptest::collection::vec(event, 0..40)
 }
@@ -280,15 +280,15 @@ proptest! {
 
     #[test]
     fn import_finishes_without_data_loss_however_often_it_is_killed(events in events()) {
-        let mut node = Node::new();
+        let mut node = NodeModel::new();
         let mut events = events.into_iter();
         while !node.run(&mut events) {}
-        prop_assert_eq!(node.destroyed, 0, "another client's messages were deleted");
-        prop_assert!(node.aside, "the old store is kept");
-        let restored = |name: &str| matches!(node.streams.get(name), Some(Stream::There { ours: true, last_seq }) if *last_seq >= noted(name));
-        match node.next() {
-            Next::Already => prop_assert!(NAMES.into_iter().all(restored), "{:?}", node),
-            Next::Conflict(names) => for (name, _) in &names {
+        prop_assert_eq!(node.lost_messages, 0, "another client's messages were deleted");
+        prop_assert!(node.store_moved, "the old store is kept");
+        let restored = |name: &str| matches!(node.streams.get(name), Some(StreamModel::Present { from_snapshot: true, last_seq }) if *last_seq >= snapshot_last_seq(name));
+        match node.next_action() {
+            ImportAction::AlreadyDone => prop_assert!(STREAM_NAMES.into_iter().all(restored), "{:?}", node),
+            ImportAction::Conflict(names) => for (name, _) in &names {
                 prop_assert!(!restored(name), "{} of {:?}", name, node);
             },
             other => prop_assert!(false, "{other:?}"),
@@ -296,54 +296,54 @@ proptest! {
     }
 }
 
-fn world<'a>(journal: Option<&'a Journal>, store: Store, aside_stands: bool) -> World<'a> {
-    World { journal, store, aside_stands, streams: None }
+fn import_inputs<'a>(journal: Option<&'a ImportJournal>, store: StoreKind, old_store_path_exists: bool) -> ImportInputs<'a> {
+    ImportInputs { journal, store, old_store_path_exists, streams: None }
 }
 
 #[test]
 fn plan_reports_missing_unexpected_and_already_imported_stores() {
-    assert_eq!(next(&world(None, Store::Empty, false)), Next::Nothing);
-    assert_eq!(next(&world(None, Store::Clustered, false)), Next::Nothing);
+    assert_eq!(next_import_action(&import_inputs(None, StoreKind::Empty, false)), ImportAction::Nothing);
+    assert_eq!(next_import_action(&import_inputs(None, StoreKind::Clustered, false)), ImportAction::Nothing);
     let mut journal = journal();
-    assert_eq!(next(&world(Some(&journal), Store::Empty, false)), Next::Gone);
-    journal.stage = Stage::Restoring;
-    assert_eq!(next(&world(Some(&journal), Store::Standalone, true)), Next::Another);
-    journal.stage = Stage::Done;
-    assert_eq!(next(&world(Some(&journal), Store::Clustered, true)), Next::Already);
-    assert_eq!(next(&world(Some(&journal), Store::Standalone, true)), Next::Read, "a later standalone store is imported too");
+    assert_eq!(next_import_action(&import_inputs(Some(&journal), StoreKind::Empty, false)), ImportAction::StoreMissing);
+    journal.stage = ImportStage::Restoring;
+    assert_eq!(next_import_action(&import_inputs(Some(&journal), StoreKind::Standalone, true)), ImportAction::UnexpectedStore);
+    journal.stage = ImportStage::Done;
+    assert_eq!(next_import_action(&import_inputs(Some(&journal), StoreKind::Clustered, true)), ImportAction::AlreadyDone);
+    assert_eq!(next_import_action(&import_inputs(Some(&journal), StoreKind::Standalone, true)), ImportAction::TakeSnapshots, "a later standalone store is imported too");
 }
 
 #[test]
 fn restored_stream_is_distinguished_from_a_new_stream_with_the_same_name() {
-    let before = extent("a", true, 5);
-    assert!(extent("a", true, 5).continues(&before) && extent("a", true, 7).continues(&before));
+    let original = message_range("a", true, 5);
+    assert!(message_range("a", true, 5).is_continuation_of(&original) && message_range("a", true, 7).is_continuation_of(&original));
     for last in [1, 5, 7] {
-        assert!(!extent("a", false, last).continues(&before), "{last}");
+        assert!(!message_range("a", false, last).is_continuation_of(&original), "{last}");
     }
     // All of the original messages have been consumed since.
-    let consumed = Extent { first_seq: 8, first_ts: "x".to_owned(), ..extent("a", true, 9) };
-    assert!(consumed.continues(&before));
+    let consumed = MessageRange { first_seq: 8, first_ts: "x".to_owned(), ..message_range("a", true, 9) };
+    assert!(consumed.is_continuation_of(&original));
 }
 
 #[test]
 fn partial_restore_is_replaced_unless_a_client_wrote_to_it() {
-    let until = |ours, last_seq, year: u16| Extent {
+    let range_until = |from_snapshot, last_seq, year: u16| MessageRange {
         last_ts: format!("{year}-01-01T00:00:00Z"),
-        ..extent("a", ours, last_seq)
+        ..message_range("a", from_snapshot, last_seq)
     };
-    let mut node = Node::new();
+    let mut node = NodeModel::new();
     node.run(&mut std::iter::empty());
     let mut journal = node.journal.unwrap();
     journal.streams =
-        vec![Carried { extent: until(true, 5, 2025), progress: Progress::Begun, ..carried("a") }];
-    let beside = |extent| {
-        restoring(
+        vec![ImportedStream { range: range_until(true, 5, 2025), progress: RestoreProgress::Started, ..imported_stream("a") }];
+    let action_for = |range| {
+        plan_restore(
             &journal,
-            Some(&[("a".to_owned(), Found::There { extent, consumers: BTreeSet::new() })].into()),
+            Some(&[("a".to_owned(), ObservedStream::Present { range, consumers: BTreeSet::new() })].into()),
         )
     };
-    let conflict = Next::Conflict(vec![("a".to_owned(), 3)]);
-    assert_eq!(beside(until(true, 3, 2024)), Next::Replace("a".to_owned()));
-    assert_eq!(beside(until(true, 3, 2026)), conflict);
-    assert_eq!(beside(until(false, 3, 2024)), conflict);
+    let conflict = ImportAction::Conflict(vec![("a".to_owned(), 3)]);
+    assert_eq!(action_for(range_until(true, 3, 2024)), ImportAction::Replace("a".to_owned()));
+    assert_eq!(action_for(range_until(true, 3, 2026)), conflict);
+    assert_eq!(action_for(range_until(false, 3, 2024)), conflict);
 }

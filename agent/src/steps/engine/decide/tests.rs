@@ -6,203 +6,203 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
-use crate::engine::nats_config::Route;
+use crate::engine::nats_config::RouteUrl;
 
 /// Upper limit on the consecutive checks that any change needs to converge.
-const LOOKS: usize = 6;
+const MAX_CHECKS_TO_CONVERGE: usize = 6;
 
 #[derive(Clone)]
-struct Server {
+struct ModelServer {
     pid: u32,
-    read: Config,
-    read_at: Timestamp,
-    answers: bool,
+    loaded_config: RenderedConfig,
+    loaded_at: Timestamp,
+    is_responding: bool,
 }
 
-struct World {
+struct EngineModel {
     now: Instant,
     time: Timestamp,
-    planned: Planned,
-    file: Option<(Config, Timestamp)>,
-    server: Option<Server>,
+    spec: LaunchSpec,
+    file: Option<(RenderedConfig, Timestamp)>,
+    server: Option<ModelServer>,
     /// Whether the supervisor restarts the server automatically.
-    wanted: bool,
-    behind: Option<(u32, String)>,
-    memory: Memory,
+    auto_restart: bool,
+    pending_routes: Option<(u32, String)>,
+    state: EngineStepState,
     starts: u32,
-    told: u32,
-    all_stand: bool,
+    reloads: u32,
+    all_routes_up: bool,
 }
 
-impl World {
+impl EngineModel {
     fn new() -> Self {
-        let command = crate::child::Command::new("/opt/nats-server");
-        let planned =
-            Planned { command, file: "/run/nats.conf".into(), text: config(0, 1, "a"), beside: Vec::new() };
+        let command = crate::child::ChildCommand::new("/opt/nats-server");
+        let spec =
+            LaunchSpec { command, config_path: "/run/nats.conf".into(), config: config(0, 1, "a"), extra_files: Vec::new() };
         Self {
             now: Instant::now(),
             time: Timestamp::UNIX_EPOCH,
-            planned,
+            spec,
             file: None,
             server: None,
-            wanted: false,
-            behind: None,
-            memory: Memory::default(),
+            auto_restart: false,
+            pending_routes: None,
+            state: EngineStepState::default(),
             starts: 0,
-            told: 0,
-            all_stand: true,
+            reloads: 0,
+            all_routes_up: true,
         }
     }
 
-    fn decide(&mut self) -> (Verdict<Next>, Vec<Note>) {
+    fn decide(&mut self) -> (Decision<EngineAction>, Vec<EngineStateUpdate>) {
         let server = self.server.as_ref();
-        let answering = server.filter(|server| server.answers);
+        let responding = server.filter(|server| server.is_responding);
         let pid = server.map(|server| server.pid);
-        let written = self.file.as_ref().filter(|(config, _)| *config == self.planned.text);
-        let before = self.memory.planned().map(|planned| planned.text);
-        let before = self.file.clone().filter(|(config, _)| Some(config) == before.as_ref());
-        let is_behind = pid.is_some_and(|pid| self.behind == Some((pid, self.planned.text.rest())));
-        let inputs = Inputs {
+        let current = self.file.as_ref().filter(|(config, _)| *config == self.spec.config);
+        let previous = self.state.requested_spec().map(|spec| spec.config);
+        let previous = self.file.clone().filter(|(config, _)| Some(config) == previous.as_ref());
+        let has_pending_routes = pid.is_some_and(|pid| self.pending_routes == Some((pid, self.spec.config.without_routes())));
+        let inputs = EngineInputs {
             now: self.now,
-            child: ChildView { pid, active: pid.is_some(), stopped: false },
-            server: answering.map(|server| server.pid),
+            child: ChildSummary { pid, active: pid.is_some(), stopped: false },
+            server_pid: responding.map(|server| server.pid),
             version: None,
-            loaded: answering.map(|server| server.read_at),
-            all_stand: self.all_stand,
-            is_deaf: false,
-            run: Found {
-                written: written.map(|(_, at)| *at),
-                before: before.filter(|(config, _)| *config != self.planned.text),
-                is_behind,
-                origin: Origin::Fits(started()),
-                ..Found::default()
+            config_loaded_at: responding.map(|server| server.loaded_at),
+            all_routes_up: self.all_routes_up,
+            is_api_unreachable: false,
+            actual: ActualEngine {
+                config_written_at: current.map(|(_, at)| *at),
+                previous_config: previous.filter(|(config, _)| *config != self.spec.config),
+                has_pending_routes,
+                launch_match: LaunchOptionsMatch::Matches(launch_digest()),
+                ..ActualEngine::default()
             },
         };
-        decide(&inputs, &wanted(&self.planned), &mut self.memory)
+        decide(&inputs, &desired_run(&self.spec), &mut self.state)
     }
 
     /// Runs one check and, if needed, one apply. Returns `true` if the step is in sync.
-    fn look(&mut self) -> bool {
-        self.pass(1000);
-        let (verdict, notes) = self.decide();
-        for note in notes {
-            if let Note::Behind(pid, config) = note {
-                self.behind = Some((pid, config.rest()));
+    fn reconcile(&mut self) -> bool {
+        self.advance_time(1000);
+        let (decision, updates) = self.decide();
+        for update in updates {
+            if let EngineStateUpdate::PendingRoutes(pid, config) = update {
+                self.pending_routes = Some((pid, config.without_routes()));
             }
         }
-        if !matches!(verdict, Verdict::Due(..)) {
-            return matches!(verdict, Verdict::Stands(_));
+        if !matches!(decision, Decision::Pending(..)) {
+            return matches!(decision, Decision::InSync(_));
         }
-        let Verdict::Due(_, next) = self.decide().0 else {
+        let Decision::Pending(_, action) = self.decide().0 else {
             panic!("apply must reach the same decision as the preceding check")
         };
-        if self.file.as_ref().is_none_or(|(config, _)| *config != self.planned.text) {
-            self.file = Some((self.planned.text.clone(), self.time));
+        if self.file.as_ref().is_none_or(|(config, _)| *config != self.spec.config) {
+            self.file = Some((self.spec.config.clone(), self.time));
         }
-        self.pass(60);
-        self.memory.asks(Asked::Run(Box::new(self.planned.clone())));
-        self.wanted = true;
+        self.advance_time(60);
+        self.state.record_request(EngineRunRequest::Run(Box::new(self.spec.clone())));
+        self.auto_restart = true;
         self.start();
-        if let Next::Tell(pid, config) = next {
-            let (all_stand, server) = (self.all_stand, self.server.as_mut().unwrap());
-            assert!(server.pid == pid && server.answers, "the reload signal would kill a starting server");
-            let stays =
-                |route: &&Route| self.planned.text.routes.iter().any(|planned| planned.to == route.to);
-            let closed = server.read.routes.iter().filter(stays).any(|route| !config.routes.contains(route));
+        if let EngineAction::Reload(pid, config) = action {
+            let (all_routes_up, server) = (self.all_routes_up, self.server.as_mut().unwrap());
+            assert!(server.pid == pid && server.is_responding, "the reload signal would kill a starting server");
+            let is_retained =
+                |route: &&RouteUrl| self.spec.config.routes.iter().any(|spec| spec.target == route.target);
+            let closed = server.loaded_config.routes.iter().filter(is_retained).any(|route| !config.routes.contains(route));
             assert!(
-                !(closed && all_stand && self.memory.loaded(pid).is_some()),
+                !(closed && all_routes_up && self.state.loaded_config(pid).is_some()),
                 "the reload closed a connected route"
             );
-            server.read = config.clone();
-            server.read_at = self.time;
-            self.behind = None;
-            self.memory.signals(self.now);
-            if config != self.planned.text {
+            server.loaded_config = config.clone();
+            server.loaded_at = self.time;
+            self.pending_routes = None;
+            self.state.record_reload_signal(self.now);
+            if config != self.spec.config {
                 // The planned configuration is written for the next start only.
-                self.pass(1);
-                self.file = Some((self.planned.text.clone(), self.time));
+                self.advance_time(1);
+                self.file = Some((self.spec.config.clone(), self.time));
             }
-            self.memory.has_read(pid, config);
-            self.told += 1;
+            self.state.record_loaded_config(pid, config);
+            self.reloads += 1;
         }
         false
     }
 
-    fn pass(&mut self, millis: i64) {
+    fn advance_time(&mut self, millis: i64) {
         self.now += Duration::from_millis(millis.unsigned_abs());
         self.time += SignedDuration::from_millis(millis);
     }
 
     fn start(&mut self) {
-        if let (true, None, Some((config, _))) = (self.wanted, &self.server, &self.file) {
+        if let (true, None, Some((config, _))) = (self.auto_restart, &self.server, &self.file) {
             self.starts += 1;
             self.server =
-                Some(Server { pid: self.starts, read: config.clone(), read_at: self.time, answers: false });
+                Some(ModelServer { pid: self.starts, loaded_config: config.clone(), loaded_at: self.time, is_responding: false });
         }
     }
 
-    fn happens(&mut self, event: &Event) {
+    fn apply_event(&mut self, event: &ModelEvent) {
         match event {
-            Event::Look => {
-                self.look();
+            ModelEvent::Reconcile => {
+                self.reconcile();
             }
-            Event::Wanted(password, routes, rest) => {
-                self.planned.text = config(*password, *routes, if *rest { "a" } else { "b" });
+            ModelEvent::ConfigChanged(password, routes, rest) => {
+                self.spec.config = config(*password, *routes, if *rest { "a" } else { "b" });
             }
-            Event::Answers => self.server.iter_mut().for_each(|server| server.answers = true),
-            Event::Routes(all_stand) => self.all_stand = *all_stand,
-            Event::Dies => {
+            ModelEvent::ServerResponds => self.server.iter_mut().for_each(|server| server.is_responding = true),
+            ModelEvent::RoutesUp(all_routes_up) => self.all_routes_up = *all_routes_up,
+            ModelEvent::ServerCrashes => {
                 self.server = None;
                 self.start();
             }
-            Event::AgentDies => (self.memory, self.wanted) = (Memory::default(), false),
+            ModelEvent::AgentCrashes => (self.state, self.auto_restart) = (EngineStepState::default(), false),
         }
     }
 }
 
 #[derive(Debug, Clone)]
-enum Event {
-    Look,
+enum ModelEvent {
+    Reconcile,
     /// A new desired configuration: the route password, the number of routes, and a variant of the other settings.
-    Wanted(u8, u8, bool),
-    Answers,
-    Routes(bool),
-    Dies,
-    AgentDies,
+    ConfigChanged(u8, u8, bool),
+    ServerResponds,
+    RoutesUp(bool),
+    ServerCrashes,
+    AgentCrashes,
 }
 
-fn events() -> impl Strategy<Value = Vec<Event>> {
+fn events() -> impl Strategy<Value = Vec<ModelEvent>> {
     let one = prop_oneof![
-        4 => Just(Event::Look),
-        2 => (0..3u8, 1..4u8, any::<bool>()).prop_map(|(word, routes, rest)| Event::Wanted(word, routes, rest)),
-        2 => Just(Event::Answers),
-        1 => any::<bool>().prop_map(Event::Routes),
-        1 => Just(Event::Dies),
-        1 => Just(Event::AgentDies),
+        4 => Just(ModelEvent::Reconcile),
+        2 => (0..3u8, 1..4u8, any::<bool>()).prop_map(|(password, routes, rest)| ModelEvent::ConfigChanged(password, routes, rest)),
+        2 => Just(ModelEvent::ServerResponds),
+        1 => any::<bool>().prop_map(ModelEvent::RoutesUp),
+        1 => Just(ModelEvent::ServerCrashes),
+        1 => Just(ModelEvent::AgentCrashes),
     ];
     proptest::collection::vec(one, 0..40)
 }
 
-fn config(password: u8, routes: u8, rest: &str) -> Config {
-    let route = |to| Route { to: ([10, 0, 0, to], 6222).into(), url: format!("{password}@{to}") };
-    let mut config = Config::from(rest.to_owned());
+fn config(password: u8, routes: u8, rest: &str) -> RenderedConfig {
+    let route = |to| RouteUrl { target: ([10, 0, 0, to], 6222).into(), url: format!("{password}@{to}") };
+    let mut config = RenderedConfig::from(rest.to_owned());
     config.routes = (1..=routes).map(route).collect();
     config
 }
 
-fn started() -> Started {
+fn launch_digest() -> LaunchDigest {
     let settings = crate::state::tests::settings(std::path::Path::new("/nowhere"));
-    Started::new(&settings, &crate::child::Command::new("/opt/nats-server"))
+    LaunchDigest::new(&settings, &crate::child::ChildCommand::new("/opt/nats-server"))
 }
 
-fn wanted(planned: &Planned) -> Wanted {
-    Wanted::Run(Box::new(Run {
-        planned: planned.clone(),
-        application: None,
-        limits: Limits { max_memory: 1, max_file: 1 },
-        note: None,
-        ends_turn: false,
-        after: None,
+fn desired_run(spec: &LaunchSpec) -> DesiredEngine {
+    DesiredEngine::Run(Box::new(EngineRunSpec {
+        server_spec: spec.clone(),
+        nimsforest_spec: None,
+        limits: JetStreamLimits { max_memory: 1, max_file: 1 },
+        join_marker: None,
+        releases_join_slot: false,
+        start_after: None,
     }))
 }
 
@@ -210,88 +210,88 @@ proptest! {
     /// After any sequence of events, the server eventually has the desired configuration and the reloads stop.
     #[test]
     fn server_converges_to_the_desired_configuration(events in events()) {
-        let mut world = World::new();
-        events.iter().for_each(|event| world.happens(event));
-        world.all_stand = true;
-        world.look();
-        world.happens(&Event::Answers);
-        prop_assert!((0..LOOKS).any(|_| world.look()), "the step never gets in sync");
-        let told = world.told;
-        prop_assert!((0..LOOKS).all(|_| world.look()), "the step does not stay in sync");
-        prop_assert_eq!(world.told, told);
-        let server = world.server.as_ref().unwrap();
-        let ends = |config: &Config| config.routes.iter().map(|route| route.to).collect::<BTreeSet<_>>();
-        prop_assert!(server.read.rest() == world.planned.text.rest());
+        let mut model = EngineModel::new();
+        events.iter().for_each(|event| model.apply_event(event));
+        model.all_routes_up = true;
+        model.reconcile();
+        model.apply_event(&ModelEvent::ServerResponds);
+        prop_assert!((0..MAX_CHECKS_TO_CONVERGE).any(|_| model.reconcile()), "the step never gets in sync");
+        let reloads = model.reloads;
+        prop_assert!((0..MAX_CHECKS_TO_CONVERGE).all(|_| model.reconcile()), "the step does not stay in sync");
+        prop_assert_eq!(model.reloads, reloads);
+        let server = model.server.as_ref().unwrap();
+        let targets = |config: &RenderedConfig| config.routes.iter().map(|route| route.target).collect::<BTreeSet<_>>();
+        prop_assert!(server.loaded_config.without_routes() == model.spec.config.without_routes());
         // A newly started agent does not need to add peers to the configuration if their routes are already up.
-        prop_assert!(world.behind.is_some() || ends(&server.read) == ends(&world.planned.text));
+        prop_assert!(model.pending_routes.is_some() || targets(&server.loaded_config) == targets(&model.spec.config));
         // A missing route is dialled with the current desired configuration.
-        world.all_stand = false;
-        prop_assert!((0..LOOKS).any(|_| world.look()));
-        prop_assert!(world.server.as_ref().unwrap().read == world.planned.text);
+        model.all_routes_up = false;
+        prop_assert!((0..MAX_CHECKS_TO_CONVERGE).any(|_| model.reconcile()));
+        prop_assert!(model.server.as_ref().unwrap().loaded_config == model.spec.config);
     }
 }
 
-fn verdict(wanted: &Wanted, child: ChildView, memory: &mut Memory, run: Found<'_>) -> Verdict<Next> {
-    let inputs = Inputs {
+fn decide_with(desired: &DesiredEngine, child: ChildSummary, state: &mut EngineStepState, actual: ActualEngine<'_>) -> Decision<EngineAction> {
+    let inputs = EngineInputs {
         now: Instant::now(),
         child,
-        server: None,
+        server_pid: None,
         version: None,
-        loaded: None,
-        all_stand: true,
-        is_deaf: false,
-        run,
+        config_loaded_at: None,
+        all_routes_up: true,
+        is_api_unreachable: false,
+        actual,
     };
-    decide(&inputs, wanted, memory).0
+    decide(&inputs, desired, state).0
 }
 
-const LIVES: ChildView = ChildView { pid: Some(7), active: true, stopped: false };
+const RUNNING: ChildSummary = ChildSummary { pid: Some(7), active: true, stopped: false };
 
 #[test]
 fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
-    let (fault, memory) = (Fault::new(Reason::NoWitness, "none"), &mut Memory::default());
-    let [hold, displaced] = [Wanted::Hold(fault.clone()), Wanted::Displaced(fault)];
-    memory.asks(Asked::Run(Box::new(World::new().planned)));
-    assert!(matches!(verdict(&hold, LIVES, memory, Found::default()), Verdict::Waits(_)));
-    assert!(matches!(verdict(&displaced, LIVES, memory, Found::default()), Verdict::Due(..)));
-    let gone = ChildView { pid: None, ..LIVES };
+    let (fault, state) = (Fault::new(Reason::NoWitness, "none"), &mut EngineStepState::default());
+    let [hold, id_conflict] = [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
+    state.record_request(EngineRunRequest::Run(Box::new(EngineModel::new().spec)));
+    assert!(matches!(decide_with(&hold, RUNNING, state, ActualEngine::default()), Decision::Waiting(_)));
+    assert!(matches!(decide_with(&id_conflict, RUNNING, state, ActualEngine::default()), Decision::Pending(..)));
+    let exited = ChildSummary { pid: None, ..RUNNING };
     assert!(
-        matches!(verdict(&hold, gone, memory, Found::default()), Verdict::Due(..)),
+        matches!(decide_with(&hold, exited, state, ActualEngine::default()), Decision::Pending(..)),
         "without a stop request the supervisor would restart the engine"
     );
-    memory.asks(Asked::Stop);
-    for wanted in [&hold, &displaced] {
-        assert!(matches!(verdict(wanted, gone, memory, Found::default()), Verdict::Waits(_)));
+    state.record_request(EngineRunRequest::Stop);
+    for desired in [&hold, &id_conflict] {
+        assert!(matches!(decide_with(desired, exited, state, ActualEngine::default()), Decision::Waiting(_)));
     }
 }
 
 /// A launch digest recorded from the wrong launch spec would report a pending restart forever.
 #[test]
 fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
-    let (planned, memory) = (World::new().planned, &mut Memory::default());
-    memory.asks(Asked::Run(Box::new(planned.clone())));
-    let Wanted::Run(mut run) = wanted(&planned) else { unreachable!() };
-    assert!(run.by(Some(EngineKind::Nimsforest)).is_none() && run.by(None).is_none());
-    assert!(run.by(Some(EngineKind::NatsServer)) == Some(&planned));
-    run.application = Some(planned.clone());
-    assert!(run.by(Some(EngineKind::Nimsforest)).is_some());
-    let found = Found { written: Some(Timestamp::UNIX_EPOCH), origin: Origin::Unplanned, ..Found::default() };
-    assert!(matches!(verdict(&wanted(&planned), LIVES, memory, found), Verdict::Stands(_)));
+    let (spec, state) = (EngineModel::new().spec, &mut EngineStepState::default());
+    state.record_request(EngineRunRequest::Run(Box::new(spec.clone())));
+    let DesiredEngine::Run(mut run) = desired_run(&spec) else { unreachable!() };
+    assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_none() && run.spec_for(None).is_none());
+    assert!(run.spec_for(Some(EngineKind::NatsServer)) == Some(&spec));
+    run.nimsforest_spec = Some(spec.clone());
+    assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_some());
+    let actual = ActualEngine { config_written_at: Some(Timestamp::UNIX_EPOCH), launch_match: LaunchOptionsMatch::NoLaunchSpec, ..ActualEngine::default() };
+    assert!(matches!(decide_with(&desired_run(&spec), RUNNING, state, actual), Decision::InSync(_)));
 }
 
 #[test]
 fn engine_is_not_restarted_if_its_binary_could_not_start_again() {
-    let (world, memory) = (World::new(), &mut Memory::default());
-    memory.asks(Asked::Run(Box::new(world.planned.clone())));
-    let found = |withheld: Option<Reason>| Found {
-        written: Some(Timestamp::UNIX_EPOCH),
-        origin: Origin::Fits(started()),
-        withheld: withheld.map(|reason| Fault::new(reason, "too old")),
-        renewal: Some(Renewal::asked(7)),
-        ..Found::default()
+    let (model, state) = (EngineModel::new(), &mut EngineStepState::default());
+    state.record_request(EngineRunRequest::Run(Box::new(model.spec.clone())));
+    let actual = |blocker: Option<Reason>| ActualEngine {
+        config_written_at: Some(Timestamp::UNIX_EPOCH),
+        launch_match: LaunchOptionsMatch::Matches(launch_digest()),
+        start_blocker: blocker.map(|reason| Fault::new(reason, "too old")),
+        restart: Some(RestartReason::requested(7)),
+        ..ActualEngine::default()
     };
-    let of = |found, memory: &mut Memory| verdict(&wanted(&world.planned), LIVES, memory, found);
-    assert!(matches!(of(found(None), memory), Verdict::Due(_, Next::Renew(_))));
-    let held = of(found(Some(Reason::EngineDowngrade)), memory);
-    assert!(matches!(held, Verdict::Waits(fault) if fault.reason == Reason::EngineDowngrade));
+    let decide_for = |actual, state: &mut EngineStepState| decide_with(&desired_run(&model.spec), RUNNING, state, actual);
+    assert!(matches!(decide_for(actual(None), state), Decision::Pending(_, EngineAction::Restart(_))));
+    let blocked = decide_for(actual(Some(Reason::EngineDowngrade)), state);
+    assert!(matches!(blocked, Decision::Waiting(fault) if fault.reason == Reason::EngineDowngrade));
 }

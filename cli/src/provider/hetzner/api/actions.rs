@@ -5,55 +5,55 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::calls::Hetzner;
-use super::error::{ApiError, Code};
-use super::wire::{Action, ActionStatus};
+use super::calls::HetznerClient;
+use super::error::{ApiError, ApiErrorCode};
+use super::wire::{ApiAction, ActionStatus};
 
 /// Maximum number of actions per poll request.
-const TOGETHER: usize = 25;
+const MAX_ACTIONS_PER_POLL: usize = 25;
 
-impl Action {
+impl ApiAction {
     /// Returns the error if the action has failed.
     pub fn failure(&self) -> Option<ApiError> {
         (self.status == ActionStatus::Error).then(|| {
             let (code, message) = match &self.error {
-                Some(told) => (Code::of(&told.code), told.sentence()),
-                None => (Code::Other("unknown".to_owned()), "the API reported no cause".to_owned()),
+                Some(error) => (ApiErrorCode::from_api_code(&error.code), error.describe()),
+                None => (ApiErrorCode::Other("unknown".to_owned()), "the API reported no cause".to_owned()),
             };
-            ApiError::Action { command: self.command.clone(), code, message }
+            ApiError::ActionFailed { command: self.command.clone(), code, message }
         })
     }
 }
 
-impl Hetzner {
+impl HetznerClient {
     /// Waits up to `timeout` for all actions to succeed or fail. Returns their final states by ID.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if polling fails or the actions do not finish in time.
-    pub async fn ended(
+    pub async fn wait_for_actions(
         &self,
-        actions: impl IntoIterator<Item = Action>,
-        limit: Duration,
-    ) -> Result<BTreeMap<u64, Action>, ApiError> {
-        let mut all: BTreeMap<u64, Action> = actions.into_iter().map(|action| (action.id, action)).collect();
-        let began = Instant::now();
+        actions: impl IntoIterator<Item = ApiAction>,
+        timeout: Duration,
+    ) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
+        let mut actions_by_id: BTreeMap<u64, ApiAction> = actions.into_iter().map(|action| (action.id, action)).collect();
+        let started_at = Instant::now();
         loop {
-            let running = |action: &&Action| action.status == ActionStatus::Running;
-            let open: Vec<String> =
-                all.values().filter(running).map(|action| action.id.to_string()).collect();
-            if open.is_empty() {
-                return Ok(all);
+            let is_running = |action: &&ApiAction| action.status == ActionStatus::Running;
+            let pending_ids: Vec<String> =
+                actions_by_id.values().filter(is_running).map(|action| action.id.to_string()).collect();
+            if pending_ids.is_empty() {
+                return Ok(actions_by_id);
             }
-            if began.elapsed() >= limit {
+            if started_at.elapsed() >= timeout {
                 let commands: Vec<&str> =
-                    all.values().filter(running).map(|action| action.command.as_str()).collect();
-                return Err(ApiError::Slow { commands: commands.join(", "), waited: limit });
+                    actions_by_id.values().filter(is_running).map(|action| action.command.as_str()).collect();
+                return Err(ApiError::ActionTimeout { commands: commands.join(", "), waited: timeout });
             }
-            tokio::time::sleep(self.transport.timing.poll.max(began.elapsed() / 20)).await;
-            for ids in open.chunks(TOGETHER) {
+            tokio::time::sleep(self.transport.timing.poll_interval.max(started_at.elapsed() / 20)).await;
+            for ids in pending_ids.chunks(MAX_ACTIONS_PER_POLL) {
                 let query: Vec<(&'static str, &str)> = ids.iter().map(|id| ("id", id.as_str())).collect();
-                let seen: Vec<Action> = self.list(self.actions, &query).await?;
-                all.extend(seen.into_iter().map(|action| (action.id, action)));
+                let polled: Vec<ApiAction> = self.list_all_pages(self.actions_path, &query).await?;
+                actions_by_id.extend(polled.into_iter().map(|action| (action.id, action)));
             }
         }
     }

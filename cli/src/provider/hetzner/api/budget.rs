@@ -7,16 +7,16 @@ use reqwest::header::HeaderMap;
 
 /// The quota as reported by the latest response. It is unknown before the first response.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Budget {
+pub(super) struct RateLimiter {
     limit: u32,
     remaining: u32,
     /// Send time of the most recently scheduled request.
-    last: Option<Instant>,
+    last_scheduled: Option<Instant>,
 }
 
-impl Budget {
+impl RateLimiter {
     /// Updates the quota from a response's rate limit headers.
-    pub(super) fn note(&mut self, headers: &HeaderMap) {
+    pub(super) fn update(&mut self, headers: &HeaderMap) {
         let number = |name| headers.get(name)?.to_str().ok()?.trim().parse().ok();
         if let (Some(limit), Some(remaining)) = (number("ratelimit-limit"), number("ratelimit-remaining")) {
             (self.limit, self.remaining) = (limit, remaining);
@@ -30,8 +30,8 @@ impl Budget {
             return Duration::ZERO;
         }
         let refill = Duration::from_secs(3600) / self.limit;
-        let next = self.last.map_or(now, |last| (last + refill).max(now));
-        self.last = Some(next);
+        let next = self.last_scheduled.map_or(now, |last| (last + refill).max(now));
+        self.last_scheduled = Some(next);
         next - now
     }
 }
@@ -47,19 +47,19 @@ mod tests {
 
     #[test]
     fn requests_are_paced_at_the_refill_rate_when_the_quota_is_low() {
-        let (mut budget, now) = (Budget::default(), Instant::now());
-        assert_eq!(budget.reserve(now), Duration::ZERO, "no delay while the quota is unknown");
-        budget.note(&headers("3600", "3599"));
-        assert_eq!(budget.reserve(now), Duration::ZERO, "no delay while most of the quota remains");
-        budget.note(&headers("3600", "180"));
-        let waits: Vec<u64> = (0..4).map(|_| budget.reserve(now).as_secs()).collect();
+        let (mut limiter, now) = (RateLimiter::default(), Instant::now());
+        assert_eq!(limiter.reserve(now), Duration::ZERO, "no delay while the quota is unknown");
+        limiter.update(&headers("3600", "3599"));
+        assert_eq!(limiter.reserve(now), Duration::ZERO, "no delay while most of the quota remains");
+        limiter.update(&headers("3600", "180"));
+        let waits: Vec<u64> = (0..4).map(|_| limiter.reserve(now).as_secs()).collect();
         assert_eq!(waits, [0, 1, 2, 3]);
-        assert_eq!(budget.reserve(now + Duration::from_secs(9)), Duration::ZERO,
+        assert_eq!(limiter.reserve(now + Duration::from_secs(9)), Duration::ZERO,
             "no delay after an idle period");
-        budget.note(&headers("many", ""));
-        assert_eq!(budget.reserve(now + Duration::from_secs(9)).as_secs(), 1,
+        limiter.update(&headers("many", ""));
+        assert_eq!(limiter.reserve(now + Duration::from_secs(9)).as_secs(), 1,
             "invalid headers must be ignored");
-        budget.note(&headers("3600", "500"));
-        assert_eq!(budget.reserve(now), Duration::ZERO);
+        limiter.update(&headers("3600", "500"));
+        assert_eq!(limiter.reserve(now), Duration::ZERO);
     }
 }

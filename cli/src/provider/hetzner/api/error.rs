@@ -7,12 +7,12 @@ use forest_core::reason::Reason;
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::transport::Call;
-use crate::failure::Failure;
+use super::transport::RequestLine;
+use crate::failure::CliError;
 
 /// An error code returned by the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Code {
+pub enum ApiErrorCode {
     /// The token is invalid.
     Unauthorized,
     /// The token lacks permission for the request.
@@ -20,7 +20,7 @@ pub enum Code {
     /// The project has exceeded its rate limit.
     RateLimit,
     /// The project has reached a resource limit.
-    Limit,
+    ResourceLimit,
     /// The server type is currently unavailable in this location.
     Unavailable,
     /// The name or another unique field is already in use.
@@ -43,13 +43,13 @@ pub enum Code {
     Other(String),
 }
 
-impl Code {
-    pub(super) fn of(word: &str) -> Self {
-        match word {
+impl ApiErrorCode {
+    pub(super) fn from_api_code(code: &str) -> Self {
+        match code {
             "unauthorized" => Self::Unauthorized,
             "forbidden" | "token_readonly" => Self::Forbidden,
             "rate_limit_exceeded" | "limit_reached" => Self::RateLimit,
-            "resource_limit_exceeded" => Self::Limit,
+            "resource_limit_exceeded" => Self::ResourceLimit,
             "resource_unavailable" | "placement_error" => Self::Unavailable,
             "uniqueness_error" => Self::Uniqueness,
             "locked" => Self::Locked,
@@ -59,12 +59,12 @@ impl Code {
             "not_found" => Self::NotFound,
             "resource_in_use" => Self::InUse,
             "protected" => Self::Protected,
-            other => Self::Other(plain(other)),
+            other => Self::Other(sanitize_line(other)),
         }
     }
 
     /// Derives a code from the HTTP status, for responses without an API error body.
-    fn of_status(status: u16) -> Self {
+    fn from_status(status: u16) -> Self {
         match status {
             401 => Self::Unauthorized,
             403 => Self::Forbidden,
@@ -81,7 +81,7 @@ impl Code {
             Self::Unauthorized => Reason::HetznerUnauthorized,
             Self::Forbidden => Reason::HetznerForbidden,
             Self::RateLimit => Reason::HetznerRateLimit,
-            Self::Limit => Reason::HetznerLimit,
+            Self::ResourceLimit => Reason::HetznerLimit,
             Self::Unavailable => Reason::HetznerUnavailable,
             Self::Uniqueness => Reason::HetznerNameTaken,
             Self::Locked | Self::Conflict | Self::InUse => Reason::HetznerLocked,
@@ -96,47 +96,47 @@ impl Code {
 
 /// Reason why no response arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Silence {
+pub enum NoResponseKind {
     /// No connection was established: it was refused, the name did not resolve, or the certificate was not trusted.
-    NoConnection,
+    ConnectFailed,
     /// The request timed out or the connection was lost. The request may have taken effect.
-    Lost,
+    TimedOutOrDropped,
 }
 
 /// A failed API request or action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
     /// The API rejected the request.
-    #[error("{call} was rejected: {message}")]
-    Refused {
-        call: Call,
+    #[error("{request} was rejected: {message}")]
+    Rejected {
+        request: RequestLine,
         status: u16,
         /// The API's error code.
-        code: Code,
+        code: ApiErrorCode,
         message: String,
     },
     /// No response arrived.
-    #[error("no response to {call}: {why}")]
-    Silent { call: Call, silence: Silence, why: String },
+    #[error("no response to {request}: {cause}")]
+    NoResponse { request: RequestLine, kind: NoResponseKind, cause: String },
     /// The response is not valid for this API.
-    #[error("invalid response to {call}: {why}")]
-    Strange {
-        call: Call,
+    #[error("invalid response to {request}: {cause}")]
+    InvalidResponse {
+        request: RequestLine,
         /// Description of the problem.
-        why: String,
+        cause: String,
     },
     /// An action started and then failed.
     #[error("action {command} failed: {message}")]
-    Action {
+    ActionFailed {
         /// Name of the action.
         command: String,
         /// The API's error code.
-        code: Code,
+        code: ApiErrorCode,
         message: String,
     },
     /// Actions did not finish in time.
     #[error("timed out after {} s waiting for actions: {commands}", .waited.as_secs())]
-    Slow {
+    ActionTimeout {
         /// Comma-separated names of the unfinished actions.
         commands: String,
         /// The timeout that expired.
@@ -146,56 +146,56 @@ pub enum ApiError {
 
 impl ApiError {
     /// Returns the API's error code, if there is one.
-    pub fn code(&self) -> Option<&Code> {
+    pub fn code(&self) -> Option<&ApiErrorCode> {
         match self {
-            Self::Refused { code, .. } | Self::Action { code, .. } => Some(code),
+            Self::Rejected { code, .. } | Self::ActionFailed { code, .. } => Some(code),
             _ => None,
         }
     }
 
     /// Returns whether the error has this API error code.
-    pub fn is(&self, code: &Code) -> bool {
+    pub fn has_code(&self, code: &ApiErrorCode) -> bool {
         self.code() == Some(code)
     }
 
     /// Returns whether the error is transient, so that a retry may succeed.
-    pub(super) fn passes(&self) -> bool {
+    pub(super) fn is_transient(&self) -> bool {
         match self {
-            Self::Refused { code, .. } => {
-                matches!(code, Code::Conflict | Code::RateLimit | Code::Timeout | Code::BadGateway)
+            Self::Rejected { code, .. } => {
+                matches!(code, ApiErrorCode::Conflict | ApiErrorCode::RateLimit | ApiErrorCode::Timeout | ApiErrorCode::BadGateway)
             }
-            Self::Silent { silence, .. } => *silence == Silence::Lost,
+            Self::NoResponse { kind, .. } => *kind == NoResponseKind::TimedOutOrDropped,
             _ => false,
         }
     }
 
     /// Returns whether the error is transient and the request certainly had no effect.
-    pub(super) fn passes_without_effect(&self) -> bool {
-        matches!(self.code(), Some(Code::Conflict | Code::RateLimit))
+    pub(super) fn is_transient_without_effect(&self) -> bool {
+        matches!(self.code(), Some(ApiErrorCode::Conflict | ApiErrorCode::RateLimit))
     }
 
     pub fn reason(&self) -> Reason {
         match self {
-            Self::Refused { code, status, .. } => code.reason(*status),
-            Self::Action { code, .. } => code.reason(500),
-            Self::Silent { .. } => Reason::HetznerUnreachable,
-            Self::Strange { .. } => Reason::HetznerFault,
-            Self::Slow { .. } => Reason::HetznerSlow,
+            Self::Rejected { code, status, .. } => code.reason(*status),
+            Self::ActionFailed { code, .. } => code.reason(500),
+            Self::NoResponse { .. } => Reason::HetznerUnreachable,
+            Self::InvalidResponse { .. } => Reason::HetznerFault,
+            Self::ActionTimeout { .. } => Reason::HetznerSlow,
         }
     }
 
     /// Parses the body of an error response.
-    pub(super) fn refused(call: Call, status: u16, body: &[u8]) -> Self {
-        let told: Option<Body> = serde_json::from_slice(body).ok();
-        let (code, message) = match told {
-            Some(Body { error }) => (Code::of(&error.code), error.sentence()),
-            None => (Code::of_status(status), format!("HTTP {status}")),
+    pub(super) fn from_response(request: RequestLine, status: u16, body: &[u8]) -> Self {
+        let parsed: Option<ErrorResponse> = serde_json::from_slice(body).ok();
+        let (code, message) = match parsed {
+            Some(ErrorResponse { error }) => (ApiErrorCode::from_api_code(&error.code), error.describe()),
+            None => (ApiErrorCode::from_status(status), format!("HTTP {status}")),
         };
-        Self::Refused { call, status, code, message }
+        Self::Rejected { request, status, code, message }
     }
 }
 
-impl From<ApiError> for Failure {
+impl From<ApiError> for CliError {
     fn from(err: ApiError) -> Self {
         let reason = err.reason();
         Self::new(
@@ -206,13 +206,13 @@ impl From<ApiError> for Failure {
 }
 
 #[derive(Deserialize)]
-struct Body {
-    error: Told,
+struct ErrorResponse {
+    error: ApiErrorDetails,
 }
 
 /// The error object in an API response.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub(super) struct Told {
+pub(super) struct ApiErrorDetails {
     pub(super) code: String,
     #[serde(default)]
     message: String,
@@ -220,30 +220,30 @@ pub(super) struct Told {
     details: Value,
 }
 
-impl Told {
+impl ApiErrorDetails {
     /// Formats the message, the code and the names of any rejected fields.
-    pub(super) fn sentence(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         let fields = self.details.get("fields").and_then(Value::as_array);
         let names = fields.into_iter().flatten().filter_map(|field| field.get("name")?.as_str());
-        let names: Vec<String> = names.map(plain).collect();
+        let names: Vec<String> = names.map(sanitize_line).collect();
         let fields = if names.is_empty() { String::new() } else { format!(", fields {}", names.join(", ")) };
-        match plain(&self.message) {
-            message if message.is_empty() => format!("{}{fields}", plain(&self.code)),
-            message => format!("{message} ({}{fields})", plain(&self.code)),
+        match sanitize_line(&self.message) {
+            message if message.is_empty() => format!("{}{fields}", sanitize_line(&self.code)),
+            message => format!("{message} ({}{fields})", sanitize_line(&self.code)),
         }
     }
 }
 
 /// Reduces text from the API to one line of at most 300 characters.
-fn plain(text: &str) -> String {
+fn sanitize_line(text: &str) -> String {
     let line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(300).collect();
     line.trim().to_owned()
 }
 
-impl fmt::Display for Code {
+impl fmt::Display for ApiErrorCode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Other(word) => f.write_str(word),
+            Self::Other(code) => f.write_str(code),
             known => write!(f, "{known:?}"),
         }
     }
@@ -253,17 +253,17 @@ impl fmt::Display for Code {
 mod tests {
     use super::*;
 
-    fn refused(status: u16, body: &str) -> ApiError {
-        ApiError::refused(Call::new("POST", "https://x/v1/servers"), status, body.as_bytes())
+    fn error_from_response(status: u16, body: &str) -> ApiError {
+        ApiError::from_response(RequestLine::new("POST", "https://x/v1/servers"), status, body.as_bytes())
     }
 
-    fn told(code: &str) -> ApiError {
-        refused(400, &format!(r#"{{"error":{{"code":"{code}","message":"no"}}}}"#))
+    fn error_with_code(code: &str) -> ApiError {
+        error_from_response(400, &format!(r#"{{"error":{{"code":"{code}","message":"no"}}}}"#))
     }
 
     #[test]
     fn only_transient_errors_are_retryable() {
-        for (code, passes, reason) in [
+        for (code, is_transient, reason) in [
             ("conflict", true, Reason::HetznerLocked),
             ("rate_limit_exceeded", true, Reason::HetznerRateLimit),
             ("timeout", true, Reason::HetznerFault),
@@ -279,17 +279,17 @@ mod tests {
             ("protected", false, Reason::HetznerProtected),
             ("an_unknown_code", false, Reason::HetznerRefused),
         ] {
-            assert_eq!((told(code).passes(), told(code).reason()), (passes, reason), "{code}");
+            assert_eq!((error_with_code(code).is_transient(), error_with_code(code).reason()), (is_transient, reason), "{code}");
         }
-        for (status, passes, reason) in [
+        for (status, is_transient, reason) in [
             (502, true, Reason::HetznerFault),
             (504, true, Reason::HetznerFault),
             (500, false, Reason::HetznerFault),
             (503, false, Reason::HetznerFault),
             (301, false, Reason::HetznerRefused),
         ] {
-            let err = refused(status, "<html>oh no</html>");
-            assert_eq!((err.passes(), err.reason()), (passes, reason), "{status}");
+            let err = error_from_response(status, "<html>oh no</html>");
+            assert_eq!((err.is_transient(), err.reason()), (is_transient, reason), "{status}");
             assert!(!err.to_string().contains("oh no"), "{err}");
         }
     }
@@ -298,7 +298,7 @@ mod tests {
     fn error_message_names_request_cause_fields_and_remedy() {
         let body = r#"{"error":{"code":"invalid_input","message":"bad\ninput","details":{"fields":[{"name":"image"}]}}}"#;
         assert_eq!(
-            Failure::from(refused(422, body)).message,
+            CliError::from(error_from_response(422, body)).message,
             format!(
                 "Hetzner Cloud: POST https://x/v1/servers was rejected: bad input (invalid_input, \
                  fields image); {}",

@@ -19,7 +19,7 @@ pub mod subaccounts;
 mod transport;
 pub mod wire;
 
-pub use access::Access;
-pub use calls::Hetzner;
-pub use error::{ApiError, Code};
-pub use transport::Timing;
+pub use access::ApiCredentials;
+pub use calls::HetznerClient;
+pub use error::{ApiError, ApiErrorCode};
+pub use transport::ApiTiming;

@@ -8,12 +8,12 @@ use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use super::access::Access;
-use super::calls::Hetzner;
+use super::access::ApiCredentials;
+use super::calls::HetznerClient;
 use super::error::ApiError;
-use super::transport::Timing;
-use super::wire::{Action, Deprecation, Labels, Named, TypePrice};
-use crate::failure::Failure;
+use super::transport::ApiTiming;
+use super::wire::{ApiAction, DeprecationNotice, ResourceLabels, NamedResource, LocationPrice};
+use crate::failure::CliError;
 
 /// A Storage Box.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -28,21 +28,21 @@ pub struct StorageBox {
     #[serde(default)]
     pub server: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
-    pub labels: Labels,
+    pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
-    pub access_settings: Switches,
+    pub access_settings: AccessSettings,
     #[serde(default, deserialize_with = "or_default")]
-    pub protection: Protection,
+    pub protection: BoxProtection,
     #[serde(default, deserialize_with = "or_default")]
-    pub storage_box_type: Named,
+    pub storage_box_type: NamedResource,
     #[serde(default, deserialize_with = "or_default")]
-    pub location: Named,
+    pub location: NamedResource,
 }
 
 /// Access settings of a Storage Box or subaccount. All are disabled by default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Switches {
+pub struct AccessSettings {
     /// Whether access from outside Hetzner's network is allowed.
     pub reachable_externally: bool,
     /// Whether SMB, which nodes use, is enabled.
@@ -51,121 +51,121 @@ pub struct Switches {
     pub webdav_enabled: bool,
 }
 
-impl Switches {
+impl AccessSettings {
     /// The settings that forests require.
-    pub const NEEDED: Self = Self { reachable_externally: true, samba_enabled: true, webdav_enabled: true };
+    pub const REQUIRED: Self = Self { reachable_externally: true, samba_enabled: true, webdav_enabled: true };
 
     /// Returns the disabled settings, by their names in the Hetzner console.
     #[must_use]
-    pub fn missing(self) -> Vec<&'static str> {
-        let all = [
+    pub fn disabled_names(self) -> Vec<&'static str> {
+        let settings = [
             (self.webdav_enabled, "WebDAV"),
             (self.samba_enabled, "SMB"),
             (self.reachable_externally, "external reachability"),
         ];
-        all.into_iter().filter(|(on, _)| !on).map(|(_, name)| name).collect()
+        settings.into_iter().filter(|(is_enabled, _)| !is_enabled).map(|(_, name)| name).collect()
     }
 }
 
 /// Protection settings of a Storage Box.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
-pub struct Protection {
+pub struct BoxProtection {
     /// Whether deletion protection is enabled.
     pub delete: bool,
 }
 
 /// A Storage Box type.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct BoxType {
+pub struct StorageBoxType {
     pub name: String,
     /// Capacity in bytes.
     #[serde(default)]
     pub size: u64,
     #[serde(default, deserialize_with = "or_default")]
-    pub prices: Vec<TypePrice>,
+    pub prices: Vec<LocationPrice>,
     #[serde(default)]
-    pub deprecation: Option<Deprecation>,
+    pub deprecation: Option<DeprecationNotice>,
 }
 
 pub(super) fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    from: D,
+    deserializer: D,
 ) -> Result<T, D::Error> {
-    Option::<T>::deserialize(from).map(Option::unwrap_or_default)
+    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 /// Parameters for creating a Storage Box.
 #[derive(Debug, Clone)]
-pub struct NewBox {
+pub struct NewStorageBox {
     pub name: String,
-    pub kind: String,
+    pub box_type: String,
     pub location: String,
     pub password: Secret,
-    pub labels: Labels,
+    pub labels: ResourceLabels,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Begun {
-    pub(super) action: Action,
+pub(super) struct StorageActionResponse {
+    pub(super) action: ApiAction,
 }
 
 /// Client for the Storage Box API.
-pub struct Storage(pub(super) Hetzner);
+pub struct StorageBoxClient(pub(super) HetznerClient);
 
-impl Storage {
+impl StorageBoxClient {
     /// Creates a client. The TLS provider must already be installed.
-    pub fn new(access: Access, timing: Timing) -> Result<Self, Failure> {
-        Ok(Self(Hetzner { actions: "storage_boxes/actions", ..Hetzner::new(access, timing)? }))
+    pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
+        Ok(Self(HetznerClient { actions_path: "storage_boxes/actions", ..HetznerClient::new(credentials, timing)? }))
     }
 
     /// Returns the interval for polling slow operations.
-    pub fn pause(&self) -> Duration {
-        self.0.transport.timing.poll
+    pub fn poll_interval(&self) -> Duration {
+        self.0.transport.timing.poll_interval
     }
 
     /// Lists all Storage Boxes in the project.
-    pub async fn boxes(&self) -> Result<Vec<StorageBox>, ApiError> {
-        self.0.list("storage_boxes", &[]).await
+    pub async fn list_boxes(&self) -> Result<Vec<StorageBox>, ApiError> {
+        self.0.list_all_pages("storage_boxes", &[]).await
     }
 
     /// Lists all Storage Box types with their prices.
-    pub async fn types(&self) -> Result<Vec<BoxType>, ApiError> {
-        self.0.list("storage_box_types", &[]).await
+    pub async fn list_box_types(&self) -> Result<Vec<StorageBoxType>, ApiError> {
+        self.0.list_all_pages("storage_box_types", &[]).await
     }
 
     /// Orders a Storage Box with the access settings that forests require. Billing starts immediately.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if the request fails. If no response arrived, the box may have been created anyway.
-    pub async fn order(&self, new: &NewBox) -> Result<Action, ApiError> {
+    pub async fn create_box(&self, params: &NewStorageBox) -> Result<ApiAction, ApiError> {
         let body = json!({
-            "name": new.name,
-            "storage_box_type": new.kind,
-            "location": new.location,
-            "password": new.password.expose(),
-            "labels": new.labels,
-            "access_settings": Switches::NEEDED,
+            "name": params.name,
+            "storage_box_type": params.box_type,
+            "location": params.location,
+            "password": params.password.expose(),
+            "labels": params.labels,
+            "access_settings": AccessSettings::REQUIRED,
         });
-        self.0.post_once::<Begun>("/storage_boxes", body).await.map(|begun| begun.action)
+        self.0.post_once::<StorageActionResponse>("/storage_boxes", body).await.map(|response| response.action)
     }
 
     /// Enables the access settings that forests require, and leaves the others unchanged.
-    pub async fn open(&self, storage_box: u64) -> Result<Action, ApiError> {
-        self.act(storage_box, "update_access_settings", json!(Switches::NEEDED)).await
+    pub async fn enable_access(&self, storage_box: u64) -> Result<ApiAction, ApiError> {
+        self.post_action(storage_box, "update_access_settings", json!(AccessSettings::REQUIRED)).await
     }
 
     /// Enables deletion protection.
-    pub async fn protect(&self, storage_box: u64) -> Result<Action, ApiError> {
-        self.act(storage_box, "change_protection", json!({"delete": true})).await
+    pub async fn enable_delete_protection(&self, storage_box: u64) -> Result<ApiAction, ApiError> {
+        self.post_action(storage_box, "change_protection", json!({"delete": true})).await
     }
 
-    async fn act(&self, id: u64, what: &str, body: serde_json::Value) -> Result<Action, ApiError> {
-        self.0.post_for(format!("/storage_boxes/{id}/actions/{what}"), body, "action").await
+    async fn post_action(&self, id: u64, action: &str, body: serde_json::Value) -> Result<ApiAction, ApiError> {
+        self.0.post_and_extract(format!("/storage_boxes/{id}/actions/{action}"), body, "action").await
     }
 
-    /// Waits for an action; see [`Hetzner::ended`].
-    pub async fn ended(&self, action: Action, limit: Duration) -> Result<BTreeMap<u64, Action>, ApiError> {
-        self.0.ended([action], limit).await
+    /// Waits for an action; see [`Hetzner::wait_for_actions`].
+    pub async fn wait_for_action(&self, action: ApiAction, timeout: Duration) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
+        self.0.wait_for_actions([action], timeout).await
     }
 }
 
@@ -176,11 +176,11 @@ mod tests {
     #[test]
     fn initializing_box_has_no_user_no_host_and_all_access_disabled() {
         let text = r#"{"id":7,"name":"m","username":null,"server":null,"labels":null,"access_settings":null,"status":"initializing"}"#;
-        let found: StorageBox = serde_json::from_str(text).unwrap();
-        assert_eq!((found.username, found.server), (None, None));
-        assert_eq!(found.access_settings.missing(), ["WebDAV", "SMB", "external reachability"]);
-        assert_eq!(Switches::NEEDED.missing(), [""; 0]);
-        let partly = r#"{"reachable_externally":true,"zfs_enabled":true}"#;
-        assert_eq!(serde_json::from_str::<Switches>(partly).unwrap().missing(), ["WebDAV", "SMB"]);
+        let storage_box: StorageBox = serde_json::from_str(text).unwrap();
+        assert_eq!((storage_box.username, storage_box.server), (None, None));
+        assert_eq!(storage_box.access_settings.disabled_names(), ["WebDAV", "SMB", "external reachability"]);
+        assert_eq!(AccessSettings::REQUIRED.disabled_names(), [""; 0]);
+        let partial = r#"{"reachable_externally":true,"zfs_enabled":true}"#;
+        assert_eq!(serde_json::from_str::<AccessSettings>(partial).unwrap().disabled_names(), ["WebDAV", "SMB"]);
     }
 }

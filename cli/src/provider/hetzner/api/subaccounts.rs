@@ -7,9 +7,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::error::ApiError;
-use super::storage::{Begun, Storage, Switches, or_default};
-use super::transport::Ask;
-use super::wire::{Action, Labels};
+use super::storage::{StorageActionResponse, StorageBoxClient, AccessSettings, or_default};
+use super::transport::ApiRequest;
+use super::wire::{ApiAction, ResourceLabels};
 
 /// A Storage Box subaccount.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -25,9 +25,9 @@ pub struct Subaccount {
     #[serde(default, deserialize_with = "or_default")]
     pub home_directory: String,
     #[serde(default, deserialize_with = "or_default")]
-    pub labels: Labels,
+    pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
-    pub access_settings: Switches,
+    pub access_settings: AccessSettings,
     #[serde(default)]
     pub created: Option<Timestamp>,
 }
@@ -47,72 +47,72 @@ pub struct NewSubaccount<'a> {
     /// Description shown in the Hetzner console.
     pub description: String,
     pub password: &'a Secret,
-    pub labels: Labels,
+    pub labels: ResourceLabels,
     /// The account's access settings.
-    pub doors: Switches,
+    pub access_settings: AccessSettings,
 }
 
 #[derive(Deserialize)]
-struct Added {
-    subaccount: Id,
-    action: Action,
+struct CreateSubaccountResponse {
+    subaccount: ResourceId,
+    action: ApiAction,
 }
 
 #[derive(Deserialize)]
-struct Id {
+struct ResourceId {
     id: u64,
 }
 
-impl Storage {
+impl StorageBoxClient {
     /// Lists the subaccounts of a box that match the label selector. An empty selector matches all.
     pub async fn subaccounts(&self, storage_box: u64, selector: &str) -> Result<Vec<Subaccount>, ApiError> {
         let query = [("label_selector", selector)];
         let query = if selector.is_empty() { &[][..] } else { &query[..] };
-        self.0.list(&format!("storage_boxes/{storage_box}/subaccounts"), query).await
+        self.0.list_all_pages(&format!("storage_boxes/{storage_box}/subaccounts"), query).await
     }
 
     /// Creates a subaccount. Returns its ID and the action that must finish before it can be used.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if the request fails. If no response arrived, the account may have been created anyway.
-    pub async fn add_subaccount(
+    pub async fn create_subaccount(
         &self,
         storage_box: u64,
-        new: &NewSubaccount<'_>,
-    ) -> Result<(u64, Action), ApiError> {
+        params: &NewSubaccount<'_>,
+    ) -> Result<(u64, ApiAction), ApiError> {
         let body = json!({
-            "home_directory": new.home_directory,
-            "description": new.description,
-            "password": new.password.expose(),
-            "labels": new.labels,
-            "access_settings": new.doors,
+            "home_directory": params.home_directory,
+            "description": params.description,
+            "password": params.password.expose(),
+            "labels": params.labels,
+            "access_settings": params.access_settings,
         });
         let path = format!("/storage_boxes/{storage_box}/subaccounts");
-        let Added { subaccount, action } = self.0.post_once(path, body).await?;
+        let CreateSubaccountResponse { subaccount, action } = self.0.post_once(path, body).await?;
         Ok((subaccount.id, action))
     }
 
     /// Enables the access settings that the CLI requires on a subaccount.
-    pub async fn open_subaccount(&self, storage_box: u64, subaccount: u64) -> Result<Action, ApiError> {
+    pub async fn enable_subaccount_access(&self, storage_box: u64, subaccount: u64) -> Result<ApiAction, ApiError> {
         let path =
             format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}/actions/update_access_settings");
-        self.0.post_for(path, json!(Switches::NEEDED), "action").await
+        self.0.post_and_extract(path, json!(AccessSettings::REQUIRED), "action").await
     }
 
     /// Deletes a subaccount. Returns `None` if it is already gone.
-    pub async fn remove_subaccount(
+    pub async fn delete_subaccount(
         &self,
         storage_box: u64,
         subaccount: u64,
-    ) -> Result<Option<Action>, ApiError> {
+    ) -> Result<Option<ApiAction>, ApiError> {
         let path = format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}");
-        Ok(self.0.delete::<Begun>(path).await?.map(|begun| begun.action))
+        Ok(self.0.delete::<StorageActionResponse>(path).await?.map(|response| response.action))
     }
 
     /// Builds the error for an invalid response about a box's subaccounts.
-    pub fn strange(&self, storage_box: u64, why: &str) -> ApiError {
-        let ask = Ask::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
-        ApiError::Strange { call: self.0.transport.shown(&ask), why: why.to_owned() }
+    pub fn invalid_response_error(&self, storage_box: u64, cause: &str) -> ApiError {
+        let request = ApiRequest::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
+        ApiError::InvalidResponse { request: self.0.transport.request_line(&request), cause: cause.to_owned() }
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn initializing_subaccount_has_no_user_and_no_host() {
         let text = r#"{"id":7,"username":null,"server":null,"home_directory":"morpheus","labels":null,"description":"x"}"#;
-        let found: Subaccount = serde_json::from_str(text).unwrap();
-        assert_eq!((found.username, found.server, found.home_directory.as_str()), (None, None, "morpheus"));
+        let subaccount: Subaccount = serde_json::from_str(text).unwrap();
+        assert_eq!((subaccount.username, subaccount.server, subaccount.home_directory.as_str()), (None, None, "morpheus"));
     }
 }

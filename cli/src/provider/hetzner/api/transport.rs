@@ -12,90 +12,90 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::Url;
 
-use super::access::Access;
-use super::budget::Budget;
-use super::error::{ApiError, Code, Silence};
-use crate::failure::{Failure, chain};
+use super::access::ApiCredentials;
+use super::budget::RateLimiter;
+use super::error::{ApiError, ApiErrorCode, NoResponseKind};
+use crate::failure::{CliError, format_error_chain};
 
 /// Maximum size of a response body, in bytes.
-const MAX_BODY: usize = 16 << 20;
+const MAX_BODY_BYTES: usize = 16 << 20;
 /// Maximum number of concurrent requests. Hetzner may suspend an account whose traffic looks like an attack.
-const AT_ONCE: usize = 6;
+const MAX_CONCURRENT_REQUESTS: usize = 6;
 
 /// Timeouts and retry delays. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
-pub struct Timing {
+pub struct ApiTiming {
     /// Timeout for one request, including its response.
-    pub request: Duration,
+    pub request_timeout: Duration,
     /// Delay before the first retry. It doubles with each further retry.
-    pub wait: Duration,
+    pub min_retry_delay: Duration,
     /// Maximum delay between retries.
-    pub longest_wait: Duration,
+    pub max_retry_delay: Duration,
     /// Minimum interval between polls of running actions.
-    pub poll: Duration,
+    pub poll_interval: Duration,
     /// Delay between retries while a resource is locked.
-    pub locked_wait: Duration,
+    pub locked_retry_delay: Duration,
 }
 
-impl Default for Timing {
+impl Default for ApiTiming {
     fn default() -> Self {
         Self {
-            request: Duration::from_secs(30),
-            wait: Duration::from_secs(1),
-            longest_wait: Duration::from_secs(30),
-            poll: Duration::from_millis(500),
-            locked_wait: Duration::from_secs(2),
+            request_timeout: Duration::from_secs(30),
+            min_retry_delay: Duration::from_secs(1),
+            max_retry_delay: Duration::from_secs(30),
+            poll_interval: Duration::from_millis(500),
+            locked_retry_delay: Duration::from_secs(2),
         }
     }
 }
 
-impl Timing {
+impl ApiTiming {
     /// Returns the timing for a custom poll interval, with all retry delays scaled in proportion.
-    pub fn of_poll(poll: Duration) -> Self {
-        let standard = Self::default();
-        let scale = poll.as_secs_f64() / standard.poll.as_secs_f64();
+    pub fn from_poll_interval(poll_interval: Duration) -> Self {
+        let defaults = Self::default();
+        let scale = poll_interval.as_secs_f64() / defaults.poll_interval.as_secs_f64();
         Self {
-            request: standard.request,
-            wait: standard.wait.mul_f64(scale),
-            longest_wait: standard.longest_wait.mul_f64(scale),
-            poll,
-            locked_wait: standard.locked_wait.mul_f64(scale),
+            request_timeout: defaults.request_timeout,
+            min_retry_delay: defaults.min_retry_delay.mul_f64(scale),
+            max_retry_delay: defaults.max_retry_delay.mul_f64(scale),
+            poll_interval,
+            locked_retry_delay: defaults.locked_retry_delay.mul_f64(scale),
         }
     }
 
     /// Returns a backoff of five retries, with jitter so that clients do not retry in step.
     fn backoff(&self) -> ExponentialBackoff {
-        let builder = ExponentialBuilder::new().with_min_delay(self.wait).with_max_delay(self.longest_wait);
+        let builder = ExponentialBuilder::new().with_min_delay(self.min_retry_delay).with_max_delay(self.max_retry_delay);
         builder.with_max_times(5).with_jitter().build()
     }
 
     /// Returns the retry policy for a locked resource. An action usually holds its lock for seconds, and rarely for a
     /// minute.
-    fn locked(&self) -> ConstantBuilder {
-        ConstantBuilder::new().with_delay(self.locked_wait).with_max_times(45)
+    fn locked_retry_policy(&self) -> ConstantBuilder {
+        ConstantBuilder::new().with_delay(self.locked_retry_delay).with_max_times(45)
     }
 }
 
 /// Method and URL of a request, for messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Call {
+pub struct RequestLine {
     method: String,
     url: String,
 }
 
-impl Call {
+impl RequestLine {
     pub(super) fn new(method: impl Into<String>, url: impl Into<String>) -> Self {
         Self { method: method.into(), url: url.into() }
     }
 }
 
-impl fmt::Display for Call {
+impl fmt::Display for RequestLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}", self.method, self.url)
     }
 }
 
-pub(super) struct Ask<'a> {
+pub(super) struct ApiRequest<'a> {
     pub(super) method: Method,
     /// Path with a leading slash.
     pub(super) path: String,
@@ -103,99 +103,99 @@ pub(super) struct Ask<'a> {
     pub(super) body: Option<Value>,
 }
 
-impl Ask<'_> {
+impl ApiRequest<'_> {
     pub(super) fn new(method: Method, path: impl Into<String>) -> Self {
         Self { method, path: path.into(), query: Vec::new(), body: None }
     }
 }
 
 /// The HTTP client and its limits.
-pub(super) struct Transport {
+pub(super) struct ApiTransport {
     client: Client,
-    access: Access,
-    pub(super) timing: Timing,
-    gate: Semaphore,
-    budget: Mutex<Budget>,
+    credentials: ApiCredentials,
+    pub(super) timing: ApiTiming,
+    concurrency_limit: Semaphore,
+    rate_limiter: Mutex<RateLimiter>,
 }
 
-impl Transport {
-    pub(super) fn new(access: Access, timing: Timing) -> Result<Self, Failure> {
+impl ApiTransport {
+    pub(super) fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
         let builder = Client::builder()
             .user_agent(concat!("morpheus/", env!("CARGO_PKG_VERSION")))
-            .timeout(timing.request)
+            .timeout(timing.request_timeout)
             // A redirect could leak the token to another host.
             .redirect(redirect::Policy::none());
-        let builder = if access.loopback { builder.no_proxy() } else { builder };
+        let builder = if credentials.is_loopback { builder.no_proxy() } else { builder };
         // Plain HTTP needs no trust roots, so skip loading the system's certificates.
-        let builder = if access.plain { builder.tls_certs_only([]) } else { builder };
+        let builder = if credentials.is_plain_http { builder.tls_certs_only([]) } else { builder };
         let client = builder
             .build()
-            .map_err(|err| Failure::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", chain(&err))))?;
-        Ok(Self { client, access, timing, gate: Semaphore::new(AT_ONCE), budget: Mutex::default() })
+            .map_err(|err| CliError::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", format_error_chain(&err))))?;
+        Ok(Self { client, credentials, timing, concurrency_limit: Semaphore::new(MAX_CONCURRENT_REQUESTS), rate_limiter: Mutex::default() })
     }
 
     /// Sends a request and retries transient failures. Returns `Null` if the response has no body.
-    pub(super) async fn call(&self, ask: &Ask<'_>) -> Result<Value, ApiError> {
-        let patiently = || (|| self.once(ask)).retry(Again(self.timing)).when(ApiError::passes).into_future();
-        patiently.retry(self.timing.locked()).when(|err| err.is(&Code::Locked)).await
+    pub(super) async fn send_with_retries(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
+        let with_backoff = || (|| self.send_once(api_request)).retry(RetryPolicy(self.timing)).when(ApiError::is_transient).into_future();
+        with_backoff.retry(self.timing.locked_retry_policy()).when(|err| err.has_code(&ApiErrorCode::Locked)).await
     }
 
     /// Sends a request that is not safe to repeat. It is retried only if it certainly had no effect.
-    pub(super) async fn call_once(&self, ask: &Ask<'_>) -> Result<Value, ApiError> {
-        let again = ApiError::passes_without_effect;
-        let patiently = || (|| self.once(ask)).retry(Again(self.timing)).when(again).into_future();
-        patiently.retry(self.timing.locked()).when(|err| err.is(&Code::Locked)).await
+    pub(super) async fn send_non_idempotent(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
+        let is_retryable = ApiError::is_transient_without_effect;
+        let with_backoff = || (|| self.send_once(api_request)).retry(RetryPolicy(self.timing)).when(is_retryable).into_future();
+        with_backoff.retry(self.timing.locked_retry_policy()).when(|err| err.has_code(&ApiErrorCode::Locked)).await
     }
 
-    async fn once(&self, ask: &Ask<'_>) -> Result<Value, ApiError> {
-        let call = self.shown(ask);
-        let url = Url::parse_with_params(&call.url, &ask.query)
-            .map_err(|err| ApiError::Strange { call: call.clone(), why: err.to_string() })?;
+    async fn send_once(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
+        let request_line = self.request_line(api_request);
+        let url = Url::parse_with_params(&request_line.url, &api_request.query)
+            .map_err(|err| ApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() })?;
         // Acquiring cannot fail because the semaphore is never closed.
-        let _permit = self.gate.acquire().await.ok();
-        let pause = self.budget().reserve(Instant::now());
-        tokio::time::sleep(pause).await;
-        let asked = Instant::now();
-        let mut request = self.client.request(ask.method.clone(), url);
-        request = request.bearer_auth(self.access.token.expose());
-        if let Some(body) = &ask.body {
+        let _permit = self.concurrency_limit.acquire().await.ok();
+        let delay = self.rate_limiter().reserve(Instant::now());
+        tokio::time::sleep(delay).await;
+        let started_at = Instant::now();
+        let mut request = self.client.request(api_request.method.clone(), url);
+        request = request.bearer_auth(self.credentials.token.expose());
+        if let Some(body) = &api_request.body {
             request = request.json(body);
         }
-        let lost = |err: reqwest::Error| silent(call.clone(), &err, self.timing.request);
-        let mut answer = request.send().await.map_err(lost)?;
-        self.budget().note(answer.headers());
-        let status = answer.status();
-        tracing::debug!("{call}: {} in {} ms", status.as_u16(), asked.elapsed().as_millis());
+        let to_error = |err: reqwest::Error| no_response_error(request_line.clone(), &err, self.timing.request_timeout);
+        let mut response = request.send().await.map_err(to_error)?;
+        self.rate_limiter().update(response.headers());
+        let status = response.status();
+        tracing::debug!("{request_line}: {} in {} ms", status.as_u16(), started_at.elapsed().as_millis());
         let mut body = Vec::new();
-        while let Some(chunk) = answer.chunk().await.map_err(lost)? {
+        while let Some(chunk) = response.chunk().await.map_err(to_error)? {
             body.extend_from_slice(&chunk);
-            if body.len() > MAX_BODY {
-                return Err(ApiError::Strange { call, why: "the body exceeds the size limit".to_owned() });
+            if body.len() > MAX_BODY_BYTES {
+                return Err(ApiError::InvalidResponse { request: request_line, cause: "the body exceeds the size limit".to_owned() });
             }
         }
         match status.is_success() {
             true if body.is_empty() => Ok(Value::Null),
             true => serde_json::from_slice(&body)
-                .map_err(|err| ApiError::Strange { call, why: format!("the body is not JSON: {err}") }),
-            false => Err(ApiError::refused(call, status.as_u16(), &body)),
+                .map_err(|err| ApiError::InvalidResponse { request: request_line, cause: format!("the body is not JSON: {err}") }),
+            false => Err(ApiError::from_response(request_line, status.as_u16(), &body)),
         }
     }
 
-    fn budget(&self) -> std::sync::MutexGuard<'_, Budget> {
-        self.budget.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rate_limiter(&self) -> std::sync::MutexGuard<'_, RateLimiter> {
+        self.rate_limiter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Describes the request for messages.
-    pub(super) fn shown(&self, ask: &Ask<'_>) -> Call {
-        Call::new(ask.method.as_str(), format!("{}{}", self.access.endpoint, ask.path))
+    pub(super) fn request_line(&self, api_request: &ApiRequest<'_>) -> RequestLine {
+        RequestLine::new(api_request.method.as_str(), format!("{}{}", self.credentials.endpoint, api_request.path))
     }
 }
 
 /// Builder that gives each series of retries a fresh backoff.
 #[derive(Debug, Clone, Copy)]
-struct Again(Timing);
+struct RetryPolicy(ApiTiming);
 
-impl backon::BackoffBuilder for Again {
+impl backon::BackoffBuilder for RetryPolicy {
     type Backoff = ExponentialBackoff;
 
     fn build(self) -> Self::Backoff {
@@ -203,19 +203,19 @@ impl backon::BackoffBuilder for Again {
     }
 }
 
-fn silent(call: Call, err: &reqwest::Error, limit: Duration) -> ApiError {
-    let silence = match err.is_connect() && !err.is_timeout() {
-        true => Silence::NoConnection,
-        false => Silence::Lost,
+fn no_response_error(request_line: RequestLine, err: &reqwest::Error, timeout: Duration) -> ApiError {
+    let kind = match err.is_connect() && !err.is_timeout() {
+        true => NoResponseKind::ConnectFailed,
+        false => NoResponseKind::TimedOutOrDropped,
     };
-    let why = match err.is_timeout() {
-        true => format!("timed out after {} s", limit.as_secs_f32()),
+    let cause = match err.is_timeout() {
+        true => format!("timed out after {} s", timeout.as_secs_f32()),
         // Report only the root cause, because the outer errors repeat the URL.
-        false => err.source().map_or_else(|| err.to_string(), deepest),
+        false => err.source().map_or_else(|| err.to_string(), root_cause),
     };
-    ApiError::Silent { call, silence, why }
+    ApiError::NoResponse { request: request_line, kind, cause }
 }
 
-fn deepest(err: &(dyn std::error::Error + 'static)) -> String {
-    err.source().map_or_else(|| err.to_string(), deepest)
+fn root_cause(err: &(dyn std::error::Error + 'static)) -> String {
+    err.source().map_or_else(|| err.to_string(), root_cause)
 }

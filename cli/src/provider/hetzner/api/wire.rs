@@ -8,18 +8,18 @@ use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
-use super::error::Told;
+use super::error::ApiErrorDetails;
 
 /// Labels of a resource.
-pub type Labels = BTreeMap<String, String>;
+pub type ResourceLabels = BTreeMap<String, String>;
 
 /// Deserializes null as the default value, like a missing field.
-fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(from: D) -> Result<T, D::Error> {
-    Option::<T>::deserialize(from).map(Option::unwrap_or_default)
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(deserializer: D) -> Result<T, D::Error> {
+    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Server {
+pub struct CloudServer {
     pub id: u64,
     /// Name, unique within the project.
     pub name: String,
@@ -28,11 +28,11 @@ pub struct Server {
     #[serde(default, deserialize_with = "or_default")]
     pub public_net: PublicNet,
     #[serde(default, deserialize_with = "or_default")]
-    pub server_type: Named,
+    pub server_type: NamedResource,
     #[serde(default, deserialize_with = "or_default")]
-    pub location: Named,
+    pub location: NamedResource,
     #[serde(default, deserialize_with = "or_default")]
-    pub labels: Labels,
+    pub labels: ResourceLabels,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
@@ -58,21 +58,21 @@ pub enum ServerStatus {
 pub struct PublicNet {
     /// The IPv4 address, if the server has one.
     #[serde(default)]
-    pub ipv4: Option<Address>,
+    pub ipv4: Option<PublicAddress>,
     /// The IPv6 network. The server uses its first address.
     #[serde(default)]
-    pub ipv6: Option<Address>,
+    pub ipv6: Option<PublicAddress>,
 }
 
 /// An address, or a network.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct Address {
+pub struct PublicAddress {
     /// The address or CIDR network, unparsed.
     #[serde(default, deserialize_with = "or_default")]
     pub ip: String,
 }
 
-impl Server {
+impl CloudServer {
     /// Returns the server's address: the first in its IPv6 network, or else its IPv4 address.
     pub fn address(&self) -> Option<IpAddr> {
         self.address_v6().or(self.address_v4())
@@ -80,7 +80,7 @@ impl Server {
 
     /// Returns the first address in the server's IPv6 network.
     pub fn address_v6(&self) -> Option<IpAddr> {
-        self.public_net.ipv6.as_ref().and_then(|net| first_host(&net.ip)).map(IpAddr::V6)
+        self.public_net.ipv6.as_ref().and_then(|net| first_host_address(&net.ip)).map(IpAddr::V6)
     }
 
     pub fn address_v4(&self) -> Option<IpAddr> {
@@ -89,7 +89,7 @@ impl Server {
 }
 
 /// Returns the address that a server gets from its network, such as `2001:db8::1` for `2001:db8::/64`.
-fn first_host(network: &str) -> Option<Ipv6Addr> {
+fn first_host_address(network: &str) -> Option<Ipv6Addr> {
     let (address, _) = network.split_once('/').unwrap_or((network, ""));
     let address: Ipv6Addr = address.parse().ok()?;
     Some(if network.contains('/') { Ipv6Addr::from(u128::from(address) | 1) } else { address })
@@ -97,14 +97,14 @@ fn first_host(network: &str) -> Option<Ipv6Addr> {
 
 /// A resource of which only the name is needed.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct Named {
+pub struct NamedResource {
     #[serde(default)]
     pub name: String,
 }
 
 /// An asynchronous operation of the API.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Action {
+pub struct ApiAction {
     pub id: u64,
     /// Name of the operation.
     #[serde(default, deserialize_with = "or_default")]
@@ -113,7 +113,7 @@ pub struct Action {
     pub status: ActionStatus,
     /// The error, if the action failed.
     #[serde(default)]
-    pub(super) error: Option<Told>,
+    pub(super) error: Option<ApiErrorDetails>,
 }
 
 /// Status of an action. An unknown status is treated as running.
@@ -146,28 +146,28 @@ pub struct ServerType {
     pub architecture: String,
     /// Prices by location.
     #[serde(default, deserialize_with = "or_default")]
-    pub prices: Vec<TypePrice>,
+    pub prices: Vec<LocationPrice>,
     /// Locations that offer the type.
     #[serde(default, deserialize_with = "or_default")]
-    pub locations: Vec<TypeLocation>,
+    pub locations: Vec<LocationAvailability>,
     /// Deprecation notice, if the type is being retired.
     #[serde(default)]
-    pub deprecation: Option<Deprecation>,
+    pub deprecation: Option<DeprecationNotice>,
 }
 
 /// The price of a type in one location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct TypePrice {
+pub struct LocationPrice {
     pub location: String,
     #[serde(default, deserialize_with = "or_default")]
-    pub price_hourly: Price,
+    pub price_hourly: PriceAmount,
     #[serde(default, deserialize_with = "or_default")]
-    pub price_monthly: Price,
+    pub price_monthly: PriceAmount,
 }
 
 /// An amount, as decimal text.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct Price {
+pub struct PriceAmount {
     /// Without tax.
     #[serde(default)]
     pub net: String,
@@ -177,19 +177,19 @@ pub struct Price {
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct TypeLocation {
+pub struct LocationAvailability {
     pub name: String,
     /// Reported availability. It is only a hint: it has been observed to be wrong in both directions.
     #[serde(default)]
     pub available: Option<bool>,
     /// Deprecation notice, if the type is being retired in this location.
     #[serde(default)]
-    pub deprecation: Option<Deprecation>,
+    pub deprecation: Option<DeprecationNotice>,
 }
 
 /// A deprecation notice.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Deprecation {
+pub struct DeprecationNotice {
     /// RFC 3339 time after which the type can no longer be ordered.
     #[serde(default, deserialize_with = "or_default")]
     pub unavailable_after: String,
@@ -197,7 +197,7 @@ pub struct Deprecation {
 
 /// A data center location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Location {
+pub struct DatacenterLocation {
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
     pub city: String,
@@ -208,7 +208,7 @@ pub struct Location {
 
 /// An OS image.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Image {
+pub struct OsImage {
     pub id: u64,
     /// Name of the image. Snapshots have none.
     #[serde(default)]
@@ -231,28 +231,28 @@ pub struct SshKey {
     #[serde(default, deserialize_with = "or_default")]
     pub public_key: String,
     #[serde(default, deserialize_with = "or_default")]
-    pub labels: Labels,
+    pub labels: ResourceLabels,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
-pub struct Firewall {
+pub struct CloudFirewall {
     pub id: u64,
     /// Name, unique within the project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
-    pub labels: Labels,
+    pub labels: ResourceLabels,
     /// Rules for the traffic that the firewall allows.
     #[serde(default, deserialize_with = "or_default")]
-    pub rules: Vec<Rule>,
+    pub rules: Vec<FirewallRule>,
     /// Resources that the firewall applies to.
     #[serde(default, deserialize_with = "or_default")]
-    pub applied_to: Vec<Applied>,
+    pub applied_to: Vec<FirewallTarget>,
 }
 
 /// A firewall rule that allows traffic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Rule {
+pub struct FirewallRule {
     /// Traffic direction, always `in` in the rules that morpheus creates.
     pub direction: String,
     /// Protocol, such as `tcp` or `icmp`.
@@ -270,20 +270,20 @@ pub struct Rule {
 
 /// A target that a firewall applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-pub struct Applied {
+pub struct FirewallTarget {
     /// Target type: `label_selector` or `server`.
     #[serde(default, rename = "type", deserialize_with = "or_default")]
     pub kind: String,
     /// The selector, if the type is `label_selector`.
     #[serde(default)]
-    pub label_selector: Option<Selector>,
+    pub label_selector: Option<LabelSelector>,
     #[serde(default)]
     pub server: Option<Value>,
 }
 
 /// A label selector for servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Selector {
+pub struct LabelSelector {
     /// Selector expression, such as `key=value`.
     pub selector: String,
 }
@@ -296,7 +296,7 @@ pub struct PlacementGroup {
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
-    pub labels: Labels,
+    pub labels: ResourceLabels,
     #[serde(default, deserialize_with = "or_default")]
     pub servers: Vec<u64>,
 }
@@ -314,7 +314,7 @@ pub struct NewServer {
     /// User data for cloud-init.
     #[serde(serialize_with = "serialize_secret")]
     pub user_data: Secret,
-    pub labels: Labels,
+    pub labels: ResourceLabels,
     /// Firewalls to apply to the server.
     pub firewalls: Vec<FirewallRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -351,16 +351,16 @@ mod tests {
     #[test]
     fn unknown_missing_and_null_fields_are_tolerated() {
         let text = r#"{"id":7,"name":"n","status":"dreaming","public_net":null,"labels":null,"datacenter":null,"new":[1]}"#;
-        let server: Server = serde_json::from_str(text).unwrap();
+        let server: CloudServer = serde_json::from_str(text).unwrap();
         assert_eq!((server.status, server.address(), server.labels.len()), (ServerStatus::Unknown, None, 0));
-        let action: Action = serde_json::from_str(r#"{"id":1,"status":"queued","error":null}"#).unwrap();
+        let action: ApiAction = serde_json::from_str(r#"{"id":1,"status":"queued","error":null}"#).unwrap();
         assert_eq!(action.status, ActionStatus::Running);
-        assert!(serde_json::from_str::<Server>(r#"{"name":"no id"}"#).is_err());
+        assert!(serde_json::from_str::<CloudServer>(r#"{"name":"no id"}"#).is_err());
     }
 
     #[test]
     fn server_address_is_the_first_of_its_ipv6_network_or_else_ipv4() {
-        let server = |net: &str| -> Server {
+        let server = |net: &str| -> CloudServer {
             serde_json::from_str(&format!(r#"{{"id":1,"name":"n","public_net":{net}}}"#)).unwrap()
         };
         let address = |net| server(net).address().map(|ip| ip.to_string());

@@ -4,61 +4,61 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use forest_tests::bounded::Started;
-use forest_tests::client::{Client, Publisher, make, put};
-use forest_tests::stored::numbers;
-use forest_tests::wait::{moment, until};
+use forest_tests::bounded::RunningCommand;
+use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry, publish_with_retry};
+use forest_tests::stored::stored_numbers;
+use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
-use crate::common::chaos::{Victim, kill, rounds};
-use crate::common::cluster::Forest;
-use crate::common::streams::config;
+use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
+use crate::common::cluster::TestForest;
+use crate::common::streams::replicated_stream_config;
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn leave_completes_without_data_loss_despite_random_kills() {
-    rounds("leave with random kills", (3, 30), |seed, server| {
+    run_rounds("leave with random kills", (3, 30), |seed, server| {
         let mut random = StdRng::seed_from_u64(seed);
         let count = random.random_range(2..4);
-        let leaver = random.random_range(0..count);
-        let mut forest = Forest::grown(server, count);
-        let client = Client::connect(&forest.clients());
+        let leaving_node = random.random_range(0..count);
+        let mut forest = TestForest::with_healthy_nodes(server, count);
+        let client = JetStreamClient::connect(&forest.client_addresses());
         client.run(|js| async move {
-            make(&js, config("orders", 2)).await;
+            create_stream_with_retry(&js, replicated_stream_config("orders", 2)).await;
             // This single replica can be on any node, including the one that leaves.
-            make(&js, config("alone", 1)).await;
-            put(&js, "alone.x", "1").await;
+            create_stream_with_retry(&js, replicated_stream_config("alone", 1)).await;
+            publish_with_retry(&js, "alone.x", "1").await;
         });
-        let publisher = Publisher::start(forest.clients(), "orders.new");
-        let follower = Started::new(&mut forest.nodes[leaver].command(&["leave"]));
-        let mut told = vec![format!("node {} of {count} leaves", leaver + 1)];
+        let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders.new");
+        let leave_command = RunningCommand::new(&mut forest.nodes[leaving_node].command(&["leave"]));
+        let mut history = vec![format!("node {} of {count} leaves", leaving_node + 1)];
         for _ in 0..random.random_range(1..4) {
             let wait = Duration::from_millis(random.random_range(0..4000));
-            moment(wait);
-            let victim = [Victim::Agent, Victim::Engine, Victim::Host][random.random_range(0..3)];
-            let whom = kill(&mut forest, victim, &mut random);
-            told.push(format!("{victim:?} of {whom} killed after {} ms", wait.as_millis()));
+            sleep_before_fault(wait);
+            let victim = [KillTarget::Agent, KillTarget::Engine, KillTarget::Host][random.random_range(0..3)];
+            let victim_node = kill_and_restart(&mut forest, victim, &mut random);
+            history.push(format!("{victim:?} of {victim_node} killed after {} ms", wait.as_millis()));
         }
-        drop(follower.ended());
+        drop(leave_command.wait_with_output());
         // The first command may have given up while the agent was down, but the node still leaves.
-        forest.nodes[leaver].until_succeeds(&["leave"]);
-        drop(forest.gone(leaver));
-        forest.until_well();
+        forest.nodes[leaving_node].retry_until_success(&["leave"]);
+        drop(forest.assert_removed(leaving_node));
+        forest.wait_until_healthy();
         let published = publisher.stop();
         for name in ["orders", "alone"] {
-            until(&format!("{name} has a leader"), || {
+            wait_until(&format!("{name} has a leader"), || {
                 client.run(|js| async move {
                     js.get_stream(name).await.ok()?.cached_info().cluster.clone()?.leader
                 })
             });
         }
-        let kept: HashSet<u64> = client.run(|js| async move { numbers(&js, "orders").await });
-        let lost: Vec<_> = published.acknowledged.iter().filter(|number| !kept.contains(number)).collect();
+        let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, "orders").await });
+        let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
         assert_eq!(lost, [&0; 0], "round {seed}: acknowledged messages were lost");
-        assert_eq!(client.run(|js| async move { numbers(&js, "alone").await }).len(), 1);
+        assert_eq!(client.run(|js| async move { stored_numbers(&js, "alone").await }).len(), 1);
         forest.stop();
         let (count, gap) = (published.acknowledged.len(), published.longest_gap);
-        format!("{}; {count} acknowledged, none lost, longest gap {gap:.1?}", told.join(", "))
+        format!("{}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }

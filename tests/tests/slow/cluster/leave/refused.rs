@@ -1,24 +1,24 @@
 //! A `leave` or `forget` that would lose data or quorum is refused with a reason, and changes nothing.
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{Client, make};
+use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::{http, nats, process};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::cluster::Forest;
-use crate::common::streams::config;
+use crate::common::cluster::TestForest;
+use crate::common::streams::replicated_stream_config;
 
 /// Runs a command on node `index`, asserts that it fails, and returns the JSON error.
 #[track_caller]
-fn refused(forest: &Forest, index: usize, args: &[&str]) -> Value {
+fn run_expecting_error(forest: &TestForest, index: usize, args: &[&str]) -> Value {
     let output = forest.nodes[index].run(&[args, &["--json"]].concat());
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert_eq!(output.status.code(), Some(1), "{args:?}: {said}");
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert_eq!(output.status.code(), Some(1), "{args:?}: {stderr}");
     serde_json::from_slice::<Value>(&output.stdout).unwrap()["error"].take()
 }
 
-fn entries(forest: &Forest) -> usize {
+fn entry_count(forest: &TestForest) -> usize {
     let registry: Value = serde_json::from_slice(&std::fs::read(forest.registry()).unwrap()).unwrap();
     registry["nodes"]["grove"].as_array().unwrap().len()
 }
@@ -26,21 +26,21 @@ fn entries(forest: &Forest) -> usize {
 #[test]
 #[ignore = "slow: make test-full"]
 fn last_node_with_streams_leaves_only_with_force() {
-    let mut forest = Forest::grown(&nats::server(), 1);
-    let client = Client::connect(&forest.clients());
-    client.run(|js| async move { make(&js, config("orders", 1)).await });
-    let error = refused(&forest, 0, &["leave"]);
+    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
+    let client = JetStreamClient::connect(&forest.client_addresses());
+    client.run(|js| async move { create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await });
+    let error = run_expecting_error(&forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_last_node");
     assert!(error["message"].as_str().unwrap().contains("orders"), "{error:#}");
-    forest.until_well();
+    forest.wait_until_healthy();
     let output = forest.nodes[0].run(&["leave", "--force", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let told: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(told["lost"], serde_json::json!(["orders"]), "{told:#}");
-    let node = forest.gone(0);
+    let result: Value = serde_json::from_slice(&output.stdout).unwrap();
+    assert_eq!(result["lost"], serde_json::json!(["orders"]), "{result:#}");
+    let node = forest.assert_removed(0);
     // The store is moved aside instead of being deleted.
-    let aside = node.path("jetstream/jetstream.left-0");
-    assert!(aside.is_dir(), "{}", aside.display());
+    let moved_store = node.path("jetstream/jetstream.left-0");
+    assert!(moved_store.is_dir(), "{}", moved_store.display());
     // Running `leave` again succeeds.
     assert!(node.run(&["leave"]).status.success());
 }
@@ -48,57 +48,57 @@ fn last_node_with_streams_leaves_only_with_force() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn leave_is_refused_if_it_would_break_quorum() {
-    let mut forest = Forest::grown(&nats::server(), 3);
-    assert_eq!(refused(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_lives");
-    assert_eq!(refused(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_lives");
-    let unknown = refused(&forest, 0, &["forget", "grove-node-9"]);
+    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
+    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_lives");
+    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_lives");
+    let unknown = run_expecting_error(&forest, 0, &["forget", "grove-node-9"]);
     assert_eq!(unknown["reason"], "node_unknown");
     assert!(unknown["message"].as_str().unwrap().contains("grove-node-2"), "{unknown:#}");
     forest.kill_host(2);
-    forest.nodes[0].until_reason("nats:jetstream", "member_not_current");
-    let error = refused(&forest, 0, &["leave"]);
+    forest.nodes[0].wait_for_reason("nats:jetstream", "member_not_current");
+    let error = run_expecting_error(&forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_quorum");
     assert!(error["message"].as_str().unwrap().contains("grove-node-3"), "{error:#}");
-    assert_eq!(entries(&forest), 3);
+    assert_eq!(entry_count(&forest), 3);
     // Once the dead node is forgotten, the leave is allowed.
     let output = forest.nodes[1].run(&["forget", "grove-node-3", "--json"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     forest.nodes.pop();
-    forest.until_well();
+    forest.wait_until_healthy();
     forest.leave(0);
-    forest.until_well();
+    forest.wait_until_healthy();
     forest.stop();
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
 fn leave_is_refused_if_no_other_node_has_space_for_a_stream() {
-    let mut forest = Forest::grown(&nats::server(), 2);
-    let client = Client::connect(&forest.clients());
-    let told = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
-    let room = told["config"]["max_storage"].as_i64().unwrap();
+    let mut forest = TestForest::with_healthy_nodes(&nats::server(), 2);
+    let client = JetStreamClient::connect(&forest.client_addresses());
+    let jsz = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
+    let capacity = jsz["config"]["max_storage"].as_i64().unwrap();
     for (name, node) in [("here", "grove-node-1"), ("there", "grove-node-2")] {
         let placement = stream::Placement { tags: vec![format!("node:{node}")], ..Default::default() };
         let config =
-            stream::Config { max_bytes: room / 5 * 3, placement: Some(placement), ..config(name, 1) };
-        client.run(|js| async move { make(&js, config).await });
+            stream::Config { max_bytes: capacity / 5 * 3, placement: Some(placement), ..replicated_stream_config(name, 1) };
+        client.run(|js| async move { create_stream_with_retry(&js, config).await });
     }
-    let error = refused(&forest, 0, &["leave"]);
+    let error = run_expecting_error(&forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_streams", "{error:#}");
     assert!(error["message"].as_str().unwrap().contains("here"), "{error:#}");
-    assert_eq!(entries(&forest), 2);
-    forest.until_well();
-    let kept = client.run(|js| async move { js.get_stream("here").await.unwrap().cached_info().clone() });
-    assert_eq!(kept.cluster.unwrap().leader.unwrap(), "grove-node-1");
+    assert_eq!(entry_count(&forest), 2);
+    forest.wait_until_healthy();
+    let info = client.run(|js| async move { js.get_stream("here").await.unwrap().cached_info().clone() });
+    assert_eq!(info.cluster.unwrap().leader.unwrap(), "grove-node-1");
     forest.stop();
 }
 
-impl Forest {
+impl TestForest {
     /// Kills all processes of node `index`, to simulate a host failure.
     pub(in super::super) fn kill_host(&mut self, index: usize) {
         let node = &mut self.nodes[index];
         node.signal(Signal::KILL);
-        assert_eq!(node.ended(), None);
+        assert_eq!(node.wait_for_exit(), None);
         node.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
     }
 }

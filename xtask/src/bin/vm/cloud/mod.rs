@@ -12,237 +12,237 @@ use std::fs;
 use std::path::Path;
 use std::time::Instant;
 
-use crate::machines::Guest;
-use crate::machines::lab::BOX;
-use crate::machines::storage_box::{ACCOUNTS_HOST, USER};
+use crate::machines::GuestVm;
+use crate::machines::lab::STORAGE_BOX_IP;
+use crate::machines::storage_box::{SUBACCOUNT_HOST, USER};
 use anyhow::{Context, ensure};
-use forest_tests::hetzner::Account;
+use forest_tests::hetzner::SubaccountCredentials;
 use forest_tests::nats;
-use forest_tests::wait::{PATIENCE, pause};
+use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval};
 use serde_json::Value;
 
-use crate::stage::{FOREST, Stage, saw};
-use project::{Project, Ran};
+use crate::stage::{FOREST, VmFixture, print_observation};
+use project::{CloudProject, CommandResult};
 
 /// The number of nodes in a `medium` forest.
 const NODES: usize = 3;
 /// The files that remain after teardown: those of the empty registry, and Apache's own.
-const STAY: [&str; 4] = ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
+const FILES_AFTER_TEARDOWN: [&str; 4] = ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
 
-pub(super) fn play(stage: &mut Stage, guests: &mut Vec<Guest>) -> anyhow::Result<()> {
+pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
     // Start from a Storage Box that has never had a forest.
-    stage.lab.storage.renew()?;
-    fs::remove_dir_all(stage.lab.storage.forest())?;
-    found_by_name(stage)?;
-    let mut project = Project::new(stage)?;
-    planted(stage, guests, &mut project)?;
-    told_what_was_sent(guests, &project)?;
-    machines(stage, guests)?;
-    one_cluster(stage, guests, &mut project)?;
-    logs(stage, guests, &mut project)?;
-    accounts(stage, guests, &mut project)?;
-    torn_down(stage, guests, &mut project)
+    fixture.lab.storage.reset()?;
+    fs::remove_dir_all(fixture.lab.storage.forest_dir())?;
+    override_hosts_file(fixture)?;
+    let mut project = CloudProject::new(fixture)?;
+    init_and_plant(fixture, guests, &mut project)?;
+    check_user_data(guests, &project)?;
+    check_machines(fixture, guests)?;
+    check_cluster(fixture, guests, &mut project)?;
+    check_logs(fixture, guests, &mut project)?;
+    check_subaccounts(fixture, guests, &mut project)?;
+    check_teardown(fixture, guests, &mut project)
 }
 
 /// Makes the Storage Box's name resolve for the CLI as it does in the VMs, by covering `/etc/hosts` in this process's
 /// mount namespace.
-fn found_by_name(stage: &Stage) -> anyhow::Result<()> {
-    let hosts = stage.dir.join("hosts");
-    fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{BOX} box.test\n"))?;
+fn override_hosts_file(fixture: &VmFixture) -> anyhow::Result<()> {
+    let hosts = fixture.dir.join("hosts");
+    fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{STORAGE_BOX_IP} box.test\n"))?;
     let status = std::process::Command::new("mount").arg("--bind").arg(&hosts).arg("/etc/hosts").status()?;
     ensure!(status.success(), "failed to bind-mount over /etc/hosts: {status}");
     Ok(())
 }
 
-fn said(ran: &Ran, what: &str) -> anyhow::Result<()> {
-    let screen = ran.screen.trim_end().replace('\n', "\n      ");
-    saw(
-        &format!("$ {what}"),
-        format!("exit {}, {:.1} s\n      {screen}", ran.code.unwrap_or(-1), ran.took.as_secs_f32()),
+fn report_and_check_success(result: &CommandResult, command_line: &str) -> anyhow::Result<()> {
+    let output = result.output.trim_end().replace('\n', "\n      ");
+    print_observation(
+        &format!("$ {command_line}"),
+        format!("exit {}, {:.1} s\n      {output}", result.code.unwrap_or(-1), result.elapsed.as_secs_f32()),
     );
-    ensure!(ran.code == Some(0), "`{what}` exited with code {:?}", ran.code);
+    ensure!(result.code == Some(0), "`{command_line}` exited with code {:?}", result.code);
     Ok(())
 }
 
-fn planted(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
+fn init_and_plant(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
     let mut init = project.morpheus(&["init", "cloud", "--yes"])?;
-    let ran = project.run(stage, guests, &mut init)?;
-    said(&ran, "morpheus init cloud --yes")?;
+    let result = project.run(fixture, guests, &mut init)?;
+    report_and_check_success(&result, "morpheus init cloud --yes")?;
     let mut plant = project.morpheus(&["plant", "cloud", "medium", "--name", FOREST])?;
-    plant.arg("--agent-binary").arg(stage.agent()).arg("--engine-binary").arg(nats::server());
-    let ran = project.run(stage, guests, &mut plant)?;
-    said(&ran, "morpheus plant cloud medium --name grove")?;
-    let due: BTreeSet<String> = (1..=NODES).map(|n| format!("{FOREST}-node-{n}")).collect();
-    let servers = project.api.world().names("servers");
-    ensure!(servers == due && guests.len() == NODES, "unexpected servers {servers:?} ({} VMs)", guests.len());
+    plant.arg("--agent-binary").arg(fixture.agent()).arg("--engine-binary").arg(nats::server());
+    let result = project.run(fixture, guests, &mut plant)?;
+    report_and_check_success(&result, "morpheus plant cloud medium --name grove")?;
+    let expected: BTreeSet<String> = (1..=NODES).map(|n| format!("{FOREST}-node-{n}")).collect();
+    let servers = project.api.project().names("servers");
+    ensure!(servers == expected && guests.len() == NODES, "unexpected servers {servers:?} ({} VMs)", guests.len());
     Ok(())
 }
 
 /// Checks that each VM received exactly the user data of its `POST /servers` request, and has the address that the API
 /// reports.
-fn told_what_was_sent(guests: &[Guest], project: &Project) -> anyhow::Result<()> {
-    let servers = project.api.world().all("servers");
-    for (id, request) in &project.made {
+fn check_user_data(guests: &[GuestVm], project: &CloudProject) -> anyhow::Result<()> {
+    let servers = project.api.project().resources("servers");
+    for (id, request) in &project.created_servers {
         let name = request["name"].as_str().context("the create request has no server name")?;
         let guest = guests.iter().find(|guest| guest.name() == name).context("no VM has the server's name")?;
-        let told = guest.sh("cat /var/lib/cloud/instance/user-data.txt")?;
+        let received = guest.sh("cat /var/lib/cloud/instance/user-data.txt")?;
         let sent = request["user_data"].as_str().context("the create request has no user data")?;
-        ensure!(told == sent.trim_end(), "{name} received different user data than was sent to the API");
+        ensure!(received == sent.trim_end(), "{name} received different user data than was sent to the API");
         let server = servers.iter().find(|server| server["id"] == *id).context("the API does not list the created server")?;
         let network = &server["public_net"]["ipv6"]["ip"];
-        let shown = network.as_str().context("the server has no IPv6 network")?.replace("::/64", "::1");
-        ensure!(shown == guest.ip().to_string(), "{name} has address {}, but the API reports {shown}", guest.ip());
+        let reported_ip = network.as_str().context("the server has no IPv6 network")?.replace("::/64", "::1");
+        ensure!(reported_ip == guest.ip().to_string(), "{name} has address {}, but the API reports {reported_ip}", guest.ip());
         let hostname = guest.sh("hostname")?;
         ensure!(hostname == name, "{name} has the unexpected hostname {hostname}");
     }
-    saw("user data", "identical to the POST /servers request on every VM");
+    print_observation("user data", "identical to the POST /servers request on every VM");
     Ok(())
 }
 
 /// Checks that each VM booted without errors, runs the uploaded agent under an active unit, and has the share mounted.
-fn machines(stage: &Stage, guests: &mut [Guest]) -> anyhow::Result<()> {
-    let shelf = names(&stage.lab.storage.forest().join("bin"))?;
-    saw("bin/ on the share", shelf.iter().cloned().collect::<Vec<_>>().join(", "));
+fn check_machines(fixture: &VmFixture, guests: &mut [GuestVm]) -> anyhow::Result<()> {
+    let artifacts = list_file_names(&fixture.lab.storage.forest_dir().join("bin"))?;
+    print_observation("bin/ on the share", artifacts.iter().cloned().collect::<Vec<_>>().join(", "));
     for guest in guests {
-        guest.booted()?;
+        guest.wait_until_booted()?;
         let status = guest.sh("cloud-init status")?;
         ensure!(status == "status: done", "cloud-init: {status}");
         let result: Value = serde_json::from_str(&guest.sh("cat /run/cloud-init/result.json")?)?;
         ensure!(result["v1"]["errors"].as_array().is_some_and(Vec::is_empty), "cloud-init: {result}");
         let sum = guest.sh("sha256sum /usr/local/bin/forest-agent")?;
-        let prefix = shelf.iter().find_map(|name| name.strip_prefix("forest-agent-x86_64-"));
+        let prefix = artifacts.iter().find_map(|name| name.strip_prefix("forest-agent-x86_64-"));
         ensure!(
             prefix.is_some_and(|prefix| sum.starts_with(prefix)),
-            "the installed agent ({sum}) matches no artifact in bin/: {shelf:?}"
+            "the installed agent ({sum}) matches no artifact in bin/: {artifacts:?}"
         );
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
         ensure!(mount.starts_with(&format!("//box.test/{USER}-sub")), "{mount}");
         let unit = guest.sh("systemctl show forest-agent -p ActiveState -p NRestarts")?;
-        let runs = ["ActiveState=active", "NRestarts=0"].iter().all(|line| unit.lines().any(|l| l == *line));
-        ensure!(runs, "the unit is inactive or was restarted: {unit}");
-        let up = guest.sh("cut -d' ' -f1 /proc/uptime")?;
+        let is_running = ["ActiveState=active", "NRestarts=0"].iter().all(|line| unit.lines().any(|l| l == *line));
+        ensure!(is_running, "the unit is inactive or was restarted: {unit}");
+        let uptime = guest.sh("cut -d' ' -f1 /proc/uptime")?;
         let engine = guest.sh("ps -eo args | grep '[n]ats-server -c' | head -n 1")?;
-        saw(&guest.name(), format!("{}, up for {up} s, cifs, `{engine}`", guest.ip()));
+        print_observation(&guest.name(), format!("{}, up for {uptime} s, cifs, `{engine}`", guest.ip()));
     }
     Ok(())
 }
 
 /// Checks that the three nodes form one cluster, that the registry has their VMs' addresses, and that `status`
 /// succeeds.
-fn one_cluster(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
+fn check_cluster(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
     // Poll, because a healthy node may briefly warn on a loaded machine and the witness leaves asynchronously.
     for guest in guests.iter_mut() {
         let size = |health: &Value| health["checks"]["nats:jetstream"][0]["observedValue"].clone();
-        guest.until_health("the three nodes form one cluster", |health| {
+        guest.wait_for_health("the three nodes form one cluster", |health| {
             health["status"] == "pass" && size(health) == NODES
         })?;
     }
-    let entries = stage.entries()?;
+    let entries = fixture.entries()?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let listed: BTreeSet<_> = entries.iter().map(|entry| (text(&entry["id"]), text(&entry["ip"]))).collect();
-    let there: BTreeSet<_> = guests.iter().map(|guest| (guest.name(), guest.ip().to_string())).collect();
-    ensure!(entries.len() == NODES && listed == there, "the registry entries do not match the VMs: {entries:?}");
-    let begun = Instant::now();
+    let registered_nodes: BTreeSet<_> = entries.iter().map(|entry| (text(&entry["id"]), text(&entry["ip"]))).collect();
+    let running_nodes: BTreeSet<_> = guests.iter().map(|guest| (guest.name(), guest.ip().to_string())).collect();
+    ensure!(entries.len() == NODES && registered_nodes == running_nodes, "the registry entries do not match the VMs: {entries:?}");
+    let started_at = Instant::now();
     loop {
         let mut status = project.morpheus(&["status", FOREST])?;
-        let ran = project.run(stage, guests, &mut status)?;
-        if ran.code == Some(0) || begun.elapsed() > PATIENCE {
-            return said(&ran, "morpheus status grove");
+        let result = project.run(fixture, guests, &mut status)?;
+        if result.code == Some(0) || started_at.elapsed() > WAIT_TIMEOUT {
+            return report_and_check_success(&result, "morpheus status grove");
         }
-        pause();
+        sleep_poll_interval();
     }
 }
 
 /// Checks that `morpheus logs` fetches every node's log over ssh, with the operator's key.
-fn logs(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
+fn check_logs(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
     let mut logs = project.morpheus(&["logs", FOREST])?;
-    let ran = project.run(stage, guests, &mut logs)?;
+    let result = project.run(fixture, guests, &mut logs)?;
     for guest in guests.iter() {
-        let lines = ran.screen.lines().filter(|line| line.starts_with(&guest.name())).count();
-        ensure!(ran.code == Some(0) && lines > 0, "no log lines from {}: {}", guest.name(), ran.screen);
-        saw("$ morpheus logs grove", format!("{lines} lines from {}", guest.name()));
+        let lines = result.output.lines().filter(|line| line.starts_with(&guest.name())).count();
+        ensure!(result.code == Some(0) && lines > 0, "no log lines from {}: {}", guest.name(), result.output);
+        print_observation("$ morpheus logs grove", format!("{lines} lines from {}", guest.name()));
     }
     Ok(())
 }
 
 /// Checks that each node has its own sub-account on the share. Rotation replaces it while the node runs and revokes the
 /// old one. Removing the node revokes the new one.
-fn accounts(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
-    let last = format!("{FOREST}-node-{NODES}");
-    let before = project.api.account(&last).context("the node has no subaccount")?;
-    ensure!(opens(&guests[0], &before)? == [true; 2], "{before:?} cannot access the share");
+fn check_subaccounts(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
+    let last_node = format!("{FOREST}-node-{NODES}");
+    let old_account = project.api.subaccount(&last_node).context("the node has no subaccount")?;
+    ensure!(probe_share_access(&guests[0], &old_account)? == [true; 2], "{old_account:?} cannot access the share");
     let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share"])?;
-    let ran = project.run(stage, guests, &mut rotate)?;
-    said(&ran, "morpheus rotate-secrets grove --share")?;
-    let after = project.api.account(&last).context("the node has no subaccount after the rotation")?;
-    ensure!(after.username != before.username, "{after:?}");
-    ensure!(opens(&guests[0], &before)? == [false; 2], "the old subaccount was not revoked");
-    ensure!(opens(&guests[0], &after)? == [true; 2], "the new subaccount cannot access the share");
+    let result = project.run(fixture, guests, &mut rotate)?;
+    report_and_check_success(&result, "morpheus rotate-secrets grove --share")?;
+    let new_account = project.api.subaccount(&last_node).context("the node has no subaccount after the rotation")?;
+    ensure!(new_account.username != old_account.username, "{new_account:?}");
+    ensure!(probe_share_access(&guests[0], &old_account)? == [false; 2], "the old subaccount was not revoked");
+    ensure!(probe_share_access(&guests[0], &new_account)? == [true; 2], "the new subaccount cannot access the share");
     for guest in guests.iter_mut() {
-        let own = project.api.account(&guest.name()).context("the node has no subaccount")?;
+        let account = project.api.subaccount(&guest.name()).context("the node has no subaccount")?;
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
         ensure!(
-            mount.lines().count() == 1 && mount.starts_with(&format!("//box.test/{} ", own.username)),
+            mount.lines().count() == 1 && mount.starts_with(&format!("//box.test/{} ", account.username)),
             "{mount}"
         );
-        guest.until_health("the node is healthy with its new subaccount", |health| health["status"] == "pass")?;
+        guest.wait_for_health("the node is healthy with its new subaccount", |health| health["status"] == "pass")?;
     }
-    let mut shrink = project.morpheus(&["shrink", FOREST, &last, "--yes"])?;
-    let ran = project.run(stage, guests, &mut shrink)?;
-    said(&ran, "morpheus shrink grove grove-node-3 --yes")?;
-    let refused = opens(&guests[0], &after)?;
-    saw("grove-node-3's credentials still work for [SMB, WebDAV]", format!("{refused:?}"));
-    ensure!(refused == [false; 2], "the removed node's subaccount was not revoked");
+    let mut shrink = project.morpheus(&["shrink", FOREST, &last_node, "--yes"])?;
+    let result = project.run(fixture, guests, &mut shrink)?;
+    report_and_check_success(&result, "morpheus shrink grove grove-node-3 --yes")?;
+    let access = probe_share_access(&guests[0], &new_account)?;
+    print_observation("grove-node-3's credentials still work for [SMB, WebDAV]", format!("{access:?}"));
+    ensure!(access == [false; 2], "the removed node's subaccount was not revoked");
     Ok(())
 }
 
 /// Returns whether the account can access the share over SMB and over WebDAV, tested from `guest`.
-fn opens(guest: &Guest, account: &Account) -> anyhow::Result<[bool; 2]> {
-    let Account { username, password } = account;
-    let options = format!("ip={BOX},username={username},password={password},vers=3.1.1,seal");
+fn probe_share_access(guest: &GuestVm, account: &SubaccountCredentials) -> anyhow::Result<[bool; 2]> {
+    let SubaccountCredentials { username, password } = account;
+    let options = format!("ip={STORAGE_BOX_IP},username={username},password={password},vers=3.1.1,seal");
     let mount =
         format!("mkdir -p /tmp/tried && mount -i -t cifs -o {options} //box.test/{username} /tmp/tried");
-    let by_smb =
+    let smb_result =
         guest.sh(&format!("if {mount} 2>/dev/null; then umount /tmp/tried; echo in; else echo out; fi"))?;
-    let url = format!("https://{ACCOUNTS_HOST}/registry.json");
-    let by_webdav =
+    let url = format!("https://{SUBACCOUNT_HOST}/registry.json");
+    let webdav_status =
         guest.sh(&format!("curl -s -o /dev/null -w '%{{http_code}}' -u {username}:{password} {url}"))?;
-    ensure!(matches!(by_webdav.as_str(), "200" | "401"), "unexpected WebDAV status {by_webdav}");
-    Ok([by_smb == "in", by_webdav == "200"])
+    ensure!(matches!(webdav_status.as_str(), "200" | "401"), "unexpected WebDAV status {webdav_status}");
+    Ok([smb_result == "in", webdav_status == "200"])
 }
 
 /// Runs teardown and checks that no server, firewall, placement group, ssh key, registry record, secret or binary
 /// remains.
-fn torn_down(stage: &Stage, guests: &mut Vec<Guest>, project: &mut Project) -> anyhow::Result<()> {
+fn check_teardown(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
     let mut teardown = project.morpheus(&["teardown", FOREST, "--yes"])?;
-    let ran = project.run(stage, guests, &mut teardown)?;
-    said(&ran, "morpheus teardown grove --yes")?;
-    project.until_all_are_gone(stage, guests)?;
+    let result = project.run(fixture, guests, &mut teardown)?;
+    report_and_check_success(&result, "morpheus teardown grove --yes")?;
+    project.wait_until_all_deleted(fixture, guests)?;
     for kind in ["servers", "firewalls", "placement_groups", "ssh_keys"] {
-        let left = project.api.world().names(kind);
-        saw(&format!("{kind} left"), left.len());
-        ensure!(left.is_empty(), "{kind}: {left:?}");
+        let remaining = project.api.project().names(kind);
+        print_observation(&format!("{kind} left"), remaining.len());
+        ensure!(remaining.is_empty(), "{kind}: {remaining:?}");
     }
-    let accounts = project.api.world().all("subaccounts");
-    saw("subaccounts left on the Storage Box", accounts.len());
+    let accounts = project.api.project().resources("subaccounts");
+    print_observation("subaccounts left on the Storage Box", accounts.len());
     ensure!(accounts.len() == 1, "expected only the CLI's subaccount to remain: {accounts:?}");
-    let registry = stage.registry()?;
+    let registry = fixture.registry()?;
     for part in ["forests", "nodes"] {
-        let left = registry[part].as_object().map_or(0, serde_json::Map::len);
-        saw(&format!("{part} left in registry.json"), left);
-        ensure!(left == 0, "{registry:#}");
+        let remaining = registry[part].as_object().map_or(0, serde_json::Map::len);
+        print_observation(&format!("{part} left in registry.json"), remaining);
+        ensure!(remaining == 0, "{registry:#}");
     }
-    let mut files = names(&stage.lab.storage.forest())?;
+    let mut files = list_file_names(&fixture.lab.storage.forest_dir())?;
     // A VM that was deleted in the middle of an update leaves its staged lease files until another writer cleans them
     // up.
-    files.retain(|name| !STAY.contains(&name.as_str()) && !name.starts_with(".registry.lease."));
-    saw("files left apart from the empty registry", files.len());
+    files.retain(|name| !FILES_AFTER_TEARDOWN.contains(&name.as_str()) && !name.starts_with(".registry.lease."));
+    print_observation("files left apart from the empty registry", files.len());
     ensure!(files.is_empty(), "teardown left files on the share: {files:?}");
     Ok(())
 }
 
 /// Returns the names in a directory, except Apache's `.DAV`.
-fn names(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
+fn list_file_names(dir: &Path) -> anyhow::Result<BTreeSet<String>> {
     let entries = fs::read_dir(dir).with_context(|| format!("failed to read {}", dir.display()))?;
     let name = |entry: fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     Ok(entries.flatten().map(name).filter(|name| name != ".DAV").collect())

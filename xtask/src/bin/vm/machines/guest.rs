@@ -12,54 +12,54 @@ use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use super::alarm::Alarm;
+use super::alarm::ClockTicker;
 use super::run;
 use forest_tests::http;
-use forest_tests::wait::{pause, pauses, until};
+use forest_tests::wait::{sleep_poll_interval, sleep_poll_intervals, wait_until};
 
 /// Text in cloud-init's final console line.
-const FINISHED: &str = "finished at";
+const CLOUD_INIT_FINISHED: &str = "finished at";
 /// Timeout for a boot, far longer than one takes on a loaded host.
-const PATIENCE: Duration = Duration::from_secs(1500);
+const BOOT_TIMEOUT: Duration = Duration::from_secs(1500);
 /// Timeout for waiting on the agent of a running VM. It is generous, but leaves time for a second attempt.
-const PATIENCE_WITH_AGENT: Duration = Duration::from_secs(600);
+const AGENT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The poll interval, as a multiple of the base interval. A VM has one slow CPU, so each poll delays the work that is
 /// being waited for.
-const PAUSES: u64 = 10;
+const POLL_INTERVAL_FACTOR: u64 = 10;
 
 /// A VM's network identity.
 #[derive(Debug, Clone)]
-pub(crate) struct Host {
+pub(crate) struct VmHost {
     /// The hostname.
     pub(crate) name: String,
     /// The IPv6 address.
     pub(crate) ip: Ipv6Addr,
     /// The network's prefix length.
-    pub(crate) prefix: u8,
+    pub(crate) prefix_len: u8,
 }
 
 /// A virtual machine. Its power is cut on drop.
 #[derive(Debug)]
-pub(crate) struct Guest {
-    n: u8,
-    host: Host,
+pub(crate) struct GuestVm {
+    number: u8,
+    host: VmHost,
     dir: PathBuf,
     image: PathBuf,
-    power: Option<Child>,
-    alarm: Option<Alarm>,
+    process: Option<Child>,
+    clock_ticker: Option<ClockTicker>,
 }
 
-impl Guest {
-    pub(super) fn new(n: u8, host: Host, dir: &Path, image: &Path, user_data: &str) -> anyhow::Result<Self> {
+impl GuestVm {
+    pub(super) fn new(number: u8, host: VmHost, dir: &Path, image: &Path, user_data: &str) -> anyhow::Result<Self> {
         let (dir, image) = (dir.to_owned(), image.to_owned());
-        let this = Self { n, host, dir, image, power: None, alarm: None };
-        this.seed(user_data)?;
+        let this = Self { number, host, dir, image, process: None, clock_ticker: None };
+        this.write_seed(user_data)?;
         Ok(this)
     }
 
     /// Builds the cloud-init seed ISO with the VM's user data, metadata and network configuration.
-    fn seed(&self, user_data: &str) -> anyhow::Result<()> {
+    fn write_seed(&self, user_data: &str) -> anyhow::Result<()> {
         let seed = self.dir.join("seed");
         fs::create_dir_all(&seed)?;
         fs::write(seed.join("user-data"), user_data)?;
@@ -68,10 +68,10 @@ impl Guest {
         // Without the `accept-ra` and `link-local` settings, networkd waits for a router that does not exist.
         let network = format!(
             "version: 2\nethernets:\n  vec0:\n    addresses: [\"{}/{}\"]\n    accept-ra: false\n    link-local: []\n",
-            self.host.ip, self.host.prefix
+            self.host.ip, self.host.prefix_len
         );
         fs::write(seed.join("network-config"), network)?;
-        self.burn()
+        self.build_seed_iso()
     }
 
     /// Sets the vendor data: a cloud-config that the provider's image would apply at first boot, in addition to the
@@ -79,17 +79,17 @@ impl Guest {
     ///
     /// # Errors
     /// Fails if the seed ISO cannot be rebuilt.
-    pub(crate) fn vendor_data(&self, text: &str) -> anyhow::Result<()> {
+    pub(crate) fn set_vendor_data(&self, text: &str) -> anyhow::Result<()> {
         fs::write(self.dir.join("seed/vendor-data"), text)?;
-        self.burn()
+        self.build_seed_iso()
     }
 
-    fn burn(&self) -> anyhow::Result<()> {
+    fn build_seed_iso(&self) -> anyhow::Result<()> {
         let (iso, seed) = (self.dir.join("seed.iso"), self.dir.join("seed").display().to_string());
         let iso = iso.to_string_lossy();
-        let made =
+        let result =
             run("xorriso", &["-as", "genisoimage", "-quiet", "-o", &iso, "-V", "cidata", "-J", "-r", &seed]);
-        made.map(drop)
+        result.map(drop)
     }
 
     /// Returns the hostname.
@@ -109,8 +109,8 @@ impl Guest {
     /// # Errors
     /// Fails if the VM is already on or User-Mode Linux cannot be started.
     pub(crate) fn power_on(&mut self) -> anyhow::Result<()> {
-        ensure!(self.power.is_none(), "{} is already powered on", self.name());
-        let (dir, n) = (self.dir.display(), self.n);
+        ensure!(self.process.is_none(), "{} is already powered on", self.name());
+        let (dir, n) = (self.dir.display(), self.number);
         let console = File::create(self.console_file())?;
         let child = Command::new("linux.uml")
             .env("TMPDIR", &self.dir)
@@ -142,14 +142,14 @@ impl Guest {
             .process_group(0)
             .spawn()
             .context("failed to start linux.uml")?;
-        self.alarm = Some(Alarm::of(&child)?);
-        self.power = Some(child);
+        self.clock_ticker = Some(ClockTicker::start(&child)?);
+        self.process = Some(child);
         Ok(())
     }
 
     /// Cuts the power. Data that was not written to disk is lost.
     pub(crate) fn power_cut(&mut self) {
-        let Some(mut child) = self.power.take() else { return };
+        let Some(mut child) = self.process.take() else { return };
         if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
             let _ = rustix::process::kill_process_group(group, Signal::KILL);
         }
@@ -164,14 +164,14 @@ impl Guest {
     pub(crate) fn reboot(&mut self) -> anyhow::Result<()> {
         // The shutdown cuts the ssh connection, so ignore the result.
         let _ = self.ssh("systemctl poweroff", "")?;
-        let mut child = self.power.take().context("the VM is powered off")?;
-        let begun = Instant::now();
+        let mut child = self.process.take().context("the VM is powered off")?;
+        let started_at = Instant::now();
         while child.try_wait()?.is_none() {
-            if begun.elapsed() > PATIENCE {
-                self.power = Some(child);
+            if started_at.elapsed() > BOOT_TIMEOUT {
+                self.process = Some(child);
                 bail!("timed out waiting for {} to shut down", self.name());
             }
-            pause();
+            sleep_poll_interval();
         }
         self.power_on()
     }
@@ -180,46 +180,46 @@ impl Guest {
     ///
     /// # Errors
     /// Fails on timeout or if the VM dies.
-    pub(crate) fn booted(&mut self) -> anyhow::Result<()> {
+    pub(crate) fn wait_until_booted(&mut self) -> anyhow::Result<()> {
         let name = self.name();
         let finished = |guest: &mut Self| {
             let console = guest.console();
             Ok(console
                 .lines()
-                .any(|line| line.contains("Cloud-init v") && line.contains(FINISHED))
+                .any(|line| line.contains("Cloud-init v") && line.contains(CLOUD_INIT_FINISHED))
                 .then_some(()))
         };
-        self.wait_at_most(PATIENCE, &format!("cloud-init finishes on {name}"), finished)
+        self.wait_with_timeout(BOOT_TIMEOUT, &format!("cloud-init finishes on {name}"), finished)
     }
 
     /// Polls `probe` until it returns `Some`, and returns the value.
     ///
     /// # Errors
     /// Fails on timeout, if the VM dies, or if `probe` fails.
-    pub(crate) fn wait<T>(
+    pub(crate) fn wait_until<T>(
         &mut self,
-        what: &str,
-        look: impl FnMut(&mut Self) -> anyhow::Result<Option<T>>,
+        description: &str,
+        probe: impl FnMut(&mut Self) -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
-        self.wait_at_most(PATIENCE_WITH_AGENT, what, look)
+        self.wait_with_timeout(AGENT_TIMEOUT, description, probe)
     }
 
-    fn wait_at_most<T>(
+    fn wait_with_timeout<T>(
         &mut self,
-        patience: Duration,
-        what: &str,
-        mut look: impl FnMut(&mut Self) -> anyhow::Result<Option<T>>,
+        timeout: Duration,
+        description: &str,
+        mut probe: impl FnMut(&mut Self) -> anyhow::Result<Option<T>>,
     ) -> anyhow::Result<T> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
-            if let Some(found) = look(self)? {
-                return Ok(found);
+            if let Some(result) = probe(self)? {
+                return Ok(result);
             }
-            if let Some(status) = self.power.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
-                bail!("{} died ({status}) while waiting until {what}", self.name());
+            if let Some(status) = self.process.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
+                bail!("{} died ({status}) while waiting until {description}", self.name());
             }
-            ensure!(begun.elapsed() < patience, "timed out after {} s waiting until {what}", patience.as_secs());
-            pauses(PAUSES);
+            ensure!(started_at.elapsed() < timeout, "timed out after {} s waiting until {description}", timeout.as_secs());
+            sleep_poll_intervals(POLL_INTERVAL_FACTOR);
         }
     }
 
@@ -238,7 +238,7 @@ impl Guest {
     /// # Errors
     /// Fails if the command fails or the VM is unreachable.
     pub(crate) fn sh(&self, line: &str) -> anyhow::Result<String> {
-        self.sh_with(line, "")
+        self.sh_with_stdin(line, "")
     }
 
     /// Runs a shell command like [`Self::sh`], with `input` on its stdin. Use it for secrets, which must not be on a
@@ -246,15 +246,15 @@ impl Guest {
     ///
     /// # Errors
     /// Fails if the command fails or the VM is unreachable.
-    pub(crate) fn sh_with(&self, line: &str, input: &str) -> anyhow::Result<String> {
+    pub(crate) fn sh_with_stdin(&self, line: &str, input: &str) -> anyhow::Result<String> {
         let output = self.ssh(line, input)?;
-        let said = String::from_utf8_lossy(&output.stderr);
+        let stderr = String::from_utf8_lossy(&output.stderr);
         ensure!(
             output.status.success(),
             "`{line}` in {} failed ({}): {}",
             self.name(),
             output.status,
-            said.trim()
+            stderr.trim()
         );
         Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
     }
@@ -264,21 +264,21 @@ impl Guest {
     /// # Errors
     /// Fails if ssh cannot be started.
     pub(crate) fn ssh(&self, line: &str, input: &str) -> anyhow::Result<Output> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         loop {
             let output = self.ssh_once(line, input)?;
             // A loaded VM may time out during the banner exchange. The command has not started then, so retrying is
             // safe.
-            let is_late =
+            let is_banner_timeout =
                 String::from_utf8_lossy(&output.stderr).contains("timed out during banner exchange");
-            if !is_late || begun.elapsed() > PATIENCE {
+            if !is_banner_timeout || started_at.elapsed() > BOOT_TIMEOUT {
                 return Ok(output);
             }
         }
     }
 
     fn ssh_once(&self, line: &str, input: &str) -> anyhow::Result<Output> {
-        let mut child = self.start(line)?;
+        let mut child = self.spawn_ssh(line)?;
         // A command that does not read its stdin may have exited already.
         let _ = child.stdin.take().context("ssh has no stdin pipe")?.write_all(input.as_bytes());
         Ok(child.wait_with_output()?)
@@ -288,7 +288,7 @@ impl Guest {
     ///
     /// # Errors
     /// Fails if ssh cannot be started.
-    pub(crate) fn start(&self, line: &str) -> anyhow::Result<Child> {
+    pub(crate) fn spawn_ssh(&self, line: &str) -> anyhow::Result<Child> {
         let mut ssh = self.ssh_command();
         ssh.arg(line).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         ssh.spawn().context("failed to start ssh")
@@ -298,12 +298,12 @@ impl Guest {
     ///
     /// # Errors
     /// Fails if ssh cannot be started.
-    pub(crate) fn forward(&self, port: u16) -> anyhow::Result<Tunnel> {
+    pub(crate) fn forward_port(&self, port: u16) -> anyhow::Result<SshTunnel> {
         let mut ssh = self.ssh_command();
         ssh.args(["-N", "-L", &format!("127.0.0.1:{port}:127.0.0.1:{port}")]);
         let child = ssh.stdin(Stdio::null()).spawn().context("failed to start ssh")?;
-        let tunnel = Tunnel(child);
-        until(&format!("port {port} is forwarded to {}", self.name()), || {
+        let tunnel = SshTunnel(child);
+        wait_until(&format!("port {port} is forwarded to {}", self.name()), || {
             TcpStream::connect((Ipv4Addr::LOCALHOST, port)).ok()
         });
         Ok(tunnel)
@@ -332,26 +332,26 @@ impl Guest {
     /// Fetches `/health` from outside the VM. Returns `None` if the agent does not respond.
     #[must_use]
     pub(crate) fn health(&self) -> Option<Value> {
-        let answer = http::get(SocketAddr::new(self.ip().into(), 8223), "/health").ok()?;
-        serde_json::from_str(&answer.body).ok()
+        let response = http::get(SocketAddr::new(self.ip().into(), 8223), "/health").ok()?;
+        serde_json::from_str(&response.body).ok()
     }
 
     /// Waits until `/health`, fetched from outside the VM, satisfies `condition`.
     ///
     /// # Errors
     /// Fails on timeout or if the VM dies. The error includes the last report.
-    pub(crate) fn until_health(
+    pub(crate) fn wait_for_health(
         &mut self,
-        what: &str,
+        description: &str,
         condition: impl Fn(&Value) -> bool,
     ) -> anyhow::Result<Value> {
-        let mut last = None;
-        let found = self.wait_at_most(PATIENCE_WITH_AGENT, what, |guest| {
-            last = guest.health();
-            Ok(last.clone().filter(|health| condition(health)))
+        let mut last_health = None;
+        let result = self.wait_with_timeout(AGENT_TIMEOUT, description, |guest| {
+            last_health = guest.health();
+            Ok(last_health.clone().filter(|health| condition(health)))
         });
-        found.with_context(|| {
-            format!("last /health response: {}", last.map_or_else(|| "none".into(), |health| health.to_string()))
+        result.with_context(|| {
+            format!("last /health response: {}", last_health.map_or_else(|| "none".into(), |health| health.to_string()))
         })
     }
 
@@ -359,40 +359,40 @@ impl Guest {
     ///
     /// # Errors
     /// Fails on timeout or if the VM dies.
-    pub(crate) fn healthy(&mut self) -> anyhow::Result<Value> {
-        let what = format!("{} is healthy", self.name());
-        self.until_health(&what, |health| health["status"] == "pass" && health["step"] == "ready")
+    pub(crate) fn wait_until_healthy(&mut self) -> anyhow::Result<Value> {
+        let description = format!("{} is healthy", self.name());
+        self.wait_for_health(&description, |health| health["status"] == "pass" && health["step"] == "ready")
     }
 
     /// Returns the agent's last log lines and the process list, or the end of the console output if the VM is
     /// unreachable.
     #[must_use]
-    pub(crate) fn last_words(&self) -> String {
+    pub(crate) fn diagnostics(&self) -> String {
         let line =
             "journalctl --no-pager -o short -u forest-agent -n 12; ps -eo pid,stat,etimes,args | tail -n 20";
-        let said = match self.ssh_once(line, "") {
+        let text = match self.ssh_once(line, "") {
             Ok(output) if output.status.success() => String::from_utf8_lossy(&output.stdout).into_owned(),
             Ok(output) => {
                 let console = self.console();
-                let end: Vec<_> = console.lines().rev().take(20).collect();
-                let end: Vec<_> = end.into_iter().rev().collect();
-                format!("{}{}", String::from_utf8_lossy(&output.stderr), end.join("\n"))
+                let last_lines: Vec<_> = console.lines().rev().take(20).collect();
+                let last_lines: Vec<_> = last_lines.into_iter().rev().collect();
+                format!("{}{}", String::from_utf8_lossy(&output.stderr), last_lines.join("\n"))
             }
             Err(err) => format!("{err:#}"),
         };
-        said.trim_end().replace('\n', "\n        ")
+        text.trim_end().replace('\n', "\n        ")
     }
 
     /// Saves the console output to `dir`, and also the journal and cloud-init's log if the VM still responds.
-    pub(super) fn keep(&self, dir: &Path) -> anyhow::Result<()> {
-        let file = |what: &str| dir.join(format!("{}-{what}", self.name()));
+    pub(super) fn save_logs(&self, dir: &Path) -> anyhow::Result<()> {
+        let file = |suffix: &str| dir.join(format!("{}-{suffix}", self.name()));
         fs::write(file("console.log"), self.console())?;
-        if self.power.is_some() {
-            for (what, line) in [
+        if self.process.is_some() {
+            for (suffix, line) in [
                 ("journal.log", "journalctl --no-pager -o short-precise"),
                 ("cloud-init.log", "cat /var/log/cloud-init.log"),
             ] {
-                fs::write(file(what), self.ssh_once(line, "")?.stdout)?;
+                fs::write(file(suffix), self.ssh_once(line, "")?.stdout)?;
             }
         }
         Ok(())
@@ -401,16 +401,16 @@ impl Guest {
 
 /// An ssh port forward, which is closed on drop.
 #[derive(Debug)]
-pub(crate) struct Tunnel(Child);
+pub(crate) struct SshTunnel(Child);
 
-impl Drop for Tunnel {
+impl Drop for SshTunnel {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-impl Drop for Guest {
+impl Drop for GuestVm {
     fn drop(&mut self) {
         self.power_cut();
     }

@@ -6,40 +6,40 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, ensure};
 
-use super::guest::Host;
+use super::guest::VmHost;
 use super::storage_box::StorageBox;
-use super::{Guest, run};
+use super::{GuestVm, run};
 
 /// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
-pub(crate) const BOX: &str = "fd77::1";
+pub(crate) const STORAGE_BOX_IP: &str = "fd77::1";
 
 /// A bridge with a Storage Box.
 #[derive(Debug)]
-pub(crate) struct Lab {
+pub(crate) struct VmLab {
     dir: PathBuf,
     image: PathBuf,
-    kept: PathBuf,
+    log_dir: PathBuf,
     /// The Storage Box.
     pub(crate) storage: StorageBox,
 }
 
-impl Lab {
+impl VmLab {
     /// Creates a lab in `dir`, which must be a file system private to this process. VMs boot from `image`, and saved
     /// logs go to `log_dir`.
     ///
     /// # Errors
     /// Fails if this process is not in a private network namespace, or if the bridge or the Storage Box cannot be set
     /// up.
-    pub(crate) fn new(dir: &Path, image: &Path, kept: &Path) -> anyhow::Result<Self> {
+    pub(crate) fn new(dir: &Path, image: &Path, log_dir: &Path) -> anyhow::Result<Self> {
         let links = fs::read_dir("/sys/class/net").map_or(0, Iterator::count);
-        let own = run("ip", &["-o", "link"])?.lines().count() <= 1;
-        ensure!(own, "not in a private network namespace (found {links} interfaces); run `make vm`");
+        let is_isolated = run("ip", &["-o", "link"])?.lines().count() <= 1;
+        ensure!(is_isolated, "not in a private network namespace (found {links} interfaces); run `make vm`");
         run("ip", &["link", "set", "lo", "up"])?;
         run("ip", &["link", "add", "br0", "type", "bridge"])?;
         run("ip", &["link", "set", "br0", "up"])?;
-        run("ip", &["-6", "addr", "add", &format!("{BOX}/64"), "dev", "br0", "nodad"])?;
+        run("ip", &["-6", "addr", "add", &format!("{STORAGE_BOX_IP}/64"), "dev", "br0", "nodad"])?;
         let storage = StorageBox::start(&dir.join("box"), image)?;
-        Ok(Self { dir: dir.to_owned(), image: image.to_owned(), kept: kept.to_owned(), storage })
+        Ok(Self { dir: dir.to_owned(), image: image.to_owned(), log_dir: log_dir.to_owned(), storage })
     }
 
     /// Returns the image directory, which also holds the Storage Box's certificate and the ssh key for all VMs.
@@ -52,16 +52,16 @@ impl Lab {
     ///
     /// # Errors
     /// Fails if its network device or seed ISO cannot be created.
-    pub(crate) fn guest(&self, n: u8, user_data: &str) -> anyhow::Result<Guest> {
+    pub(crate) fn create_guest(&self, n: u8, user_data: &str) -> anyhow::Result<GuestVm> {
         let ip = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(n));
-        self.guest_as(n, Host { name: format!("vm{n}"), ip, prefix: 64 }, user_data)
+        self.create_guest_with_host(n, VmHost { name: format!("vm{n}"), ip, prefix_len: 64 }, user_data)
     }
 
-    /// Creates VM `n` like [`Self::guest`], with the name and address in `host`.
+    /// Creates VM `n` like [`Self::create_guest`], with the name and address in `host`.
     ///
     /// # Errors
     /// Fails if its network device or seed ISO cannot be created.
-    pub(crate) fn guest_as(&self, n: u8, host: Host, user_data: &str) -> anyhow::Result<Guest> {
+    pub(crate) fn create_guest_with_host(&self, n: u8, host: VmHost, user_data: &str) -> anyhow::Result<GuestVm> {
         let tap = format!("tap{n}");
         if !Path::new("/sys/class/net").join(&tap).exists() {
             // This fails if a previous VM left the tap device, which is then reused.
@@ -71,7 +71,7 @@ impl Lab {
         let dir = self.dir.join(format!("guest{n}"));
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
-        Guest::new(n, host, &dir, &self.image, user_data)
+        GuestVm::new(n, host, &dir, &self.image, user_data)
     }
 
     /// Saves the consoles and journals of `guests` and the Storage Box's logs in a directory `name`, and returns its
@@ -79,14 +79,14 @@ impl Lab {
     ///
     /// # Errors
     /// Fails if the files cannot be written.
-    pub(crate) fn keep(&self, name: &str, guests: &[&Guest]) -> anyhow::Result<PathBuf> {
-        let dir = self.kept.join(name);
+    pub(crate) fn save_logs(&self, name: &str, guests: &[&GuestVm]) -> anyhow::Result<PathBuf> {
+        let dir = self.log_dir.join(name);
         let _ = fs::remove_dir_all(&dir);
         fs::create_dir_all(&dir).with_context(|| format!("failed to create {}", dir.display()))?;
         for guest in guests {
-            guest.keep(&dir)?;
+            guest.save_logs(&dir)?;
         }
-        self.storage.keep(&dir)?;
+        self.storage.save_logs(&dir)?;
         Ok(dir)
     }
 }

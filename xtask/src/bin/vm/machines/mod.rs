@@ -9,15 +9,15 @@
 //! ```
 //!
 //! The namespaces are destroyed whenever this process exits, along with the VMs, the servers, the bridge and the
-//! in-memory file system that holds their files. Only the files saved by [`Lab::keep`] remain.
+//! in-memory file system that holds their files. Only the files saved by [`Lab::save_logs`] remain.
 
 mod alarm;
 pub(crate) mod guest;
 pub(crate) mod lab;
 pub(crate) mod storage_box;
 
-pub(crate) use guest::{Guest, Host};
-pub(crate) use lab::Lab;
+pub(crate) use guest::{GuestVm, VmHost};
+pub(crate) use lab::VmLab;
 
 use std::process::{Command, Stdio};
 
@@ -33,7 +33,7 @@ pub(crate) fn run(program: &str, args: &[&str]) -> anyhow::Result<String> {
         .stdin(Stdio::null())
         .output()
         .with_context(|| format!("failed to run {program}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "`{program} {}` failed: {}", args.join(" "), said.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "`{program} {}` failed: {}", args.join(" "), stderr.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

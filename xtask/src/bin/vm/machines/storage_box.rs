@@ -13,56 +13,56 @@ use std::process::{Child, Command, Stdio};
 use anyhow::{Context, ensure};
 use rustix::process::{Pid, Signal};
 
-use super::lab::BOX;
+use super::lab::STORAGE_BOX_IP;
 use super::run;
-use forest_tests::wait::until;
+use forest_tests::wait::wait_until;
 
 /// The main account's user name, for both SMB and WebDAV.
 pub(crate) const USER: &str = "u12345";
 /// The main account's password. It is distinctive, so that leaks can be found.
 pub(crate) const PASSWORD: &str = "Zq7'\"$x #: battery";
 /// A part of the password that no quoting changes. Leak scans search for it.
-pub(crate) const NEEDLE: &str = "#: battery";
+pub(crate) const PASSWORD_FRAGMENT: &str = "#: battery";
 /// The system user that owns the files, for both Samba and Apache.
-const OWNER: &str = "www-data";
+const FILE_OWNER: &str = "www-data";
 /// Maximum number of sub-accounts. Their names are the main account's plus `-sub1`, `-sub2` and so on.
-const ACCOUNTS: u32 = 40;
+const MAX_SUBACCOUNTS: u32 = 40;
 /// The WebDAV host and port at which sub-accounts reach the forests' directory.
-pub(crate) const ACCOUNTS_HOST: &str = "box.test:8443";
+pub(crate) const SUBACCOUNT_HOST: &str = "box.test:8443";
 /// Size of the share in MB, enough for the binaries and a registry.
-const ROOM: u32 = 192;
+const SHARE_SIZE_MB: u32 = 192;
 
 /// A handle for managing the sub-accounts.
 #[derive(Debug, Clone)]
-pub(crate) struct Accounts {
+pub(crate) struct Subaccounts {
     dir: PathBuf,
     samba_config: String,
 }
 
-impl Accounts {
+impl Subaccounts {
     /// Sets a sub-account's password, or deletes the sub-account if `password` is `None`. Existing sessions stay open.
     ///
     /// # Errors
     /// Fails if `smbpasswd` or `htpasswd` fails.
-    pub(crate) fn change(&self, username: &str, password: Option<&str>) -> anyhow::Result<()> {
+    pub(crate) fn set_or_delete(&self, username: &str, password: Option<&str>) -> anyhow::Result<()> {
         // The real provider creates a sub-account's home directory.
         let home = self.dir.join("share/morpheus");
         fs::create_dir_all(&home)?;
-        run("chown", &[&format!("{OWNER}:"), &home.to_string_lossy()])?;
+        run("chown", &[&format!("{FILE_OWNER}:"), &home.to_string_lossy()])?;
         let users = self.dir.join("apache/accounts");
         let users = users.to_string_lossy();
         match password {
             Some(password) => {
-                piped(
+                run_with_stdin(
                     "smbpasswd",
                     &["-c", &self.samba_config, "-s", "-a", username],
                     &format!("{password}\n{password}\n"),
                 )?;
-                piped("htpasswd", &["-iB", &users, username], password)
+                run_with_stdin("htpasswd", &["-iB", &users, username], password)
             }
             None => {
-                piped("smbpasswd", &["-c", &self.samba_config, "-x", username], "")?;
-                piped("htpasswd", &["-D", &users, username], "")
+                run_with_stdin("smbpasswd", &["-c", &self.samba_config, "-x", username], "")?;
+                run_with_stdin("htpasswd", &["-D", &users, username], "")
             }
         }
     }
@@ -83,12 +83,12 @@ impl StorageBox {
         }
         let share = dir.join("share");
         let share = share.to_str().context("the share's path is not valid UTF-8")?;
-        run("mount", &["-t", "tmpfs", "-o", &format!("size={ROOM}M,mode=0755"), "tmpfs", share])?;
+        run("mount", &["-t", "tmpfs", "-o", &format!("size={SHARE_SIZE_MB}M,mode=0755"), "tmpfs", share])?;
         fs::write(dir.join("apache/accounts"), "")?;
-        known_to_the_system(dir)?;
+        add_system_users(dir)?;
         let mut this = Self { dir: dir.to_owned(), samba: None, apache: None };
-        this.empty()?;
-        this.password(PASSWORD)?;
+        this.clear_share()?;
+        this.set_password(PASSWORD)?;
         this.start_samba(false)?;
         this.start_apache(image)?;
         Ok(this)
@@ -98,13 +98,13 @@ impl StorageBox {
     ///
     /// # Errors
     /// Fails if Samba's configuration cannot be written.
-    pub(crate) fn accounts(&self) -> anyhow::Result<Accounts> {
-        Ok(Accounts { dir: self.dir.clone(), samba_config: self.samba_config(false)? })
+    pub(crate) fn subaccounts(&self) -> anyhow::Result<Subaccounts> {
+        Ok(Subaccounts { dir: self.dir.clone(), samba_config: self.write_samba_config(false)? })
     }
 
     /// Returns the directory that nodes mount, which the CLI sees as `/morpheus`.
     #[must_use]
-    pub(crate) fn forest(&self) -> PathBuf {
+    pub(crate) fn forest_dir(&self) -> PathBuf {
         self.dir.join("share/morpheus")
     }
 
@@ -112,22 +112,22 @@ impl StorageBox {
     ///
     /// # Errors
     /// Fails if any of these steps fails.
-    pub(crate) fn renew(&mut self) -> anyhow::Result<()> {
-        self.reachable(true)?;
-        self.empty()?;
-        self.password(PASSWORD)?;
+    pub(crate) fn reset(&mut self) -> anyhow::Result<()> {
+        self.set_reachable(true)?;
+        self.clear_share()?;
+        self.set_password(PASSWORD)?;
         self.kill_samba();
         self.start_samba(false)
     }
 
-    fn empty(&self) -> anyhow::Result<()> {
+    fn clear_share(&self) -> anyhow::Result<()> {
         let share = self.dir.join("share");
         for entry in fs::read_dir(&share)? {
             let path = entry?.path();
             if path.is_dir() { fs::remove_dir_all(&path)? } else { fs::remove_file(&path)? }
         }
-        fs::create_dir_all(self.forest().join("bin"))?;
-        self.hand_over()
+        fs::create_dir_all(self.forest_dir().join("bin"))?;
+        self.chown_share()
     }
 
     /// Writes the file `name` in the forest's directory.
@@ -135,33 +135,33 @@ impl StorageBox {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn put(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
-        let path = self.forest().join(name);
+        let path = self.forest_dir().join(name);
         fs::write(&path, content).with_context(|| format!("failed to write {}", path.display()))?;
-        self.hand_over()
+        self.chown_share()
     }
 
-    fn hand_over(&self) -> anyhow::Result<()> {
+    fn chown_share(&self) -> anyhow::Result<()> {
         let share = self.dir.join("share");
-        run("chown", &["-R", &format!("{OWNER}:"), &share.to_string_lossy()]).map(drop)
+        run("chown", &["-R", &format!("{FILE_OWNER}:"), &share.to_string_lossy()]).map(drop)
     }
 
     /// Sets the password for both SMB and WebDAV. Existing sessions stay open until Samba is killed.
     ///
     /// # Errors
     /// Fails if `smbpasswd` or `htpasswd` fails.
-    pub(crate) fn password(&self, password: &str) -> anyhow::Result<()> {
-        self.samba_password(password)?;
+    pub(crate) fn set_password(&self, password: &str) -> anyhow::Result<()> {
+        self.set_samba_password(password)?;
         let users = self.dir.join("apache/users");
-        piped("htpasswd", &["-ciB", &users.to_string_lossy(), USER], password)
+        run_with_stdin("htpasswd", &["-ciB", &users.to_string_lossy(), USER], password)
     }
 
     /// Sets the password for SMB only.
     ///
     /// # Errors
     /// Fails if `smbpasswd` fails.
-    pub(crate) fn samba_password(&self, password: &str) -> anyhow::Result<()> {
-        let config = self.samba_config(false)?;
-        piped("smbpasswd", &["-c", &config, "-s", "-a", OWNER], &format!("{password}\n{password}\n"))
+    pub(crate) fn set_samba_password(&self, password: &str) -> anyhow::Result<()> {
+        let config = self.write_samba_config(false)?;
+        run_with_stdin("smbpasswd", &["-c", &config, "-s", "-a", FILE_OWNER], &format!("{password}\n{password}\n"))
     }
 
     /// Starts Samba. With `read_only`, it rejects all writes.
@@ -169,33 +169,33 @@ impl StorageBox {
     /// # Errors
     /// Fails if Samba cannot be started.
     pub(crate) fn start_samba(&mut self, read_only: bool) -> anyhow::Result<()> {
-        let config = self.samba_config(read_only)?;
+        let config = self.write_samba_config(read_only)?;
         let log = self.dir.join("samba/out.log");
-        self.samba = Some(serve("smbd", &["-F", "--no-process-group", "-s", &config], &log)?);
-        listening("Samba", 445);
+        self.samba = Some(spawn_server("smbd", &["-F", "--no-process-group", "-s", &config], &log)?);
+        wait_until_listening("Samba", 445);
         Ok(())
     }
 
     /// Kills Samba and all its connections with SIGKILL.
     pub(crate) fn kill_samba(&mut self) {
-        end(&mut self.samba);
+        kill_server(&mut self.samba);
     }
 
     /// Accepts or silently drops packets to port 445.
     ///
     /// # Errors
     /// Fails if `nft` fails.
-    pub(crate) fn reachable(&self, reachable: bool) -> anyhow::Result<()> {
+    pub(crate) fn set_reachable(&self, reachable: bool) -> anyhow::Result<()> {
         run("nft", &["add", "table", "inet", "box"])?;
         run("nft", &["delete", "table", "inet", "box"])?;
         if reachable { Ok(()) } else { drop_packets("tcp dport 445") }
     }
 
-    /// Drops packets from `guest` to port 445, until [`Self::reachable`] resets the rules.
+    /// Drops packets from `guest` to port 445, until [`Self::set_reachable`] resets the rules.
     ///
     /// # Errors
     /// Fails if `nft` fails.
-    pub(crate) fn unreachable_from(&self, guest: Ipv6Addr) -> anyhow::Result<()> {
+    pub(crate) fn block_smb_from(&self, guest: Ipv6Addr) -> anyhow::Result<()> {
         drop_packets(&format!("ip6 saddr {guest} tcp dport 445"))
     }
 
@@ -204,9 +204,9 @@ impl StorageBox {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
-        let (new, path) = (self.forest().join("replacement"), self.forest().join(name));
+        let (new, path) = (self.forest_dir().join("replacement"), self.forest_dir().join(name));
         fs::write(&new, content).with_context(|| format!("failed to write {}", new.display()))?;
-        run("chown", &[&format!("{OWNER}:"), &new.to_string_lossy()])?;
+        run("chown", &[&format!("{FILE_OWNER}:"), &new.to_string_lossy()])?;
         fs::rename(&new, &path).with_context(|| format!("failed to replace {}", path.display()))
     }
 
@@ -215,18 +215,18 @@ impl StorageBox {
     /// # Errors
     /// Fails if the filler file cannot be created.
     pub(crate) fn fill(&self) -> anyhow::Result<()> {
-        let mut file = File::options().create(true).append(true).open(self.filling())?;
+        let mut file = File::options().create(true).append(true).open(self.filler_path())?;
         let block = vec![0; 1 << 16];
         while file.write_all(&block).is_ok() {}
-        self.hand_over()
+        self.chown_share()
     }
 
     /// Frees `bytes` on a share that was filled.
     ///
     /// # Errors
     /// Fails if the share was not filled.
-    pub(crate) fn room(&self, bytes: u64) -> anyhow::Result<()> {
-        let file = File::options().write(true).open(self.filling())?;
+    pub(crate) fn free_bytes(&self, bytes: u64) -> anyhow::Result<()> {
+        let file = File::options().write(true).open(self.filler_path())?;
         Ok(file.set_len(file.metadata()?.len().saturating_sub(bytes))?)
     }
 
@@ -234,29 +234,29 @@ impl StorageBox {
     ///
     /// # Errors
     /// Fails if the filler file cannot be removed.
-    pub(crate) fn free(&self) -> anyhow::Result<()> {
-        Ok(fs::remove_file(self.filling())?)
+    pub(crate) fn remove_filler(&self) -> anyhow::Result<()> {
+        Ok(fs::remove_file(self.filler_path())?)
     }
 
-    fn filling(&self) -> PathBuf {
+    fn filler_path(&self) -> PathBuf {
         self.dir.join("share/filler")
     }
 
-    pub(super) fn keep(&self, dir: &Path) -> anyhow::Result<()> {
+    pub(super) fn save_logs(&self, dir: &Path) -> anyhow::Result<()> {
         for log in ["samba/log.smbd", "apache/error.log", "apache/access.log"] {
             // A log that was never written is skipped.
             let _ = fs::copy(self.dir.join(log), dir.join(log.replace('/', "-")));
         }
-        let _ = fs::copy(self.forest().join("registry.json"), dir.join("registry.json"));
+        let _ = fs::copy(self.forest_dir().join("registry.json"), dir.join("registry.json"));
         Ok(())
     }
 
-    fn samba_config(&self, read_only: bool) -> anyhow::Result<String> {
+    fn write_samba_config(&self, read_only: bool) -> anyhow::Result<String> {
         let path = self.dir.join("samba/smb.conf");
         let dir = self.dir.join("samba");
         let (dir, share) = (dir.display(), self.dir.join("share"));
         let users = self.dir.join("samba/users");
-        fs::write(&users, format!("{OWNER} = {USER}\n"))?;
+        fs::write(&users, format!("{FILE_OWNER} = {USER}\n"))?;
         let private =
             ["private dir", "lock directory", "state directory", "cache directory", "pid directory"];
         let private = private.map(|key| format!("{key} = {dir}\n")).concat();
@@ -267,8 +267,8 @@ impl StorageBox {
              {private}ncalrpc dir = {dir}/ncalrpc\npassdb backend = tdbsam:{dir}/passdb.tdb\n\
              username map = {users}\nlog file = {dir}/log.smbd\nlog level = 1\nload printers = no\n\
              disable spoolss = yes\nstore dos attributes = no\n\
-             [backup]\npath = {share}\nread only = {read_only}\nforce user = {OWNER}\nvalid users = {OWNER}\n\
-             [homes]\npath = {share}/morpheus\nread only = {read_only}\nforce user = {OWNER}\nvalid users = %S\n\
+             [backup]\npath = {share}\nread only = {read_only}\nforce user = {FILE_OWNER}\nvalid users = {FILE_OWNER}\n\
+             [homes]\npath = {share}/morpheus\nread only = {read_only}\nforce user = {FILE_OWNER}\nvalid users = %S\n\
              browseable = no\n",
             users = users.display(),
             share = share.display(),
@@ -281,7 +281,7 @@ impl StorageBox {
     fn start_apache(&mut self, image: &Path) -> anyhow::Result<()> {
         let path = self.dir.join("apache/apache.conf");
         let dir = self.dir.join("apache");
-        run("chown", &[OWNER, &dir.to_string_lossy()])?;
+        run("chown", &[FILE_OWNER, &dir.to_string_lossy()])?;
         let modules = [
             "mpm_event",
             "authn_core",
@@ -298,14 +298,14 @@ impl StorageBox {
             .map(|name| format!("LoadModule {name}_module /usr/lib/apache2/modules/mod_{name}.so\n"))
             .concat();
         let text = format!(
-            "{modules}ServerName box.test\nServerRoot {dir}\nPidFile {dir}/pid\nUser {OWNER}\nGroup {OWNER}\n\
+            "{modules}ServerName box.test\nServerRoot {dir}\nPidFile {dir}/pid\nUser {FILE_OWNER}\nGroup {FILE_OWNER}\n\
              Mutex file:{dir} default\nErrorLog {dir}/error.log\nCustomLog {dir}/access.log \"%h %u %m %U %>s %b\"\n\
-             Listen [{BOX}]:443\nSSLEngine on\nSSLCertificateFile {image}/box.crt\nSSLCertificateKeyFile {image}/box.key\n\
+             Listen [{STORAGE_BOX_IP}]:443\nSSLEngine on\nSSLCertificateFile {image}/box.crt\nSSLCertificateKeyFile {image}/box.key\n\
              DavLockDB {dir}/locks\nDocumentRoot {share}\n\
              <Directory />\nRequire all denied\n</Directory>\n\
              <Directory {share}>\nDav On\nAuthType Basic\nAuthName box\nAuthUserFile {dir}/users\nRequire valid-user\n\
              </Directory>\n\
-             Listen [{BOX}]:8443\n<VirtualHost [{BOX}]:8443>\nDocumentRoot {share}/morpheus\n\
+             Listen [{STORAGE_BOX_IP}]:8443\n<VirtualHost [{STORAGE_BOX_IP}]:8443>\nDocumentRoot {share}/morpheus\n\
              <Directory {share}/morpheus>\nAuthUserFile {dir}/accounts\n</Directory>\n</VirtualHost>\n",
             dir = dir.display(),
             image = image.display(),
@@ -313,24 +313,24 @@ impl StorageBox {
         );
         fs::write(&path, text.replace("CustomLog", "#CustomLog"))?;
         let log = dir.join("out.log");
-        self.apache = Some(serve("apache2", &["-f", &path.to_string_lossy(), "-D", "FOREGROUND"], &log)?);
-        listening("Apache", 443);
+        self.apache = Some(spawn_server("apache2", &["-f", &path.to_string_lossy(), "-D", "FOREGROUND"], &log)?);
+        wait_until_listening("Apache", 443);
         Ok(())
     }
 }
 
 impl Drop for StorageBox {
     fn drop(&mut self) {
-        end(&mut self.samba);
-        end(&mut self.apache);
+        kill_server(&mut self.samba);
+        kill_server(&mut self.apache);
     }
 }
 
 /// Adds the sub-accounts to `/etc/passwd` in this process's mount namespace, because Samba requires a system user for
 /// each login.
-fn known_to_the_system(dir: &Path) -> anyhow::Result<()> {
+fn add_system_users(dir: &Path) -> anyhow::Result<()> {
     let mut text = fs::read_to_string("/etc/passwd")?;
-    for n in 1..=ACCOUNTS {
+    for n in 1..=MAX_SUBACCOUNTS {
         text.push_str(&format!("{USER}-sub{n}:x:{}:65534::/nonexistent:/usr/sbin/nologin\n", 20_000 + n));
     }
     let file = dir.join("passwd");
@@ -338,14 +338,14 @@ fn known_to_the_system(dir: &Path) -> anyhow::Result<()> {
     run("mount", &["--bind", &file.to_string_lossy(), "/etc/passwd"]).map(drop)
 }
 
-fn drop_packets(which: &str) -> anyhow::Result<()> {
+fn drop_packets(filter: &str) -> anyhow::Result<()> {
     let rules =
-        format!("table inet box {{ chain input {{ type filter hook input priority 0; {which} drop; }}; }}");
+        format!("table inet box {{ chain input {{ type filter hook input priority 0; {filter} drop; }}; }}");
     run("nft", &[&rules]).map(drop)
 }
 
 /// Starts a server in its own process group, with its output appended to `log`.
-fn serve(program: &str, args: &[&str], log: &Path) -> anyhow::Result<Child> {
+fn spawn_server(program: &str, args: &[&str], log: &Path) -> anyhow::Result<Child> {
     let out = File::options().create(true).append(true).open(log)?;
     Command::new(program)
         .args(args)
@@ -357,7 +357,7 @@ fn serve(program: &str, args: &[&str], log: &Path) -> anyhow::Result<Child> {
         .with_context(|| format!("failed to start {program}"))
 }
 
-fn end(server: &mut Option<Child>) {
+fn kill_server(server: &mut Option<Child>) {
     let Some(mut child) = server.take() else { return };
     if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
         let _ = rustix::process::kill_process_group(group, Signal::KILL);
@@ -365,12 +365,12 @@ fn end(server: &mut Option<Child>) {
     let _ = child.wait();
 }
 
-fn listening(what: &str, port: u16) {
-    let address = format!("[{BOX}]:{port}");
-    until(&format!("{what} listens"), || std::net::TcpStream::connect(&address).ok());
+fn wait_until_listening(server_name: &str, port: u16) {
+    let address = format!("[{STORAGE_BOX_IP}]:{port}");
+    wait_until(&format!("{server_name} listens"), || std::net::TcpStream::connect(&address).ok());
 }
 
-fn piped(program: &str, args: &[&str], input: &str) -> anyhow::Result<()> {
+fn run_with_stdin(program: &str, args: &[&str], input: &str) -> anyhow::Result<()> {
     let mut child = Command::new(program)
         .args(args)
         .stdin(Stdio::piped())

@@ -8,10 +8,10 @@ use libfuzzer_sys::fuzz_target;
 
 mod readers;
 
-static READ: LazyLock<readers::Read> = LazyLock::new(|| {
+static TARGET: LazyLock<readers::FuzzTarget> = LazyLock::new(|| {
     let name = std::env::var("FOREST_FUZZ").unwrap_or_default();
-    let known = readers::ALL.iter().find(|(known, _)| *known == name);
-    known.unwrap_or_else(|| panic!("unknown fuzz target {name:?} in FOREST_FUZZ")).1
+    let target = readers::TARGETS.iter().find(|(target, _)| *target == name);
+    target.unwrap_or_else(|| panic!("unknown fuzz target {name:?} in FOREST_FUZZ")).1
 });
 
-fuzz_target!(|bytes: &[u8]| READ(bytes));
+fuzz_target!(|bytes: &[u8]| TARGET(bytes));

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
+use forest_core::binary::Sha256;
 use forest_core::id::NodeId;
-use forest_core::program::Sha256;
 use forest_core::time;
 use url::Url;
 
-use crate::settings::DownloadSource;
+use crate::config::DownloadSource;
 
 /// Turns a bare machine into a NATS cluster node and keeps it healthy.
 #[derive(Debug, Parser)]
@@ -279,14 +279,18 @@ mod tests {
 
     #[test]
     fn upgrade_requires_a_supported_url_together_with_a_valid_digest() {
-        let parse_engine = |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
-            Ok(AgentCli { command: AgentCommand::Upgrade { args: parse_engine, .. } }) => Ok(parse_engine.engine()),
-            Ok(_) => Ok(None),
-            Err(err) => Err(err.kind()),
-        };
+        let parse_engine =
+            |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
+                Ok(AgentCli { command: AgentCommand::Upgrade { args: parse_engine, .. } }) => {
+                    Ok(parse_engine.engine())
+                }
+                Ok(_) => Ok(None),
+                Err(err) => Err(err.kind()),
+            };
         let digest = "0f".repeat(32);
-        let download =
-            parse_engine(&["--engine", "file:///mnt/forest/bin/x", "--engine-sha256", &digest]).unwrap().unwrap();
+        let download = parse_engine(&["--engine", "file:///mnt/forest/bin/x", "--engine-sha256", &digest])
+            .unwrap()
+            .unwrap();
         assert_eq!((download.url.path(), download.sha256), ("/mnt/forest/bin/x", Sha256([15; 32])));
         assert_eq!(parse_engine(&[]), Ok(None));
         for invalid_args in [

@@ -6,35 +6,35 @@
     reason = "this library has no external users, and self-explanatory items need no docs"
 )]
 
-mod account;
-mod calm;
-mod child;
+mod atomic_file;
 mod cli;
 mod cluster;
 mod commands;
 mod completion;
-mod driver;
+mod config;
 mod engine;
+mod event_log;
 mod fault;
-mod files;
 mod firewall;
-mod follow;
-mod forward;
 mod health;
-mod history;
-mod instance;
-mod jetstream;
+mod instance_id;
 mod logging;
+mod nats;
 mod network;
 mod nimsforest;
 mod node;
+mod poll_schedule;
 mod probe;
-mod removal;
-mod settings;
+mod reconciler;
+mod registry_watcher;
+mod removal_marker;
+mod service_user;
 mod share;
 mod signals;
-mod state;
+mod state_file;
 mod steps;
+pub mod store_import;
+mod supervisor;
 mod systemd;
 #[doc(hidden)]
 pub mod testing;
@@ -52,7 +52,7 @@ pub fn main(environment: &ProcessEnv) -> ExitCode {
     }
     // This must precede any use of TLS. Unless reqwest and async-nats use the same crypto provider, rustls panics at
     // the first handshake.
-    jetstream::monitor::install_crypto_provider();
+    nats::monitor::install_crypto_provider();
     forest_core::umask::restrict();
     match cli::AgentCli::try_parse() {
         Ok(cli) => commands::run(&cli, environment),

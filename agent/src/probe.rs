@@ -1,9 +1,9 @@
 //! The prober: periodically probes the engine and the peers, and sends the results to the reconciler. It changes
 //! nothing.
 
-mod holdings;
-mod pace;
-mod stranger;
+mod schedule;
+mod source_mismatch;
+mod usage;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -15,19 +15,19 @@ use futures::future::join_all;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 
-use crate::calm::idle_poll_interval;
-use crate::child::ChildStatus;
-use crate::cluster::machine::witness_assignment_for;
-use crate::cluster::view;
+use crate::cluster::membership::witness_assignment_for;
+use crate::cluster::observe;
+use crate::config::{AgentSettings, EngineKind};
 use crate::engine::probe::{EngineProbe, ProbeTarget};
-use crate::forward::ProxyErrorReceiver;
-use crate::jetstream::client::CachedClient;
-use crate::jetstream::monitor::{MonitoringClient, RoutezEntry, Routez, dial_address};
-use crate::jetstream::signs::{Liveness, PortStatus, probe_client_port};
-use crate::node::{EngineProbeResult, ProbeResult, PeerProbe, ObservedState, SystemEndpoint, ClusterView};
-use crate::settings::{EngineKind, AgentSettings};
-use holdings::UsageProber;
-use pace::{ProbeTriggerState, MIN_PROBE_INTERVAL, fast_probe_interval};
+use crate::nats::client::CachedClient;
+use crate::nats::liveness::{Liveness, PortStatus, probe_client_port};
+use crate::nats::monitor::{MonitoringClient, Routez, RoutezEntry, dial_address};
+use crate::nimsforest::proxy::ProxyErrorReceiver;
+use crate::node::{ClusterView, EngineProbeResult, ObservedState, PeerProbe, ProbeResult, SystemEndpoint};
+use crate::poll_schedule::idle_poll_interval;
+use crate::supervisor::ChildStatus;
+use schedule::{MIN_PROBE_INTERVAL, ProbeTriggerState, fast_probe_interval};
+use usage::UsageProber;
 
 /// Timeout of a single request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,13 +44,14 @@ pub async fn run(
     results: mpsc::Sender<ProbeResult>,
     proxy_errors: Option<ProxyErrorReceiver>,
 ) {
-    let (mut probe, monitor) = match (EngineProbe::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
-        (Ok(probe), Ok(monitor)) => (probe, monitor),
-        (Err(err), _) | (_, Err(err)) => {
-            tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
-            return;
-        }
-    };
+    let (mut probe, monitor) =
+        match (EngineProbe::new(REQUEST_TIMEOUT), MonitoringClient::new(REQUEST_TIMEOUT)) {
+            (Ok(probe), Ok(monitor)) => (probe, monitor),
+            (Err(err), _) | (_, Err(err)) => {
+                tracing::error!(%err, "failed to create the probe client; the engine will not be probed");
+                return;
+            }
+        };
     let target = engine_target(&settings);
     let (mut client, mut usage) = (CachedClient::default(), UsageProber::default());
     let (mut fast_probes, mut previous_key) = (0, ProbeTriggerState::default());
@@ -67,10 +68,18 @@ pub async fn run(
         probe.set_pid(pid);
         let servers = async {
             let engine = if pid.is_some() { Some(probe.run(&target).await) } else { None };
-            let view = view::observe_cluster(&mut client, &monitor, engine.as_ref().zip(pid), system_endpoint, &targets).await;
+            let view = observe::observe_cluster(
+                &mut client,
+                &monitor,
+                engine.as_ref().zip(pid),
+                system_endpoint,
+                &targets,
+            )
+            .await;
             (engine, view)
         };
-        let peer_connects = targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
+        let peer_connects =
+            targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
         let api = startup.and_then(|startup| startup.api_address);
         let application = async {
             match api {
@@ -86,22 +95,39 @@ pub async fn run(
         };
         let routes = engine.as_ref().and_then(|engine| engine.routez.as_ref().ok());
         let peers = targets.into_iter().zip(peer_connects);
-        let own_entry = stranger::own_entry(&settings, &state);
+        let own_entry = source_mismatch::own_entry(&settings, &state);
         let own_entry = own_entry.as_ref();
-        let peers = join_all(peers.map(|(peer, connect_result)| evaluate_peer(peer, connect_result, routes, own_entry)));
+        let peers = join_all(
+            peers.map(|(peer, connect_result)| evaluate_peer(peer, connect_result, routes, own_entry)),
+        );
         let usage = usage.probe(&monitor, target.monitor, pid, engine.as_ref());
         let witness = probe_witness(&settings, &state, engine.as_ref(), &view);
         let (peers, witness, jetstream) = tokio::join!(peers, witness, usage);
         routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
         let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
         let finished_at = Instant::now();
-        let observation = ProbeResult { pid, engine, witness, peers, nimsforest_health, view, jetstream, proxy_error, finished_at };
+        let observation = ProbeResult {
+            pid,
+            engine,
+            witness,
+            peers,
+            nimsforest_health,
+            view,
+            jetstream,
+            proxy_error,
+            finished_at,
+        };
         let is_nimsforest_ok = !state.is_active_node(&settings)
-            || state.nimsforest_runs.pid().is_some_and(|_| state.nimsforest_runs.not_ready_fault(started_at).is_none());
-        let is_engine_ok = observation.is_engine_healthy() && observation.is_jetstream_healthy() && is_nimsforest_ok;
+            || state
+                .nimsforest_runs
+                .pid()
+                .is_some_and(|_| state.nimsforest_runs.not_ready_fault(started_at).is_none());
+        let is_engine_ok =
+            observation.is_engine_healthy() && observation.is_jetstream_healthy() && is_nimsforest_ok;
         let key = ProbeTriggerState::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
-        let is_transitioning = (observation.engine.is_some() && !is_engine_ok) || key.is_membership_changing(&observation);
+        let is_transitioning =
+            (observation.engine.is_some() && !is_engine_ok) || key.is_membership_changing(&observation);
         let is_healthy = is_engine_ok && !is_transitioning && !observation.has_connectivity_problem();
         if results.send(observation).await.is_err() {
             return;
@@ -112,9 +138,16 @@ pub async fn run(
         // delay the next one.
         let normal_delay = settings.poll_interval.saturating_sub(started_at.elapsed());
         let is_idle = state.is_idle && is_healthy;
-        let max_delay =
-            if is_idle { idle_poll_interval(settings.poll_interval).saturating_sub(started_at.elapsed()) } else { normal_delay };
-        let delay = if is_transitioning { fast_probe_interval(fast_probes, started_at.elapsed()).min(max_delay) } else { max_delay };
+        let max_delay = if is_idle {
+            idle_poll_interval(settings.poll_interval).saturating_sub(started_at.elapsed())
+        } else {
+            normal_delay
+        };
+        let delay = if is_transitioning {
+            fast_probe_interval(fast_probes, started_at.elapsed()).min(max_delay)
+        } else {
+            max_delay
+        };
         tokio::select! {
             () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => {}
             changed = engine_pid.changed() => if changed.is_err() { return },
@@ -126,7 +159,10 @@ pub async fn run(
 }
 
 /// Waits until the observed state satisfies `predicate`.
-async fn wait_for_state(observed: &mut watch::Receiver<ObservedState>, predicate: impl FnMut(&ObservedState) -> bool) {
+async fn wait_for_state(
+    observed: &mut watch::Receiver<ObservedState>,
+    predicate: impl FnMut(&ObservedState) -> bool,
+) {
     // An error means that the sender is gone and the prober is about to stop.
     let _ = observed.wait_for(predicate).await;
 }
@@ -149,7 +185,10 @@ async fn probe_witness(
     let jetstream_available = match &view.meta_group {
         Some(group) => Some(group.has_current_member(&assignment.name)),
         // Without a meta leader, the witness counts as failing only if the engine's own JetStream is up.
-        None => engine.and_then(|engine| engine.liveness().jetstream_available).filter(|is_up| *is_up).map(|_| false),
+        None => engine
+            .and_then(|engine| engine.liveness().jetstream_available)
+            .filter(|is_up| *is_up)
+            .map(|_| false),
     };
     let port_status = match jetstream_available {
         Some(true) => PortStatus::Responding,
@@ -199,7 +238,7 @@ async fn evaluate_peer(
     // drops packets silently.
     let is_dropped = error.as_ref().is_some_and(|error| !error.contains("refused"));
     let unlisted_source = match own_entry.filter(|_| is_dropped && !target.address.ip().is_loopback()) {
-        Some(own_entry) => stranger::unlisted_source_address(target.agent_addr(), own_entry).await,
+        Some(own_entry) => source_mismatch::unlisted_source_address(target.agent_addr(), own_entry).await,
         None => None,
     };
     let error = match error {
@@ -209,5 +248,13 @@ async fn evaluate_peer(
         None if !has_route => Some("the peer is reachable but has no route to this node".to_owned()),
         error => error,
     };
-    PeerProbe { node: target.id.into(), address: target.address.to_string(), reachable, has_route, rtt, error, unlisted_source }
+    PeerProbe {
+        node: target.id.into(),
+        address: target.address.to_string(),
+        reachable,
+        has_route,
+        rtt,
+        error,
+        unlisted_source,
+    }
 }

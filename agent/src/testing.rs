@@ -5,9 +5,10 @@ pub fn command_line() -> clap::Command {
     <crate::cli::AgentCli as clap::CommandFactory>::command()
 }
 
-pub mod child {
-    pub use crate::child::{
-        ChildPhase, ChildStatus, SupervisorFactory, ChildCommand, LaunchOptions, SupervisorLimits, SpawnErrorKind, SupervisorHandle, DesiredRun,
+pub mod supervisor {
+    pub use crate::supervisor::{
+        ChildCommand, ChildPhase, ChildStatus, DesiredRun, LaunchOptions, SpawnErrorKind, SupervisorFactory,
+        SupervisorHandle, SupervisorLimits,
     };
 }
 pub mod engine {
@@ -24,7 +25,9 @@ pub mod engine {
         pub use crate::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
     }
     pub mod nimsforest {
-        pub use crate::engine::nimsforest::{SingleNodeMode, NimsforestPaths, command, own_ipv6, render_registry_view};
+        pub use crate::engine::nimsforest::{
+            NimsforestPaths, SingleNodeMode, command, own_ipv6, render_registry_view,
+        };
     }
     pub mod ports {
         pub use crate::engine::ports::{PortOwner, find_owner};
@@ -36,48 +39,51 @@ pub mod engine {
 pub mod fault {
     pub use crate::fault::Fault;
 }
-pub mod jetstream {
+pub mod nats {
     pub mod client {
-        pub use crate::jetstream::client::{NatsClient, CachedClient};
+        pub use crate::nats::client::{CachedClient, NatsClient};
     }
     pub mod monitor {
-        pub use crate::jetstream::monitor::{check_all_caught_up, install_crypto_provider};
+        pub use crate::nats::monitor::{check_all_caught_up, install_crypto_provider};
     }
-    pub mod removal {
-        pub use crate::jetstream::removal::PeerRemover;
+    pub mod peer_remove {
+        pub use crate::nats::peer_remove::PeerRemover;
     }
-    pub mod streams {
-        pub use crate::jetstream::streams::StreamStatus;
+    pub mod evacuation {
+        pub use crate::nats::evacuation::StreamStatus;
     }
-    pub mod sys {
-        pub use crate::jetstream::sys::transfer_meta_leader_to_tag;
+    pub mod system {
+        pub use crate::nats::system::transfer_meta_leader_to_tag;
     }
 }
 pub mod nimsforest {
-    pub mod claim {
-        pub use crate::nimsforest::claim::{LeaderLease, LeaderLeaseState, LeaseTracker};
-        pub mod ledger {
-            pub use crate::nimsforest::claim::ledger::{LeaseStream, LEASE_STREAM};
+    pub mod lease {
+        pub use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaseTracker};
+        pub mod stream {
+            pub use crate::nimsforest::lease::stream::{LEASE_STREAM, LeaseStream};
         }
     }
     pub mod streams {
         pub use crate::nimsforest::streams::{
-            NIMSFOREST_STREAMS, StreamChange, NimsforestStreams, DECOMPOSER, HUMUS, RIVER, SOIL, apply_change, has_current_replica_on, transfer_decomposer_leader,
-            transfer_meta_leader, fetch_state, create_streams, fetch_stream, delete_observers,
+            DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreams, RIVER, SOIL, StreamChange,
+            apply_change, create_streams, delete_observers, fetch_state, fetch_stream,
+            has_current_replica_on, transfer_decomposer_leader, transfer_meta_leader,
         };
     }
 }
 pub mod node {
     pub use crate::node::{EngineProbeResult, JetStreamLimits};
-    pub mod verdict {
-        pub use crate::node::verdict::{check_jetstream, check_server};
+    pub mod nats_checks {
+        pub use crate::node::nats_checks::{check_jetstream, check_server};
     }
 }
-pub mod settings {
-    pub use crate::settings::{AddressSetting, ConfigError, EngineKind, AgentSettings, ShareSettings, AllowedSources};
+pub mod config {
+    pub use crate::config::{
+        AddressSetting, AgentSettings, AllowedSources, ConfigError, EngineKind, ShareSettings,
+    };
 }
 pub mod share {
-    pub use crate::share::{ShareTimeouts, ShareProbe, ShareStep};
+    pub use crate::share::{ShareProbe, ShareStep, ShareTimeouts};
     pub mod dir {
         pub use crate::share::dir::ShareDir;
     }

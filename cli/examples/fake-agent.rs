@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
 use forest_core::registry::{
-    Registration, FsBackend, InstanceLock, RegistryTimeouts, ProcessIdentity, NodePorts, ProbeResults, Registry, SystemClock, UpdateOptions, claim,
-    update,
+    FsBackend, InstanceLock, NodePorts, ProbeResults, ProcessIdentity, Registration, Registry,
+    RegistryTimeouts, SystemClock, UpdateOptions, register, update,
 };
 use forest_core::yaml::raw::{self, YamlValue};
 use rustix::process::{Pid, Signal, kill_process, test_kill_process};
@@ -73,7 +73,7 @@ async fn run() -> AnyResult<ExitCode> {
     std::fs::create_dir_all(&runtime_dir)?;
     let _lock = InstanceLock::acquire(&state_dir.join("agent.lock"))?;
     let engine_pid = ensure_engine(&state_dir, &runtime_dir)?;
-    register(&config)?;
+    register_node(&config)?;
     serve(&config.string_at("listen.monitor"), varz_body(&config))?;
     serve(&config.string_at("listen.health"), health_body(&config, engine_pid))?;
     log_and_exit_code("fake agent is up", 0);
@@ -94,7 +94,9 @@ fn to_pid(engine_pid: i32) -> Pid {
 fn ensure_engine(state_dir: &Path, runtime_dir: &Path) -> AnyResult<i32> {
     let file = runtime_dir.join("engine.pid");
     let recorded_pid = std::fs::read_to_string(&file).ok().and_then(|text| text.parse().ok());
-    if let Some(recorded_pid) = recorded_pid.filter(|recorded_pid| test_kill_process(to_pid(*recorded_pid)).is_ok()) {
+    if let Some(recorded_pid) =
+        recorded_pid.filter(|recorded_pid| test_kill_process(to_pid(*recorded_pid)).is_ok())
+    {
         return Ok(recorded_pid);
     }
     std::fs::write(state_dir.join("log/engine.log"), "[1] 2026/11/22 20:16:55.123456 [INF] fake engine\n")?;
@@ -111,7 +113,7 @@ fn ensure_engine(state_dir: &Path, runtime_dir: &Path) -> AnyResult<i32> {
     Ok(child.id().cast_signed())
 }
 
-fn register(config: &AgentConfigFile) -> AnyResult<()> {
+fn register_node(config: &AgentConfigFile) -> AnyResult<()> {
     let path = PathBuf::from(config.string_at("registry"));
     let backend = FsBackend::open(path.parent().expect("the path has no parent directory"), None)?;
     let owner = ProcessIdentity::current("fake-agent");

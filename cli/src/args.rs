@@ -151,7 +151,10 @@ const MAX_FOREST_NAME_LEN: usize = 40;
 pub(crate) fn parse_forest_name(text: &str) -> Result<ForestId, String> {
     let name: ForestId = text.parse().map_err(|err: forest_core::id::IdError| err.to_string())?;
     if text.len() > MAX_FOREST_NAME_LEN {
-        return Err(format!("a forest name may have at most {MAX_FOREST_NAME_LEN} characters, but this one has {}", text.len()));
+        return Err(format!(
+            "a forest name may have at most {MAX_FOREST_NAME_LEN} characters, but this one has {}",
+            text.len()
+        ));
     }
     Ok(name)
 }

@@ -10,7 +10,7 @@ use forest_core::reason::Reason;
 use serde_json::json;
 
 use crate::commands::{Cli, Command};
-use crate::failure::{ExitKind, CliError};
+use crate::error::{CliError, ExitKind};
 use crate::ui;
 
 /// A command line that runs no command: a request for help or the version, or a usage error.
@@ -131,8 +131,7 @@ mod tests {
         assert!(
             matches!(parse_line("morpheus status elm").unwrap().command, Command::Status(args) if args.forest == "elm")
         );
-        for line in ["morpheus teardown", "morpheus teardown --yes", "morpheus shrink", "morpheus statsu"]
-        {
+        for line in ["morpheus teardown", "morpheus teardown --yes", "morpheus shrink", "morpheus statsu"] {
             parse_line(line).unwrap_err();
         }
     }

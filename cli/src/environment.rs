@@ -79,7 +79,8 @@ mod tests {
 
     #[test]
     fn xdg_directory_ignores_relative_paths() {
-        let dir = |pairs: [(&str, &str); 2]| Environment::from(pairs).xdg_dir("XDG_STATE_HOME", ".local/state");
+        let dir =
+            |pairs: [(&str, &str); 2]| Environment::from(pairs).xdg_dir("XDG_STATE_HOME", ".local/state");
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "/s")]), Some("/s".into()));
         assert_eq!(dir([("HOME", "/h"), ("XDG_STATE_HOME", "s")]), Some("/h/.local/state".into()));
         assert_eq!(dir([("HOME", ""), ("XDG_STATE_HOME", "")]), None);

@@ -4,7 +4,7 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use forest_core::registry::{SharedDocument as _, Registry};
+use forest_core::registry::{Registry, SharedDocument as _};
 
 /// Compares the registry after each named change with `tests/golden/NAME`.
 #[track_caller]
@@ -19,6 +19,11 @@ pub(crate) fn assert_matches_golden_file(name: &str, states: &[(&str, Registry)]
         panic!("golden file {} was missing and has been created; review it", path.display());
     }
     let expected = std::fs::read_to_string(path).unwrap();
-    let first_difference = expected.lines().zip(actual.lines()).position(|(expected, actual)| expected != actual);
-    assert!(expected == actual, "golden file {name} differs at line {:?}; actual contents:\n{actual}", first_difference.map(|line| line + 1));
+    let first_difference =
+        expected.lines().zip(actual.lines()).position(|(expected, actual)| expected != actual);
+    assert!(
+        expected == actual,
+        "golden file {name} differs at line {:?}; actual contents:\n{actual}",
+        first_difference.map(|line| line + 1)
+    );
 }

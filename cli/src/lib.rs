@@ -11,28 +11,28 @@
 )]
 
 mod args;
+mod atomic_file;
 mod command_line;
 mod commands;
 mod config;
 mod download;
 mod elf;
 mod environment;
-mod failure;
-mod files;
+mod error;
 mod forest;
 #[cfg(test)]
 mod golden;
-mod names;
+mod name_generator;
 pub mod nats_release;
-mod plain;
 mod provider;
-mod shell;
-mod store;
+mod registry_client;
+mod runtime;
+mod sanitize;
+mod shell_quote;
 #[doc(hidden)]
 pub mod testing;
 mod ui;
 mod webdav;
-mod work;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -55,7 +55,7 @@ pub fn main() -> ExitCode {
     match command_line::parse(args.iter().cloned(), || commands::default_forest(&environment)) {
         Ok((cli, args)) => {
             let ui = ui::Ui::new(&cli.global, &environment, args);
-            work::run(cli, environment, &ui)
+            runtime::run(cli, environment, &ui)
         }
         Err(exit) => exit.print(),
     }

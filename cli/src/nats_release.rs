@@ -19,7 +19,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use flate2::read::GzDecoder;
-use forest_core::program::Sha256;
+use forest_core::binary::Sha256;
 use forest_core::version::NatsVersion;
 use tempfile::NamedTempFile;
 use url::Url;
@@ -73,7 +73,11 @@ impl NatsRelease {
     ///
     /// # Errors
     /// [`ReleaseError::InvalidBaseUrl`] or [`ReleaseError::UnsupportedArchitecture`].
-    pub fn new(base_url: Option<&str>, version: NatsVersion, architecture: &str) -> Result<Self, ReleaseError> {
+    pub fn new(
+        base_url: Option<&str>,
+        version: NatsVersion,
+        architecture: &str,
+    ) -> Result<Self, ReleaseError> {
         let go_architecture = match architecture {
             "x86_64" => "amd64",
             "aarch64" => "arm64",

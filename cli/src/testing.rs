@@ -14,24 +14,24 @@ pub mod config {
 pub mod environment {
     pub use crate::environment::Environment;
 }
-pub mod failure {
-    pub use crate::failure::CliError;
+pub mod error {
+    pub use crate::error::CliError;
 }
 pub mod forest {
-    pub mod gifts {
-        pub use crate::forest::gifts::LaunchOptions;
+    pub mod launch_options {
+        pub use crate::forest::launch_options::LaunchOptions;
     }
     pub mod probe {
         pub use crate::forest::probe::{ProbeClient, ProbeTarget};
     }
     pub mod provider {
-        pub use crate::forest::provider::{RegistryEdit, RegistryAccess, update_record};
+        pub use crate::forest::provider::{RegistryAccess, RegistryEdit, update_record};
     }
     pub mod record {
         pub use crate::forest::record::{PlantRequest, RecordWriter, grow, plant};
     }
-    pub mod shelf {
-        pub use crate::forest::shelf::{Binaries, Artifact};
+    pub mod artifacts {
+        pub use crate::forest::artifacts::{Artifact, Binaries};
     }
     pub mod teardown {
         pub use crate::forest::teardown::teardown;
@@ -40,18 +40,23 @@ pub mod forest {
 pub mod provider {
     pub mod hetzner {
         pub mod api {
-            pub use crate::provider::hetzner::api::{ApiCredentials, ApiError, ApiErrorCode, HetznerClient, ApiTiming};
-            pub mod wire {
-                pub use crate::provider::hetzner::api::wire::{
-                    ApiAction, FirewallRef, ResourceLabels, NewPublicNet, NewServer, FirewallRule, ServerStatus,
+            pub use crate::provider::hetzner::api::{
+                ApiCredentials, ApiError, ApiErrorCode, ApiTiming, HetznerClient,
+            };
+            pub mod types {
+                pub use crate::provider::hetzner::api::types::{
+                    ApiAction, FirewallRef, FirewallRule, NewPublicNet, NewServer, ResourceLabels,
+                    ServerStatus,
                 };
             }
         }
-        pub mod fell {
-            pub use crate::provider::hetzner::fell::{delete_unused_ssh_keys, destroy_resources, destroy_forest};
+        pub mod destroy {
+            pub use crate::provider::hetzner::destroy::{
+                delete_unused_ssh_keys, destroy_forest, destroy_resources,
+            };
         }
-        pub mod forest {
-            pub use crate::provider::hetzner::forest::{ServerProvisioner, ServerTemplate};
+        pub mod servers {
+            pub use crate::provider::hetzner::servers::{ServerProvisioner, ServerTemplate};
         }
         pub mod labels {
             pub use crate::provider::hetzner::labels::{ForestLabels, firewall_rules};
@@ -59,11 +64,11 @@ pub mod provider {
         pub mod offers {
             pub use crate::provider::hetzner::offers::{ServerCatalogue, ServerOffer, rank_offers};
         }
-        pub mod plan {
-            pub use crate::provider::hetzner::plan::{SshPublicKey, DesiredServers};
-        }
-        pub mod raise {
-            pub use crate::provider::hetzner::raise::ServerCreation;
+        pub mod create {
+            pub mod plan {
+                pub use crate::provider::hetzner::create::plan::{DesiredServers, SshPublicKey};
+            }
+            pub use crate::provider::hetzner::create::ServerCreation;
         }
         pub mod record {
             pub use crate::provider::hetzner::record::{HetznerForestPlan, MembershipStatus};
@@ -76,7 +81,10 @@ pub mod ui {
     }
 }
 pub mod webdav {
-    pub use crate::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpError, WebDavCredentials, WebDavLocation, HttpRequest, WebDavBackend, dirs};
+    pub use crate::webdav::{
+        HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials,
+        WebDavLocation, dirs,
+    };
     pub mod propfind {
         pub use crate::webdav::propfind::{parse_modified, parse_names};
     }

@@ -20,7 +20,7 @@ const PARSE_TIMEOUT: Duration = Duration::from_secs(30);
 fn every_parser_stays_within_time_and_memory_limits() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/corpus");
     let bombs = expanding_inputs();
-    for (name, parse) in readers::ALL {
+    for (name, parse) in readers::TARGETS {
         let files = fs::read_dir(corpus.join(name)).unwrap().map(|entry| entry.unwrap().path());
         let seeds: Vec<_> = files.map(|path| (path.display().to_string(), fs::read(path).unwrap())).collect();
         assert!(!seeds.is_empty(), "parser {name} has no corpus");
@@ -29,8 +29,13 @@ fn every_parser_stays_within_time_and_memory_limits() {
             // Reset the peak memory counter to the current usage.
             fs::write("/proc/self/clear_refs", "5").unwrap();
             parse(bytes);
-            let (memory_used, elapsed) = (memory_stat("VmHWM:").saturating_sub(memory_before), start.elapsed());
-            assert!(memory_used <= MAX_MEMORY_BYTES, "parser {name} used {} MiB for input {input_name}", memory_used >> 20);
+            let (memory_used, elapsed) =
+                (memory_stat("VmHWM:").saturating_sub(memory_before), start.elapsed());
+            assert!(
+                memory_used <= MAX_MEMORY_BYTES,
+                "parser {name} used {} MiB for input {input_name}",
+                memory_used >> 20
+            );
             assert!(elapsed <= PARSE_TIMEOUT, "parser {name} took {elapsed:?} for input {input_name}");
         }
     }
@@ -65,7 +70,12 @@ fn expanding_inputs() -> Vec<(String, Vec<u8>)> {
             "</multistatus>",
             json_limit,
         ),
-        ("<multistatus xmlns=\"DAV:\"><response><href>", "/a", "</href></response></multistatus>", json_limit),
+        (
+            "<multistatus xmlns=\"DAV:\"><response><href>",
+            "/a",
+            "</href></response></multistatus>",
+            json_limit,
+        ),
         ("<multistatus xmlns=\"DAV:\">", "<a>", "", json_limit),
         ("<multistatus xmlns=\"DAV:\">", "<a xmlns:b=\"c\">", "", json_limit),
     ] {

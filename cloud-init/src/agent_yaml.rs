@@ -1,13 +1,14 @@
 //! Renders agent.yaml for a new machine. It sets only the values that the agent cannot determine itself.
 
 use forest_core::agent_yaml::{AgentYaml, EngineSection, ShareSection};
-use forest_core::yaml::WriteError;
+use forest_core::yaml::YamlWriteError;
 
 use crate::plan::UserData;
 
 /// Returns the content of agent.yaml.
-pub(crate) fn render(inputs: &UserData) -> Result<String, WriteError> {
-    let engine = EngineSection::new(inputs.engine.kind).with_launch_options(&inputs.launch_options.secrets, &inputs.launch_options.files);
+pub(crate) fn render(inputs: &UserData) -> Result<String, YamlWriteError> {
+    let engine = EngineSection::new(inputs.engine.kind)
+        .with_launch_options(&inputs.launch_options.secrets, &inputs.launch_options.files);
     let engine = EngineSection { download: inputs.engine.download.clone(), ..engine };
     let share = ShareSection::new(inputs.share.source.clone(), inputs.share.username.clone());
     let node = AgentYaml::new(inputs.forest.clone(), inputs.node.clone());

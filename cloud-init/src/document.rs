@@ -80,7 +80,10 @@ pub(crate) fn render(inputs: &UserData) -> Result<Secret, RenderError> {
     let config = CloudConfig {
         write_files: [
             file(AGENT_YAML_PATH, lines(&agent)),
-            file(DEFAULT_SHARE_PASSWORD_FILE, FileContent::Quoted(DoubleQuoted(inputs.share.password.expose()))),
+            file(
+                DEFAULT_SHARE_PASSWORD_FILE,
+                FileContent::Quoted(DoubleQuoted(inputs.share.password.expose())),
+            ),
             file(CURL_CONFIG_PATH, lines(curl.expose())),
             file(CHECKSUM_PATH, lines(&checksum)),
         ],

@@ -13,4 +13,4 @@ mod curl;
 mod document;
 mod plan;
 
-pub use plan::{EngineSource, AgentDownload, LaunchOptionRefs, RenderError, ShareAccess, UserData};
+pub use plan::{AgentDownload, EngineSource, LaunchOptionRefs, RenderError, ShareAccess, UserData};

@@ -2,10 +2,10 @@
 //! use.
 
 use forest_core::agent_yaml::EngineFileEntry;
+use forest_core::binary::{DownloadSource, EngineKind};
 use forest_core::id::{ForestId, NodeId};
-use forest_core::program::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
-use forest_core::yaml::WriteError;
+use forest_core::yaml::YamlWriteError;
 use url::Url;
 
 use crate::document;
@@ -101,7 +101,7 @@ pub enum RenderError {
     TooLong(usize),
     /// The YAML could not be written.
     #[error("failed to serialize the cloud-init user data as YAML")]
-    Yaml(#[from] WriteError),
+    Yaml(#[from] YamlWriteError),
 }
 
 impl UserData {
@@ -173,10 +173,7 @@ fn validate_agent_url(url: &Url) -> Result<(), RenderError> {
 
 fn reject_url_credentials(binary: &'static str, url: &Url) -> Result<(), RenderError> {
     if !url.username().is_empty() || url.password().is_some() {
-        return Err(RenderError::Url {
-            binary,
-            problem: "must not contain a user name or password",
-        });
+        return Err(RenderError::Url { binary, problem: "must not contain a user name or password" });
     }
     Ok(())
 }

@@ -131,8 +131,9 @@ impl TryFrom<IpAddr> for NodeAddress {
 impl FromStr for NodeAddress {
     type Err = AddressError;
     fn from_str(text: &str) -> Result<Self, AddressError> {
-        let ip: IpAddr =
-            text.parse().map_err(|_| AddressError::Syntax { text: text.to_owned(), hint: syntax_hint(text) })?;
+        let ip: IpAddr = text
+            .parse()
+            .map_err(|_| AddressError::Syntax { text: text.to_owned(), hint: syntax_hint(text) })?;
         Self::try_from(ip)
     }
 }

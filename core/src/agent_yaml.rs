@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use serde::{Serialize, Serializer};
 use serde_saphyr::FlowMap;
 
+use crate::binary::{DownloadSource, EngineKind, Sha256};
 use crate::id::{ForestId, NodeId};
-use crate::program::{DownloadSource, EngineKind, Sha256};
 use crate::yaml::{KeySchema, YamlWriteError, to_yaml};
 
 /// Default path of the file that contains the share's password.
@@ -64,12 +64,18 @@ fn is_none(value: &impl Serialize) -> bool {
 }
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
-fn serialize_flow_map<S: Serializer>(download: &Option<DownloadSource>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_flow_map<S: Serializer>(
+    download: &Option<DownloadSource>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     download.clone().map(FlowMap).serialize(serializer)
 }
 
 #[expect(clippy::ref_option, reason = "serde passes the field by reference")]
-fn serialize_flow_maps<S: Serializer>(files: &Option<Vec<EngineFileEntry>>, serializer: S) -> Result<S::Ok, S::Error> {
+fn serialize_flow_maps<S: Serializer>(
+    files: &Option<Vec<EngineFileEntry>>,
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
     serializer.collect_seq(files.iter().flatten().cloned().map(FlowMap))
 }
 
@@ -99,7 +105,7 @@ mapping! {
         /// The node's listen addresses.
         listen: Option<ListenSection>,
         /// Listen addresses of the ingress server for external clients.
-        outside: Option<ServerListenSection>,
+        ingress: Option<ServerListenSection>,
         /// Host firewall settings.
         firewall: Option<FirewallSection>,
         /// Directory for state that survives a reboot.
@@ -243,7 +249,7 @@ impl AgentYaml {
             engine: None,
             witness: None,
             listen: None,
-            outside: None,
+            ingress: None,
             firewall: None,
             state_dir: None,
             runtime_dir: None,
@@ -254,8 +260,14 @@ impl AgentYaml {
     /// Sets the engine and the witness download. If `peers_only` is true, only peers may reach the engine's monitoring
     /// port.
     #[must_use]
-    pub fn with_binaries(self, engine: EngineSection, witness: Option<DownloadSource>, peers_only: bool) -> Self {
-        let witness = witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
+    pub fn with_binaries(
+        self,
+        engine: EngineSection,
+        witness: Option<DownloadSource>,
+        peers_only: bool,
+    ) -> Self {
+        let witness =
+            witness.map(|download| WitnessSection { binary: None, download: Some(download), listen: None });
         let peers = || FirewallSection { manage: None, monitoring_from: Some(vec!["peers".to_owned()]) };
         Self { engine: Some(engine), witness, firewall: peers_only.then(peers), ..self }
     }
@@ -273,7 +285,13 @@ impl ShareSection {
     /// Creates a share section that uses the default password file.
     #[must_use]
     pub fn new(source: String, username: String) -> Self {
-        Self { source, mountpoint: None, username, password_file: Some(DEFAULT_SHARE_PASSWORD_FILE.into()), options: None }
+        Self {
+            source,
+            mountpoint: None,
+            username,
+            password_file: Some(DEFAULT_SHARE_PASSWORD_FILE.into()),
+            options: None,
+        }
     }
 }
 

@@ -41,7 +41,8 @@ mod tests {
             (format_chain(&cause), root_cause_message(&cause)),
             ("no space left".to_owned(), "no space left".to_owned())
         );
-        let outer = NestedError("cannot plant", Some(NestedError("cannot write x", Some(cause.into())).into()));
+        let outer =
+            NestedError("cannot plant", Some(NestedError("cannot write x", Some(cause.into())).into()));
         assert_eq!(format_chain(&outer), "cannot plant: cannot write x: no space left");
         assert_eq!(root_cause_message(&outer), "no space left");
     }

@@ -3,8 +3,8 @@
 //! The format is `application/health+json` (draft-inadarei-api-health-check). Every key is always present, except
 //! `reason`, `peers`, `output` and `not_current` in a check.
 
+mod aggregate;
 mod jetstream;
-mod whole;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,11 +14,11 @@ use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::Value;
 
+use crate::cluster_record::RotationProgress;
 use crate::reason::{Reason, ReasonCode};
-use crate::secrets::RotationProgress;
 
-pub use jetstream::{ReplicaReport, JetStreamReport, StreamReport, merge_streams};
-pub use whole::{role_labels, forest_status};
+pub use aggregate::{forest_status, role_labels};
+pub use jetstream::{JetStreamReport, ReplicaReport, StreamReport, merge_streams};
 
 /// The media type of the body.
 pub const CONTENT_TYPE: &str = "application/health+json";
@@ -306,7 +306,9 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for PerCheck<T> {
         let mut by_name = BTreeMap::<String, Value>::deserialize(deserializer)?;
         let mut results = Vec::new();
         for name in CheckName::ALL {
-            let result = by_name.remove(name.as_str()).ok_or_else(|| D::Error::custom(format!("missing check {name}")))?;
+            let result = by_name
+                .remove(name.as_str())
+                .ok_or_else(|| D::Error::custom(format!("missing check {name}")))?;
             let [result] = serde_json::from_value::<[T; 1]>(result)
                 .map_err(|err| D::Error::custom(format!("{name}: {err}")))?;
             results.push(result);
@@ -321,7 +323,11 @@ impl HealthChecks {
     pub fn overall_status(&self) -> HealthStatus {
         let not_passing = self.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
         let node_status = |(name, check): (CheckName, &HealthCheck)| {
-            if name.is_fatal() && check.status == HealthStatus::Fail { HealthStatus::Fail } else { HealthStatus::Warn }
+            if name.is_fatal() && check.status == HealthStatus::Fail {
+                HealthStatus::Fail
+            } else {
+                HealthStatus::Warn
+            }
         };
         not_passing.map(node_status).max().unwrap_or(HealthStatus::Pass)
     }
@@ -382,7 +388,8 @@ impl HealthCheck {
     /// that key, and the engine runs without it.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        self.status == HealthStatus::Pass || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
+        self.status == HealthStatus::Pass
+            || (self.status == HealthStatus::Warn && self.has_reason(Reason::NimsforestNoKey))
     }
 }
 
@@ -418,7 +425,8 @@ mod tests {
     fn only_engine_and_server_are_fatal() {
         assert_eq!(HealthChecks::new(|_| check(HealthStatus::Pass)).overall_status(), HealthStatus::Pass);
         for failing in CheckName::ALL {
-            let check_for = |name| check(if name == failing { HealthStatus::Fail } else { HealthStatus::Pass });
+            let check_for =
+                |name| check(if name == failing { HealthStatus::Fail } else { HealthStatus::Pass });
             let is_fatal = ["engine:process", "nats:server"].contains(&failing.as_str());
             assert_eq!(
                 HealthChecks::new(check_for).overall_status(),
@@ -440,7 +448,8 @@ mod tests {
 
     #[test]
     fn checks_round_trip_ignore_unknown_keys_and_require_known_ones() {
-        let checks = HealthChecks::new(|name| HealthCheck { output: name.to_string(), ..check(HealthStatus::Warn) });
+        let checks =
+            HealthChecks::new(|name| HealthCheck { output: name.to_string(), ..check(HealthStatus::Warn) });
         let mut json = serde_json::to_value(&checks).unwrap();
         let keys: Vec<_> = json.as_object().unwrap().keys().map(String::as_str).collect();
         assert_eq!(keys, CheckName::ALL.map(CheckName::as_str));

@@ -6,25 +6,25 @@
 
 pub mod address;
 pub mod agent_yaml;
-pub mod authority;
+pub mod binary;
 pub mod build;
+pub mod ca;
+pub mod cluster_record;
+pub mod env_var;
 pub mod error;
 pub mod health;
 pub mod id;
-pub mod masks;
 pub mod node_info;
 pub mod proc;
-pub mod program;
 pub mod reason;
+pub mod redact;
 pub mod registry;
 pub mod secret;
-pub mod secrets;
 pub mod size;
 pub mod suggest;
 #[doc(hidden)]
 pub mod testing;
 pub mod time;
 pub mod umask;
-pub mod variable;
 pub mod version;
 pub mod yaml;

@@ -22,7 +22,11 @@ pub enum NodeInfoError {
 /// # Errors
 /// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write [`render_new`]
 /// instead.
-pub fn render_updated(existing: &str, forest: &ForestId, node: &NodeId) -> Result<Option<String>, NodeInfoError> {
+pub fn render_updated(
+    existing: &str,
+    forest: &ForestId,
+    node: &NodeId,
+) -> Result<Option<String>, NodeInfoError> {
     let mut object = match serde_json::from_str(existing) {
         Ok(Value::Object(object)) => object,
         Ok(other) => return Err(NodeInfoError::NotAnObject(json_type_name(&other))),

@@ -22,7 +22,8 @@ pub struct ProcessStat {
 /// Fails if the file cannot be read or parsed, for example because the process does not exist.
 pub fn stat(pid: u32) -> io::Result<ProcessStat> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    parse_stat(&text).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/stat"))
+    parse_stat(&text)
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unexpected format of /proc/PID/stat"))
 }
 
 fn parse_stat(text: &str) -> Option<ProcessStat> {

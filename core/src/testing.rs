@@ -9,7 +9,7 @@ use jiff::Timestamp;
 
 use crate::address::NodeAddress;
 use crate::id::ForestId;
-use crate::registry::{Registration, Clock, FsBackend, NodePorts, ProbeResults};
+use crate::registry::{Clock, FsBackend, NodePorts, ProbeResults, Registration};
 
 /// Returns a registration for the node `name`, with a unique address and instance derived from the name.
 ///

@@ -26,9 +26,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
         return Ok(Duration::from_secs(seconds));
     }
     let duration = text.parse::<SignedDuration>().ok().and_then(|duration| Duration::try_from(duration).ok());
-    duration.ok_or_else(|| {
-        "expected a number of seconds, or a duration such as 500ms, 60s or 2m".to_owned()
-    })
+    duration.ok_or_else(|| "expected a number of seconds, or a duration such as 500ms, 60s or 2m".to_owned())
 }
 
 fn round_to_seconds(time: Timestamp) -> Timestamp {

@@ -164,7 +164,11 @@ impl NatsVersion {
     /// Returns the compatibility of `next` with a store whose newest writer was this version.
     #[must_use]
     pub fn compatibility_of(self, next: Self) -> StoreCompatibility {
-        if next >= self { StoreCompatibility::SameOrNewer } else { StoreCompatibility::Downgrade(next.api_level()) }
+        if next >= self {
+            StoreCompatibility::SameOrNewer
+        } else {
+            StoreCompatibility::Downgrade(next.api_level())
+        }
     }
 }
 

@@ -12,7 +12,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{WebDavClient, HttpTransport, WebDavCredentials, WebDavLocation, WebDavBackend};
+use morpheus::testing::webdav::{
+    HttpTransport, WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation,
+};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
@@ -83,7 +85,13 @@ impl ApacheServer {
             .prefix("apache.")
             .tempdir_in("/dev/shm")
             .or_else(|_| tempfile::tempdir());
-        let mut apache = Self { dir: dir.expect("failed to create a directory"), address, options, namespace, child: None };
+        let mut apache = Self {
+            dir: dir.expect("failed to create a directory"),
+            address,
+            options,
+            namespace,
+            child: None,
+        };
         apache.write_files().expect("failed to write Apache's configuration files");
         apache.spawn();
         apache
@@ -112,7 +120,8 @@ impl ApacheServer {
     /// # Panics
     /// Panics if Python is not installed or the file cannot be written.
     pub fn change_password(users: &Path, password: &str) {
-        fs::write(users, format!("{USER}:{}\n", hash_password(password))).expect("failed to write the password file");
+        fs::write(users, format!("{USER}:{}\n", hash_password(password)))
+            .expect("failed to write the password file");
     }
 
     /// Sets a sub-account's password in the file `accounts`, or deletes the sub-account if `password` is `None`.
@@ -254,7 +263,8 @@ impl ApacheServer {
         fs::write(self.subaccounts_file(), "")?;
         if self.options.tls {
             let names = vec![self.address.ip().to_string()];
-            let certified_key = rcgen::generate_simple_self_signed(names).expect("failed to generate a self-signed certificate");
+            let certified_key = rcgen::generate_simple_self_signed(names)
+                .expect("failed to generate a self-signed certificate");
             fs::write(self.certificate_path(), certified_key.cert.pem())?;
             fs::write(dir.join("key.pem"), certified_key.signing_key.serialize_pem())?;
         }
@@ -268,10 +278,12 @@ impl ApacheServer {
         let mut extra_directives = String::new();
         if self.options.tls {
             modules.push_str(" ssl");
-            extra_directives.push_str("SSLEngine on\nSSLCertificateFile cert.pem\nSSLCertificateKeyFile key.pem\n");
+            extra_directives
+                .push_str("SSLEngine on\nSSLCertificateFile cert.pem\nSSLCertificateKeyFile key.pem\n");
         }
         if self.options.ignore_conditional_headers {
-            extra_directives.push_str("RequestHeader unset If-Match early\nRequestHeader unset If-None-Match early\n");
+            extra_directives
+                .push_str("RequestHeader unset If-Match early\nRequestHeader unset If-None-Match early\n");
         }
         if self.options.content_etags {
             extra_directives.push_str("FileETag Digest\n");
@@ -299,7 +311,8 @@ impl ApacheServer {
 /// Hashes a password into the format of Apache's password file.
 fn hash_password(password: &str) -> String {
     let script = "import base64, hashlib, sys; print(base64.b64encode(hashlib.sha1(sys.argv[1].encode()).digest()).decode())";
-    let output = Command::new("python3").args(["-c", script, password]).output().expect("failed to run python3");
+    let output =
+        Command::new("python3").args(["-c", script, password]).output().expect("failed to run python3");
     let digest = String::from_utf8(output.stdout).expect("the password hash is not UTF-8");
     format!("{{SHA}}{}", digest.trim())
 }

@@ -33,7 +33,10 @@ impl PacketCapture {
             .expect("failed to start tcpdump: run `make test-system` to install it");
         let stderr = BufReader::new(tcpdump.stderr.take().expect("tcpdump's stderr is not piped"));
         let mut stderr = stderr.lines().map_while(Result::ok);
-        assert!(stderr.any(|line| line.contains("listening on")), "tcpdump exited before it started capturing");
+        assert!(
+            stderr.any(|line| line.contains("listening on")),
+            "tcpdump exited before it started capturing"
+        );
         // Drain stderr, because tcpdump writes to it again when it exits.
         std::thread::spawn(move || stderr.for_each(drop));
         Self { tcpdump, file: file.to_owned() }

@@ -43,7 +43,9 @@ impl JetStreamClient {
     pub fn run<T, F: Future<Output = T>>(&self, job: impl FnOnce(Context) -> F) -> T {
         let job = job(self.jetstream.clone());
         let result = self.runtime.block_on(async { tokio::time::timeout(JOB_TIMEOUT, job).await });
-        result.unwrap_or_else(|_| panic!("the JetStream client job timed out after {} s", JOB_TIMEOUT.as_secs()))
+        result.unwrap_or_else(|_| {
+            panic!("the JetStream client job timed out after {} s", JOB_TIMEOUT.as_secs())
+        })
     }
 }
 
@@ -57,7 +59,11 @@ pub async fn create_stream_with_retry(jetstream: &Context, config: stream::Confi
         // Retrying is safe, because creating a stream with the same configuration is idempotent.
         match jetstream.create_stream(config.clone()).await {
             Ok(stream) => return stream,
-            Err(err) => assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to create stream {}: {err}", config.name),
+            Err(err) => assert!(
+                start.elapsed() < crate::wait::WAIT_TIMEOUT,
+                "failed to create stream {}: {err}",
+                config.name
+            ),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -73,7 +79,9 @@ pub async fn get_stream_with_retry(jetstream: &Context, name: &str) -> Stream {
     loop {
         match jetstream.get_stream(name).await {
             Ok(stream) => return stream,
-            Err(err) => assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to get stream {name}: {err}"),
+            Err(err) => {
+                assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to get stream {name}: {err}")
+            }
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
@@ -103,7 +111,11 @@ pub async fn publish_with_retry(jetstream: &Context, subject: &str, payload: &st
 async fn connect(addresses: &[SocketAddr]) -> Context {
     let servers: Vec<_> = addresses
         .iter()
-        .map(|address| format!("nats://{address}").parse::<async_nats::ServerAddr>().expect("invalid NATS server address"))
+        .map(|address| {
+            format!("nats://{address}")
+                .parse::<async_nats::ServerAddr>()
+                .expect("invalid NATS server address")
+        })
         .collect();
     let start = Instant::now();
     let client = loop {
@@ -114,7 +126,10 @@ async fn connect(addresses: &[SocketAddr]) -> Context {
         match options.connect(servers.clone()).await {
             Ok(client) => break client,
             // A test may kill a server during the initial connection too.
-            Err(err) => assert!(start.elapsed() < crate::wait::WAIT_TIMEOUT, "failed to connect to any of {addresses:?}: {err}"),
+            Err(err) => assert!(
+                start.elapsed() < crate::wait::WAIT_TIMEOUT,
+                "failed to connect to any of {addresses:?}: {err}"
+            ),
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
@@ -232,7 +247,12 @@ impl BackgroundConsumer {
     }
 }
 
-async fn consume_loop(addresses: &[SocketAddr], stream: &str, stop: &AtomicBool, delivered: &Mutex<HashSet<u64>>) {
+async fn consume_loop(
+    addresses: &[SocketAddr],
+    stream: &str,
+    stop: &AtomicBool,
+    delivered: &Mutex<HashSet<u64>>,
+) {
     let jetstream = connect(addresses).await;
     while !stop.load(Ordering::Relaxed) {
         // Errors during a leader election are retried, and unacknowledged messages are redelivered.

@@ -9,11 +9,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation};
 use rustix::process::{Pid, Signal, kill_process_group};
 use tempfile::TempDir;
 
-use crate::apache::{ApacheServer, PASSWORD, ApacheOptions, USER};
+use crate::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use crate::process;
 use crate::wait::wait_until;
 
@@ -151,7 +151,11 @@ impl WebDavProcess {
         wait_until("the WebDAV server listens", || {
             let exit_status = child.try_wait().expect("failed to query the child's exit status");
             let log = || fs::read_to_string(&log).unwrap_or_default();
-            assert!(exit_status.is_none(), "{implementation:?} exited: {}; run `make test-full` to install it", log());
+            assert!(
+                exit_status.is_none(),
+                "{implementation:?} exited: {}; run `make test-full` to install it",
+                log()
+            );
             TcpStream::connect_timeout(&self.address, Duration::from_secs(1)).is_ok().then_some(())
         });
         self.child = Some(child);
@@ -172,13 +176,16 @@ impl WebDavProcess {
         match implementation {
             WebDavImplementation::Apache => unreachable!("Apache is started by the apache module"),
             WebDavImplementation::Lighttpd => {
-                fs::write(format!("{dir}/users"), format!("{USER}:{PASSWORD}\n")).expect("failed to write the password file");
+                fs::write(format!("{dir}/users"), format!("{USER}:{PASSWORD}\n"))
+                    .expect("failed to write the password file");
                 command.args(["/usr/sbin/lighttpd", "-D", "-f"]).arg(config(lighttpd_config(&dir, &ip)))
             }
             WebDavImplementation::Nginx => {
                 fs::write(format!("{dir}/users"), format!("{USER}:{{PLAIN}}{PASSWORD}\n"))
                     .expect("failed to write the password file");
-                command.args(["/usr/sbin/nginx", "-e", "log", "-p", &dir, "-c"]).arg(config(nginx_config(&address)))
+                command
+                    .args(["/usr/sbin/nginx", "-e", "log", "-p", &dir, "-c"])
+                    .arg(config(nginx_config(&address)))
             }
             WebDavImplementation::WsgiDav => {
                 let run = "from wsgidav.server.server_cli import run; run()";
@@ -187,7 +194,8 @@ impl WebDavProcess {
             WebDavImplementation::Rclone | WebDavImplementation::RcloneWithCache => {
                 command.args(["rclone", "serve", "webdav", &root, "--addr", &address]);
                 command.args(["--user", USER, "--pass", PASSWORD]);
-                command.args((implementation == WebDavImplementation::Rclone).then_some("--dir-cache-time=0s"))
+                command
+                    .args((implementation == WebDavImplementation::Rclone).then_some("--dir-cache-time=0s"))
             }
             WebDavImplementation::Dufs => {
                 let (user, port) = (format!("{USER}:{PASSWORD}@/:rw"), PORT.to_string());

@@ -24,16 +24,28 @@ impl ConnectionFlood {
     pub fn start(target: SocketAddr, connections: usize) -> Self {
         let sources = connections.div_ceil(MAX_CONNECTIONS_PER_PROCESS);
         let child = |n: usize| {
-            let source = Ipv4Addr::new(127, 0, 77, u8::try_from(n + 1).expect("a flood supports at most 255 processes"));
+            let source = Ipv4Addr::new(
+                127,
+                0,
+                77,
+                u8::try_from(n + 1).expect("a flood supports at most 255 processes"),
+            );
             let mut command = Command::new(built_binary("flood"));
             command.args([target.to_string(), source.to_string()]);
             command.args([["half", "idle"][n % 2], &MAX_CONNECTIONS_PER_PROCESS.to_string()]);
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("failed to start a flood process")
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .expect("failed to start a flood process")
         };
         let mut flood = Self((0..sources).map(child).collect());
         for child in &mut flood.0 {
             let first_line = child.stdout.take().and_then(|out| BufReader::new(out).lines().next());
-            assert!(matches!(first_line, Some(Ok(line)) if line == "open"), "a flood process exited before it opened its connections");
+            assert!(
+                matches!(first_line, Some(Ok(line)) if line == "open"),
+                "a flood process exited before it opened its connections"
+            );
         }
         flood
     }

@@ -43,8 +43,9 @@ impl HangFs {
     /// # Errors
     /// Fails if `backing` cannot be opened or FUSE cannot be mounted (no root, or no `/dev/fuse`).
     pub fn mount(backing: &Path, mountpoint: &Path) -> anyhow::Result<Self> {
-        let mountpoint =
-            mountpoint.canonicalize().with_context(|| format!("failed to resolve mountpoint {}", mountpoint.display()))?;
+        let mountpoint = mountpoint
+            .canonicalize()
+            .with_context(|| format!("failed to resolve mountpoint {}", mountpoint.display()))?;
         let gate = Arc::new(FaultGate::default());
         let mirror = MirrorFs::new(backing, Arc::clone(&gate))
             .with_context(|| format!("failed to open {}", backing.display()))?;

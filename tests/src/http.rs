@@ -27,7 +27,8 @@ impl HttpResponse {
     /// Panics if the body is not JSON.
     #[must_use]
     pub fn json(&self) -> Value {
-        serde_json::from_str(&self.body).unwrap_or_else(|err| panic!("the response body is not JSON ({err}): {}", self.body))
+        serde_json::from_str(&self.body)
+            .unwrap_or_else(|err| panic!("the response body is not JSON ({err}): {}", self.body))
     }
 }
 

@@ -51,7 +51,8 @@ pub fn write_unsupported(path: &Path) {
 }
 
 fn pinned_binary(version: &str, installed_by: &str) -> PathBuf {
-    let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the test kit has no parent directory");
+    let workspace =
+        Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the test kit has no parent directory");
     let path = workspace.join(format!(".tools/nats-server-{version}"));
     assert!(path.is_file(), "{} is missing; `{installed_by}` installs it", path.display());
     path

@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 use crate::http::{self, HttpResponse};
 pub use crate::programs::built_binary;
-use crate::wait::{wait_until, wait_for_value};
-use crate::{bounded, lab, process};
+use crate::wait::{wait_for_value, wait_until};
+use crate::{command, netns, process};
 
 /// A builder for a test node. [`NodeBuilder::start`] creates and starts the node.
 #[derive(Debug)]
@@ -156,7 +156,10 @@ impl NodeBuilder {
     /// Panics if the directory cannot be created.
     #[must_use]
     pub fn prepare(self) -> Node {
-        let dir = tempfile::Builder::new().prefix("forest-").tempdir().expect("failed to create a temporary directory");
+        let dir = tempfile::Builder::new()
+            .prefix("forest-")
+            .tempdir()
+            .expect("failed to create a temporary directory");
         let (ip, reservation) = reserve_address();
         let registry = self.registry.unwrap_or_else(|| dir.path().join("share/registry.json"));
         let path_of = |name: &str| dir.path().join(name).display().to_string();
@@ -294,7 +297,7 @@ impl Node {
     /// Panics if the command cannot be started or hangs.
     #[must_use]
     pub fn run(&self, args: &[&str]) -> Output {
-        bounded::run_with_timeout(&mut self.command(args))
+        command::run_with_timeout(&mut self.command(args))
     }
 
     /// Starts the agent, with its log appended to `agent.log`.
@@ -310,8 +313,11 @@ impl Node {
     /// # Panics
     /// Panics if the agent cannot be started.
     pub fn start_with_binary(&mut self, binary: &Path) {
-        let log =
-            fs::OpenOptions::new().create(true).append(true).open(self.path("agent.log")).expect("failed to open agent.log");
+        let log = fs::OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(self.path("agent.log"))
+            .expect("failed to open agent.log");
         let mut command = self.command_with_binary(binary, &["run"]);
         let child = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn();
         self.agent = Some(child.expect("failed to start the agent"));
@@ -348,7 +354,9 @@ impl Node {
     /// unhealthy because an engine probe times out.
     #[track_caller]
     pub fn wait_for_status_code(&self, path: &str, code: u16) -> HttpResponse {
-        wait_until(&format!("{path} responds with status {code}"), || self.get(path).filter(|response| response.code == code))
+        wait_until(&format!("{path} responds with status {code}"), || {
+            self.get(path).filter(|response| response.code == code)
+        })
     }
 
     /// Retries an agent command until it succeeds, because a healthy node can briefly look unhealthy under load.
@@ -363,7 +371,8 @@ impl Node {
         if let Some(host) = &self.namespace {
             // Do not use the `status` command, which treats an agent as absent after two seconds without a response.
             let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 8223));
-            return lab::run_in_namespace(host, || http::get(address, "/health")).map_or(Value::Null, |response| response.json());
+            return netns::run_in_namespace(host, || http::get(address, "/health"))
+                .map_or(Value::Null, |response| response.json());
         }
         self.get("/health").map_or(Value::Null, |response| response.json())
     }
@@ -421,7 +430,11 @@ impl Node {
     /// Waits until the health report has the status `pass`, and returns it.
     #[track_caller]
     pub fn wait_until_healthy(&self) -> Value {
-        wait_for_value(&format!("{} is healthy", self.id), || self.health(), |health| health["status"] == "pass")
+        wait_for_value(
+            &format!("{} is healthy", self.id),
+            || self.health(),
+            |health| health["status"] == "pass",
+        )
     }
 
     /// Waits until the engine is running and returns its pid.
@@ -444,7 +457,9 @@ impl Node {
     #[track_caller]
     pub fn wait_for_exit(&mut self) -> Option<i32> {
         let agent = self.agent.as_mut().expect("the agent has not been started");
-        let status = wait_until("the agent has exited", || agent.try_wait().expect("failed to query the agent's exit status"));
+        let status = wait_until("the agent has exited", || {
+            agent.try_wait().expect("failed to query the agent's exit status")
+        });
         self.agent = None;
         status.code()
     }

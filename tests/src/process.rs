@@ -68,7 +68,8 @@ pub fn processes_using(dir: &Path) -> Vec<(u32, String)> {
             let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
             let command = String::from_utf8_lossy(&command).replace('\0', " ");
             let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-            let mentions_dir = command.contains(&name) || String::from_utf8_lossy(&environment).contains(&name);
+            let mentions_dir =
+                command.contains(&name) || String::from_utf8_lossy(&environment).contains(&name);
             mentions_dir.then_some((pid, command))
         })
         .collect()

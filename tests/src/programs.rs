@@ -14,8 +14,13 @@ use std::process::Command;
 pub fn built_binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("failed to get the test binary's path");
     let dir = test.ancestors().find(|dir| dir.join(name).is_file());
-    dir.unwrap_or_else(|| panic!("binary {name} not found in any directory above {}; run `cargo build --workspace`", test.display()))
-        .join(name)
+    dir.unwrap_or_else(|| {
+        panic!(
+            "binary {name} not found in any directory above {}; run `cargo build --workspace`",
+            test.display()
+        )
+    })
+    .join(name)
 }
 
 /// Atomically replaces `path` with an executable script.
@@ -23,7 +28,11 @@ pub fn built_binary(name: &str) -> PathBuf {
 /// # Panics
 /// Panics if the script cannot be written.
 pub fn write_script(path: &Path, text: &str) {
-    replace_via_shell(path, "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"", text.as_ref());
+    replace_via_shell(
+        path,
+        "printf %s \"$3\" >\"$1\" && chmod 755 \"$1\" && mv \"$1\" \"$2\"",
+        text.as_ref(),
+    );
 }
 
 /// Atomically replaces `path` with a copy of the executable `from`.

@@ -1,6 +1,8 @@
 //! Reads a registry while other processes write it, and counts the outcomes.
 
-use forest_core::registry::{Backend, DocumentPaths, RegistryTimeouts, DocumentReadError, Registry, SystemClock, read};
+use forest_core::registry::{
+    Backend, DocumentPaths, DocumentReadError, Registry, RegistryTimeouts, SystemClock, read,
+};
 use serde::{Deserialize, Serialize};
 
 /// The number of reads with each outcome.
@@ -58,7 +60,9 @@ pub fn read_once<D: Backend, E: std::fmt::Display>(open: impl Fn() -> Result<D, 
     match read::<Registry>(&backend, &SystemClock, &RegistryTimeouts::default(), &DocumentPaths::default()) {
         Ok(_) => ReadOutcome::Complete,
         Err(DocumentReadError::Missing(_)) => ReadOutcome::Missing,
-        Err(err @ DocumentReadError::Corrupt { .. }) => ReadOutcome::Torn(forest_core::error::format_chain(&err)),
+        Err(err @ DocumentReadError::Corrupt { .. }) => {
+            ReadOutcome::Torn(forest_core::error::format_chain(&err))
+        }
         Err(err) => ReadOutcome::Failed(forest_core::error::format_chain(&err)),
     }
 }

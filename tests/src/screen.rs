@@ -26,7 +26,8 @@ pub fn render_screen(output: &str) -> Vec<String> {
                 match chars.next() {
                     Some('H') => {
                         let position = number.split_once(';').unwrap_or(("1", "1"));
-                        let [line, position] = [position.0, position.1].map(|text| text.parse().unwrap_or(1_usize));
+                        let [line, position] =
+                            [position.0, position.1].map(|text| text.parse().unwrap_or(1_usize));
                         (row, column) = (line.saturating_sub(1), position.saturating_sub(1));
                         rows.resize(rows.len().max(row + 1), Vec::new());
                     }

@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::cloud::laptop::run_command;
-use crate::cloud::{SimulatedMachine, CapturedOutput};
-use crate::lab::TestNetwork;
+use crate::cloud::cli_host::run_command;
+use crate::cloud::{CapturedOutput, SimulatedMachine};
+use crate::netns::TestNetwork;
 use crate::node::built_binary;
 use crate::programs::write_script;
 use crate::wait::wait_until;
@@ -84,8 +84,10 @@ impl SshMachines {
     /// Panics without root, iproute2 or openssh-server.
     #[must_use]
     pub fn new(count: usize) -> Self {
-        let home = tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
-        let network = TestNetwork::new(count + 1).expect("failed to create the test network, which needs root and iproute2");
+        let home =
+            tempfile::Builder::new().prefix("cli.").tempdir().expect("failed to create a home directory");
+        let network = TestNetwork::new(count + 1)
+            .expect("failed to create the test network, which needs root and iproute2");
         let mut fixture = Self { machines: Vec::new(), home, network };
         for dir in [".ssh", "bin"] {
             fs::create_dir(fixture.path(dir)).expect("failed to create a directory");
@@ -104,10 +106,12 @@ impl SshMachines {
             // Writing to a String cannot fail.
             let _ = writeln!(known_hosts, "{ip} {}", generate_key(&machine.path("etc/ssh/host_key")));
             let _ = writeln!(config, "Host m{n}\n  HostName {ip}\n  User root");
-            fs::write(machine.path("etc/ssh/authorized_keys"), &public_key).expect("failed to write authorized_keys");
+            fs::write(machine.path("etc/ssh/authorized_keys"), &public_key)
+                .expect("failed to write authorized_keys");
             // Without a shadow entry, sshd treats the root account as locked.
             fs::write(machine.path("etc/shadow"), "root:*:1::::::\n").expect("failed to write /etc/shadow");
-            fs::write(machine.path("etc/ssh/sshd_config"), SSHD_CONFIG).expect("failed to write an ssh configuration file");
+            fs::write(machine.path("etc/ssh/sshd_config"), SSHD_CONFIG)
+                .expect("failed to write an ssh configuration file");
             write_script(&machine.path("usr-local-bin/systemctl"), FAKE_SYSTEMCTL);
             write_script(&machine.path("usr-local-bin/journalctl"), FAKE_JOURNALCTL);
             fixture.machines.push(machine);
@@ -115,7 +119,10 @@ impl SshMachines {
         }
         fs::write(fixture.path(".ssh/known_hosts"), known_hosts).expect("failed to write known_hosts");
         fs::write(fixture.path(".ssh/config"), config).expect("failed to write an ssh configuration file");
-        write_script(&fixture.path("bin/ssh"), &format!("#!/bin/sh\nexec /usr/bin/ssh -F {ssh_dir}/config \"$@\"\n"));
+        write_script(
+            &fixture.path("bin/ssh"),
+            &format!("#!/bin/sh\nexec /usr/bin/ssh -F {ssh_dir}/config \"$@\"\n"),
+        );
         for n in 1..=count {
             wait_until("sshd accepts logins", || (fixture.run(n, "true").code == Some(0)).then_some(()));
         }

@@ -31,20 +31,32 @@ impl PtySession {
     #[must_use]
     #[track_caller]
     pub fn start(command: &mut Command) -> Self {
-        let controller_fd =
-            openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC).expect("failed to open a pseudoterminal");
-        grantpt(&controller_fd).and_then(|()| unlockpt(&controller_fd)).expect("failed to unlock the pseudoterminal");
+        let controller_fd = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)
+            .expect("failed to open a pseudoterminal");
+        grantpt(&controller_fd)
+            .and_then(|()| unlockpt(&controller_fd))
+            .expect("failed to unlock the pseudoterminal");
         let size = Winsize { ws_row: 40, ws_col: WIDTH, ws_xpixel: 0, ws_ypixel: 0 };
         tcsetwinsize(&controller_fd, size).expect("failed to set the terminal size");
         let name = ptsname(&controller_fd, Vec::new()).expect("failed to get the pseudoterminal's path");
         let path = Path::new(std::ffi::OsStr::from_bytes(name.as_bytes()));
-        let child_side = File::options().read(true).write(true).open(path).expect("failed to open the child's side of the pseudoterminal");
+        let child_side = File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .expect("failed to open the child's side of the pseudoterminal");
         let child_stdio = || Stdio::from(child_side.try_clone().expect("failed to clone a file descriptor"));
-        let child = command.stdin(child_stdio()).stdout(child_stdio()).stderr(child_stdio()).spawn().expect("failed to start the command");
+        let child = command
+            .stdin(child_stdio())
+            .stdout(child_stdio())
+            .stderr(child_stdio())
+            .spawn()
+            .expect("failed to start the command");
         // Close our descriptors of the child's side, because reading ends only when the last one is closed.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let controller = File::from(controller_fd);
-        let (mut source, raw_output) = (controller.try_clone().expect("failed to clone a file descriptor"), Arc::default());
+        let (mut source, raw_output) =
+            (controller.try_clone().expect("failed to clone a file descriptor"), Arc::default());
         let buffer = Arc::clone(&raw_output);
         let reader = std::thread::spawn(move || read_all(&mut source, &buffer));
         Self { child, controller, raw_output, reader: Some(reader) }
@@ -62,7 +74,9 @@ impl PtySession {
     /// Panics if the text does not appear before the timeout.
     #[track_caller]
     pub fn wait_for_text(&self, text: &str) {
-        wait_until(&format!("the terminal shows {text:?}"), || self.raw_output().contains(text).then_some(()));
+        wait_until(&format!("the terminal shows {text:?}"), || {
+            self.raw_output().contains(text).then_some(())
+        });
     }
 
     /// Waits until the output contains `text` or the command exits. Returns whether the text appeared.
@@ -72,7 +86,8 @@ impl PtySession {
     #[track_caller]
     pub fn wait_for_text_or_exit(&mut self, text: &str) -> bool {
         wait_until(&format!("the terminal shows {text:?}, or the command exits"), || {
-            let has_exited = self.child.try_wait().expect("failed to query the child's exit status").is_some();
+            let has_exited =
+                self.child.try_wait().expect("failed to query the child's exit status").is_some();
             let has_text = self.raw_output().contains(text);
             (has_text || has_exited).then_some(has_text)
         })
@@ -119,7 +134,9 @@ impl PtySession {
     #[must_use]
     #[track_caller]
     pub fn wait_with_output(mut self) -> (ExitStatus, String) {
-        let status = wait_until("the command exits", || self.child.try_wait().expect("failed to query the child's exit status"));
+        let status = wait_until("the command exits", || {
+            self.child.try_wait().expect("failed to query the child's exit status")
+        });
         if let Some(reader) = self.reader.take() {
             reader.join().expect("the terminal reader thread panicked");
         }

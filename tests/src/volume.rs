@@ -36,8 +36,10 @@ impl SimulatedVolume {
     /// # Errors
     /// Fails if the volume cannot be mounted.
     pub fn mount(&self) -> anyhow::Result<()> {
-        fs::create_dir_all(&self.mountpoint).with_context(|| format!("failed to create {}", self.mountpoint.display()))?;
-        mount_bind(&self.disk, &self.mountpoint).with_context(|| format!("failed to mount {}", self.mountpoint.display()))
+        fs::create_dir_all(&self.mountpoint)
+            .with_context(|| format!("failed to create {}", self.mountpoint.display()))?;
+        mount_bind(&self.disk, &self.mountpoint)
+            .with_context(|| format!("failed to mount {}", self.mountpoint.display()))
     }
 
     /// Unmounts the volume lazily, so that open files stay usable.

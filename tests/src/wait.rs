@@ -31,7 +31,11 @@ pub fn wait_until<T>(description: &str, mut condition: impl FnMut() -> Option<T>
         if let Some(value) = condition() {
             return value;
         }
-        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {} s waiting until {description}", WAIT_TIMEOUT.as_secs());
+        assert!(
+            start.elapsed() < WAIT_TIMEOUT,
+            "timed out after {} s waiting until {description}",
+            WAIT_TIMEOUT.as_secs()
+        );
         sleep_with_backoff(start);
     }
 }
@@ -41,7 +45,11 @@ pub fn wait_until<T>(description: &str, mut condition: impl FnMut() -> Option<T>
 /// # Panics
 /// Panics after [`WAIT_TIMEOUT`], with the last value.
 #[track_caller]
-pub fn wait_for_value<T: Debug>(description: &str, mut poll: impl FnMut() -> T, condition: impl Fn(&T) -> bool) -> T {
+pub fn wait_for_value<T: Debug>(
+    description: &str,
+    mut poll: impl FnMut() -> T,
+    condition: impl Fn(&T) -> bool,
+) -> T {
     let start = Instant::now();
     loop {
         let value = poll();
@@ -49,7 +57,10 @@ pub fn wait_for_value<T: Debug>(description: &str, mut poll: impl FnMut() -> T, 
             return value;
         }
         let seconds = WAIT_TIMEOUT.as_secs();
-        assert!(start.elapsed() < WAIT_TIMEOUT, "timed out after {seconds} s waiting until {description}; last value: {value:#?}");
+        assert!(
+            start.elapsed() < WAIT_TIMEOUT,
+            "timed out after {seconds} s waiting until {description}; last value: {value:#?}"
+        );
         sleep_with_backoff(start);
     }
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use forest_core::reason::Reason;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::engine::said::LogCursor;
+use crate::engine::log_cursor::LogCursor;
 use crate::fault::Fault;
 
 const RELOAD_SUCCEEDED_LOG: &str = "Reloaded server configuration";
@@ -25,9 +25,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 pub async fn reload_server(pid: u32, log: &Path) -> Result<(), Fault> {
     let log_cursor = LogCursor::at_end(pid, log).await;
     let unconfirmed = |message: String| Fault::new(Reason::EngineReloadUnconfirmed, message);
-    let target =
-        i32::try_from(pid).ok().and_then(Pid::from_raw).ok_or_else(|| unconfirmed(format!("invalid pid {pid}")))?;
-    kill_process(target, Signal::HUP).map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
+    let target = i32::try_from(pid)
+        .ok()
+        .and_then(Pid::from_raw)
+        .ok_or_else(|| unconfirmed(format!("invalid pid {pid}")))?;
+    kill_process(target, Signal::HUP)
+        .map_err(|err| unconfirmed(format!("failed to send SIGHUP to pid {pid}: {err}")))?;
     let deadline = Instant::now() + RELOAD_TIMEOUT;
     loop {
         match last_reload_result(&log_cursor.read_lines().await) {

@@ -5,16 +5,16 @@
 
 use std::time::Duration;
 
+use forest_core::cluster_record::ClusterRecord;
 use forest_core::reason::Reason;
-use forest_core::secrets::ClusterRecord;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
+use crate::config::{AgentSettings, EngineKind};
 use crate::fault::{Fault, format_chain};
-use crate::jetstream::client::NatsClient;
-use crate::jetstream::monitor::{MonitoringClient, RequestError};
-use crate::jetstream::sys;
-use crate::settings::{EngineKind, AgentSettings};
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::{MonitoringClient, RequestError};
+use crate::nats::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the election after a rescue, which normally takes seconds.
@@ -33,7 +33,9 @@ async fn system_client(settings: &AgentSettings, record: &ClusterRecord) -> Resu
         return Err(Fault::new(Reason::NotSupported, message));
     }
     let addr = settings.listen.client;
-    NatsClient::connect_as(addr, Some(record.active_credentials().sys), REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))
+    NatsClient::connect_as(addr, Some(record.active_credentials().sys), REQUEST_TIMEOUT)
+        .await
+        .map_err(|err| unreachable_fault(&err))
 }
 
 /// Returns the meta leader according to the local server, or `None` if none is elected within the timeout. The node
@@ -41,12 +43,19 @@ async fn system_client(settings: &AgentSettings, record: &ClusterRecord) -> Resu
 ///
 /// # Errors
 /// Fails if the local server does not respond.
-pub async fn wait_for_meta_leader(settings: &AgentSettings, record: &ClusterRecord, dead_node: &str) -> Result<Option<String>, Fault> {
+pub async fn wait_for_meta_leader(
+    settings: &AgentSettings,
+    record: &ClusterRecord,
+    dead_node: &str,
+) -> Result<Option<String>, Fault> {
     poll_for_leader(async || {
         let leader = match settings.engine.kind {
             EngineKind::NatsServer => {
                 let nats = system_client(settings, record).await?;
-                sys::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?.map(|group| group.leader)
+                system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
+                    .await
+                    .map_err(|err| unreachable_fault(&err))?
+                    .map(|group| group.leader)
             }
             EngineKind::Nimsforest => leader_from_jsz(settings).await?,
         };
@@ -57,7 +66,9 @@ pub async fn wait_for_meta_leader(settings: &AgentSettings, record: &ClusterReco
 
 /// Polls until there is a leader or the timeout expires. The local server may be restarting, as it does when NimsForest
 /// fails over after a node has died. That downtime does not count as time without a leader.
-async fn poll_for_leader(query: impl AsyncFn() -> Result<Option<String>, Fault>) -> Result<Option<String>, Fault> {
+async fn poll_for_leader(
+    query: impl AsyncFn() -> Result<Option<String>, Fault>,
+) -> Result<Option<String>, Fault> {
     let started_at = Instant::now();
     let mut leaderless_since = started_at;
     loop {
@@ -86,7 +97,8 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &ClusterRecord) ->
     let nats = system_client(settings, record).await?;
     let subject = "$JS.API.META.RESCUE";
     let to_fault = |cause: String| Fault::new(Reason::QuorumLost, format!("{subject} failed: {cause}"));
-    let response = nats.try_request(subject, json!({"quorum_needed": 1}).to_string().into(), REQUEST_TIMEOUT).await;
+    let response =
+        nats.try_request(subject, json!({"quorum_needed": 1}).to_string().into(), REQUEST_TIMEOUT).await;
     let unsupported = || {
         let message =
             "this nats-server cannot restore a lost quorum, because that needs version 2.15 or newer";
@@ -97,11 +109,17 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &ClusterRecord) ->
         if error["err_code"] == NOT_ENABLED_FOR_ACCOUNT {
             return Err(unsupported());
         }
-        return Err(to_fault(error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned()));
+        return Err(to_fault(
+            error.get("description").and_then(Value::as_str).unwrap_or("request rejected").to_owned(),
+        ));
     }
     let deadline = Instant::now() + RESCUE_ELECTION_TIMEOUT;
     while Instant::now() < deadline {
-        if sys::fetch_meta_group(&nats, REQUEST_TIMEOUT).await.map_err(|err| unreachable_fault(&err))?.is_some() {
+        if system::fetch_meta_group(&nats, REQUEST_TIMEOUT)
+            .await
+            .map_err(|err| unreachable_fault(&err))?
+            .is_some()
+        {
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -109,7 +127,8 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &ClusterRecord) ->
     // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
     let advice = "bring one of the other nodes back; a server that has had no route since it started \
                   does not hold an election";
-    Err(to_fault(format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs())).with_remedy(advice))
+    Err(to_fault(format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs()))
+        .with_remedy(advice))
 }
 
 fn unreachable_fault(err: &RequestError) -> Fault {

@@ -4,20 +4,20 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use forest_core::address::NodeAddress;
+use forest_core::cluster_record::{ClusterRecord, Credentials};
 use forest_core::reason::Reason;
-use forest_core::secrets::{Credentials, ClusterRecord};
 
+use crate::atomic_file::{FileError, allow_traversal};
+use crate::config::{AgentSettings, BinarySettings, EngineKind};
 use crate::engine::certificate::TlsFiles;
-use crate::engine::nats_config::{ClusterConfig, RouteDialCredentials, NatsConfig, ServerRole};
-use crate::engine::planned::LaunchSpec;
-use crate::engine::writer::witness_stores_dir;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, RouteDialCredentials, ServerRole};
+use crate::engine::store::downgrade_guard::witness_stores_dir;
 use crate::engine::{nats_server, routes};
 use crate::fault::{Fault, format_chain};
-use crate::files::{FileError, allow_traversal};
 use crate::node::JetStreamLimits;
-use crate::settings::{EngineKind, BinarySettings, AgentSettings};
 
-pub mod note;
+pub mod loaded_config;
 
 /// The smallest JetStream limits that both the oldest and the newest supported version accept.
 const WITNESS_JETSTREAM_LIMITS: JetStreamLimits = JetStreamLimits { max_memory: 1 << 20, max_file: 1 << 20 };
@@ -53,7 +53,8 @@ pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
 
 /// Creates the store directory of the witness `name` before its first start.
 pub fn create_store(settings: &AgentSettings, name: &str) -> Result<(), Fault> {
-    let result = crate::files::create_private_dir(&store_dir(settings, name)).and_then(|()| allow_store_traversal(settings));
+    let result = crate::atomic_file::create_private_dir(&store_dir(settings, name))
+        .and_then(|()| allow_store_traversal(settings));
     result.map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))
 }
 
@@ -68,7 +69,10 @@ pub fn allow_store_traversal(settings: &AgentSettings) -> Result<(), FileError> 
 ///
 /// # Errors
 /// Fails with `no_witness` if there is none.
-pub fn witness_binary(settings: &AgentSettings, path: Option<&std::ffi::OsStr>) -> Result<BinarySettings, Fault> {
+pub fn witness_binary(
+    settings: &AgentSettings,
+    path: Option<&std::ffi::OsStr>,
+) -> Result<BinarySettings, Fault> {
     if settings.engine.kind == EngineKind::NatsServer {
         let binary = settings.witness.binary.clone().unwrap_or_else(|| settings.engine.binary.clone());
         return Ok(BinarySettings { path: binary, download: settings.witness.download.clone() });
@@ -82,7 +86,10 @@ pub fn witness_binary(settings: &AgentSettings, path: Option<&std::ffi::OsStr>) 
 ///
 /// # Errors
 /// Fails with `no_witness` if there is none.
-pub fn standby_binary(settings: &AgentSettings, path: Option<&std::ffi::OsStr>) -> Result<BinarySettings, Fault> {
+pub fn standby_binary(
+    settings: &AgentSettings,
+    path: Option<&std::ffi::OsStr>,
+) -> Result<BinarySettings, Fault> {
     let configured = settings.engine.server.clone().or_else(|| settings.witness.configured_binary());
     configured.map_or_else(|| find_nats_server_in_path(path), Ok)
 }
@@ -91,10 +98,11 @@ fn find_nats_server_in_path(path: Option<&std::ffi::OsStr>) -> Result<BinarySett
     let dirs = path.map(|path| std::env::split_paths(path).collect::<Vec<_>>()).unwrap_or_default();
     let binary = dirs.iter().map(|dir| dir.join("nats-server")).find(|file| file.is_file());
     binary.map(|path| BinarySettings { path, download: None }).ok_or_else(|| {
-        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness").with_remedy(
-            "install nats-server in PATH or set witness.binary; it must have the same minor version as \
+        Fault::new(Reason::NoWitness, "no nats-server found in PATH; NimsForest needs one for the witness")
+            .with_remedy(
+                "install nats-server in PATH or set witness.binary; it must have the same minor version as \
              NimsForest's embedded server (see /health)",
-        )
+            )
     })
 }
 
@@ -123,7 +131,11 @@ impl WitnessLaunchInputs<'_> {
         self.launch_spec(routes, None)
     }
 
-    fn launch_spec(&self, routes: &[SocketAddr], route: Option<(&Credentials, &[RouteDialCredentials<'_>])>) -> LaunchSpec {
+    fn launch_spec(
+        &self,
+        routes: &[SocketAddr],
+        route: Option<(&Credentials, &[RouteDialCredentials<'_>])>,
+    ) -> LaunchSpec {
         let listen = self.settings.witness_listen();
         let store_dir = store_dir(self.settings, self.name);
         let config = NatsConfig {

@@ -5,25 +5,25 @@ use std::sync::Arc;
 
 use comfy_table::presets::NOTHING;
 use comfy_table::{Cell, Color, Table};
-use forest_core::health::{HealthCheck, CheckName, HealthReport, HealthStatus};
+use forest_core::health::{CheckName, HealthCheck, HealthReport, HealthStatus};
 use forest_core::reason::{Reason, ReasonCode};
 use serde::Serialize;
 use serde_json::json;
 
-use super::output::{should_use_colour, print, print_json};
+use super::output::{print, print_json, should_use_colour};
 use super::preflight;
 use super::{CommandResult, ProcessEnv, block_on, status};
-use crate::child::ChildCommand;
 use crate::cli::CommonArgs;
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::launch_spec::LaunchSpec;
 use crate::engine::nats_config::{NatsConfig, ServerRole};
 use crate::engine::nats_server;
-use crate::engine::planned::LaunchSpec;
-use crate::engine::program::VersionCache;
-use crate::engine::writer::DowngradeGuard;
+use crate::engine::store::downgrade_guard::DowngradeGuard;
+use crate::engine::version::VersionCache;
 use crate::fault::{Fault, format_chain};
-use crate::node::{RegistrySnapshot, JetStreamLimits, ObservedState};
-use crate::settings::{EngineKind, AgentSettings};
-use crate::steps::{self, RegistryCache, StepCheck, Step, StepName};
+use crate::node::{JetStreamLimits, ObservedState, RegistrySnapshot};
+use crate::steps::{self, RegistryCache, Step, StepCheck, StepName};
+use crate::supervisor::ChildCommand;
 
 /// Predicted outcome of a step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -47,7 +47,9 @@ struct StepPrediction {
 impl StepPrediction {
     fn new(name: &'static str, result: Result<StepCheck, Fault>) -> Self {
         match result {
-            Ok(StepCheck::InSync(detail)) => Self { name, status: PredictedOutcome::Ok, detail, reason: None },
+            Ok(StepCheck::InSync(detail)) => {
+                Self { name, status: PredictedOutcome::Ok, detail, reason: None }
+            }
             Ok(StepCheck::Drifted(fault)) => {
                 let reason = Some(fault.reason.into());
                 Self { name, status: PredictedOutcome::WouldChange, detail: fault.message, reason }
@@ -63,7 +65,8 @@ impl StepPrediction {
 impl StepPrediction {
     /// Downgrades a failure to "would change" if an earlier pending step would provide what is missing.
     fn account_for_pending_steps(self, earlier: &[Self]) -> Self {
-        let provides_it = |line: &&Self| line.status == PredictedOutcome::WouldChange && line.reason == self.reason;
+        let provides_it =
+            |line: &&Self| line.status == PredictedOutcome::WouldChange && line.reason == self.reason;
         match earlier.iter().find(provides_it).filter(|_| self.reason.is_some()) {
             Some(line) if self.status == PredictedOutcome::WouldFail => {
                 let detail = format!("can be checked only after step `{}` is applied", line.name);
@@ -76,10 +79,11 @@ impl StepPrediction {
     /// Turns "would change" into a failure if the running agent has already tried the step and its health check reports
     /// an error. A dry run cannot detect, for example, that a server rejects the password.
     fn account_for_agent_report(self, agent_check: Option<&HealthCheck>) -> Self {
-        let failing_check = agent_check.filter(|check| check.status != HealthStatus::Pass).and_then(|check| {
-            let is_inconclusive = check.has_reason(Reason::Starting) || check.has_reason(Reason::Stale);
-            (!is_inconclusive && self.reason != check.reason).then_some(check)
-        });
+        let failing_check =
+            agent_check.filter(|check| check.status != HealthStatus::Pass).and_then(|check| {
+                let is_inconclusive = check.has_reason(Reason::Starting) || check.has_reason(Reason::Stale);
+                (!is_inconclusive && self.reason != check.reason).then_some(check)
+            });
         match failing_check {
             Some(check) if self.status == PredictedOutcome::WouldChange => Self {
                 name: self.name,
@@ -103,10 +107,17 @@ fn is_binary_problem(check: &HealthCheck) -> bool {
     reasons.iter().any(|reason| check.has_reason(*reason))
 }
 
-pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+pub(super) fn run(
+    settings: &Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+) -> CommandResult {
     let lines = block_on(predict_steps(settings, common, environment))?;
-    let worst =
-        lines.iter().map(|line| line.status).max_by_key(|status| *status as u8).unwrap_or(PredictedOutcome::Ok);
+    let worst = lines
+        .iter()
+        .map(|line| line.status)
+        .max_by_key(|status| *status as u8)
+        .unwrap_or(PredictedOutcome::Ok);
     if common.json {
         let value = json!({"status": worst, "steps": lines});
         print_json(&value);
@@ -116,10 +127,15 @@ pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environmen
     Ok(if worst == PredictedOutcome::WouldFail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-async fn predict_steps(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> Vec<StepPrediction> {
+async fn predict_steps(
+    settings: &Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+) -> Vec<StepPrediction> {
     let (cache, versions) = (RegistryCache::new(settings), VersionCache::default());
     // Like `run`, fall back to the cached registry if the registry cannot be read.
-    let registry = cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
+    let registry =
+        cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
     let mut observed = ObservedState { registry, ..ObservedState::default() };
     let agent_report = fetch_agent_report(settings).await;
     let mut lines = vec![
@@ -128,16 +144,21 @@ async fn predict_steps(settings: &Arc<AgentSettings>, common: &CommonArgs, envir
     ];
     for (name, step) in steps::for_one_shot_check(settings, environment.step_deps(cache, &versions)) {
         let line = match (name, &agent_report) {
-            (StepName::Engine, agent_report) => predict_engine(settings, environment, agent_report.as_ref(), &lines).await,
-            (StepName::Leave | StepName::StoreImport | StepName::Witness, Some(_)) => {
-                StepPrediction::new(name.as_str(), Ok(StepCheck::InSync("handled by the running agent".to_owned())))
+            (StepName::Engine, agent_report) => {
+                predict_engine(settings, environment, agent_report.as_ref(), &lines).await
             }
+            (StepName::Leave | StepName::StoreImport | StepName::Witness, Some(_)) => StepPrediction::new(
+                name.as_str(),
+                Ok(StepCheck::InSync("handled by the running agent".to_owned())),
+            ),
             _ => match blocked_prediction(name, &lines) {
                 Some(line) => line,
                 None => predict_step(name, &*step, &mut observed).await.account_for_pending_steps(&lines),
             },
         };
-        lines.push(line.account_for_agent_report(agent_report.as_ref().and_then(|report| health_check_for_step(name, report))));
+        lines.push(line.account_for_agent_report(
+            agent_report.as_ref().and_then(|report| health_check_for_step(name, report)),
+        ));
     }
     lines
 }
@@ -150,11 +171,17 @@ fn outcome_of_step(step: StepName, lines: &[StepPrediction]) -> PredictedOutcome
 /// Returns the line for a step that cannot be checked because one of its dependencies is not in sync, or `None` if it
 /// can be checked.
 fn blocked_prediction(name: StepName, lines: &[StepPrediction]) -> Option<StepPrediction> {
-    let dependency = name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines) as u8)?;
+    let dependency =
+        name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines) as u8)?;
     match outcome_of_step(*dependency, lines) {
         PredictedOutcome::Ok => None,
-        PredictedOutcome::WouldChange => Some(would_change(name, &format!("can be checked only after step `{}` is applied", dependency.as_str()))),
-        PredictedOutcome::WouldFail => Some(would_fail(name, &format!("blocked because step `{}` would fail", dependency.as_str()))),
+        PredictedOutcome::WouldChange => Some(would_change(
+            name,
+            &format!("can be checked only after step `{}` is applied", dependency.as_str()),
+        )),
+        PredictedOutcome::WouldFail => {
+            Some(would_fail(name, &format!("blocked because step `{}` would fail", dependency.as_str())))
+        }
     }
 }
 
@@ -165,7 +192,9 @@ fn health_check_for_step(name: StepName, report: &HealthReport) -> Option<&Healt
         StepName::Share => Some(&checks[CheckName::ShareMounted]),
         StepName::Registry => Some(&checks[CheckName::RegistryEntry]),
         StepName::Firewall => Some(&checks[CheckName::FirewallRules]),
-        StepName::Binaries => Some(&checks[CheckName::EngineProcess]).filter(|check| is_binary_problem(check)),
+        StepName::Binaries => {
+            Some(&checks[CheckName::EngineProcess]).filter(|check| is_binary_problem(check))
+        }
         _ => None,
     }
 }
@@ -184,11 +213,21 @@ async fn predict_step(name: StepName, step: &dyn Step, observed: &mut ObservedSt
 }
 
 fn would_change(name: StepName, detail: &str) -> StepPrediction {
-    StepPrediction { name: name.as_str(), status: PredictedOutcome::WouldChange, detail: detail.to_owned(), reason: None }
+    StepPrediction {
+        name: name.as_str(),
+        status: PredictedOutcome::WouldChange,
+        detail: detail.to_owned(),
+        reason: None,
+    }
 }
 
 fn would_fail(name: StepName, detail: &str) -> StepPrediction {
-    StepPrediction { name: name.as_str(), status: PredictedOutcome::WouldFail, detail: detail.to_owned(), reason: None }
+    StepPrediction {
+        name: name.as_str(),
+        status: PredictedOutcome::WouldFail,
+        detail: detail.to_owned(),
+        reason: None,
+    }
 }
 
 /// Checks the engine step. Uses the running agent's report if there is one, and otherwise tests whether the engine
@@ -217,7 +256,11 @@ async fn predict_engine(
     if let Some(report) = agent_report {
         let fatal = [CheckName::EngineProcess, CheckName::NatsServer].map(|name| &report.checks[name]);
         let worst = if fatal[1].status > fatal[0].status { fatal[1] } else { fatal[0] };
-        let status = if worst.status == HealthStatus::Fail { PredictedOutcome::WouldFail } else { PredictedOutcome::Ok };
+        let status = if worst.status == HealthStatus::Fail {
+            PredictedOutcome::WouldFail
+        } else {
+            PredictedOutcome::Ok
+        };
         let detail = format!("the running agent reports: {}", worst.output);
         return StepPrediction { name: name.as_str(), status, detail, reason: worst.reason.clone() };
     }
@@ -226,7 +269,9 @@ async fn predict_engine(
     }
     match outcome_of_step(StepName::Binaries, lines) {
         PredictedOutcome::WouldFail => return would_fail(name, "cannot start without the engine binary"),
-        PredictedOutcome::WouldChange => return would_change(name, "would start after the engine binary is downloaded"),
+        PredictedOutcome::WouldChange => {
+            return would_change(name, "would start after the engine binary is downloaded");
+        }
         PredictedOutcome::Ok => {}
     }
     let binary = settings.engine.binary.display();
@@ -244,13 +289,18 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
     let dir = tempfile::tempdir().map_err(|err| to_fault(&err))?;
     let config = NatsConfig {
         name: settings.node.as_str(),
-        role: ServerRole::Engine { monitor: settings.listen.monitor, accepts_streams: true, has_client_gate: false },
+        role: ServerRole::Engine {
+            monitor: settings.listen.monitor,
+            accepts_streams: true,
+            has_client_gate: false,
+        },
         client_listen: settings.listen.client,
         store_dir: dir.path(),
         limits: JetStreamLimits::derive(0, 0),
         cluster: None,
     };
-    let (command, config_path) = (ChildCommand::new(&settings.engine.binary), dir.path().join(nats_server::CONFIG_FILE_NAME));
+    let (command, config_path) =
+        (ChildCommand::new(&settings.engine.binary), dir.path().join(nats_server::CONFIG_FILE_NAME));
     let launch_spec = LaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await
@@ -302,28 +352,55 @@ mod tests {
             peers: None,
             not_current: Vec::new(),
         };
-        let drifted =
-            || StepPrediction::new("share", Ok(StepCheck::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))));
+        let drifted = || {
+            StepPrediction::new(
+                "share",
+                Ok(StepCheck::Drifted(Fault::new(Reason::ShareNotMounted, "not mounted"))),
+            )
+        };
         let line = drifted().account_for_agent_report(Some(&check(Some(Reason::ShareWrongPassword))));
-        assert_eq!((line.status, line.reason), (PredictedOutcome::WouldFail, Some(Reason::ShareWrongPassword.into())));
+        assert_eq!(
+            (line.status, line.reason),
+            (PredictedOutcome::WouldFail, Some(Reason::ShareWrongPassword.into()))
+        );
         assert_eq!(line.detail, "the running agent reports: the server rejected the password");
         for reason in [None, Some(Reason::ShareNotMounted), Some(Reason::Starting), Some(Reason::Stale)] {
-            assert_eq!(drifted().account_for_agent_report(Some(&check(reason))).status, PredictedOutcome::WouldChange, "{reason:?}");
+            assert_eq!(
+                drifted().account_for_agent_report(Some(&check(reason))).status,
+                PredictedOutcome::WouldChange,
+                "{reason:?}"
+            );
         }
         assert_eq!(drifted().account_for_agent_report(None).status, PredictedOutcome::WouldChange);
         let in_sync = StepPrediction::new("share", Ok(StepCheck::InSync(String::new())));
-        assert_eq!(in_sync.account_for_agent_report(Some(&check(Some(Reason::ShareDead)))).status, PredictedOutcome::Ok);
+        assert_eq!(
+            in_sync.account_for_agent_report(Some(&check(Some(Reason::ShareDead)))).status,
+            PredictedOutcome::Ok
+        );
     }
 
     #[test]
     fn step_does_not_fail_if_an_earlier_step_provides_what_is_missing() {
-        let drifted = |reason| StepPrediction::new("secrets", Ok(StepCheck::Drifted(Fault::new(reason, "not created yet"))));
-        let blocked =
-            || StepPrediction::new("registry", Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")));
+        let drifted = |reason| {
+            StepPrediction::new("secrets", Ok(StepCheck::Drifted(Fault::new(reason, "not created yet"))))
+        };
+        let blocked = || {
+            StepPrediction::new(
+                "registry",
+                Err(Fault::new(Reason::SecretsMissing, "waiting for the secrets")),
+            )
+        };
         let line = blocked().account_for_pending_steps(&[drifted(Reason::SecretsMissing)]);
         assert_eq!((line.status, line.reason), (PredictedOutcome::WouldChange, None));
-        assert_eq!(blocked().account_for_pending_steps(&[drifted(Reason::DataDir)]).status, PredictedOutcome::WouldFail);
-        assert_eq!(blocked().account_for_pending_steps(&[blocked()]).status, PredictedOutcome::WouldFail, "no earlier step provides the secrets");
+        assert_eq!(
+            blocked().account_for_pending_steps(&[drifted(Reason::DataDir)]).status,
+            PredictedOutcome::WouldFail
+        );
+        assert_eq!(
+            blocked().account_for_pending_steps(&[blocked()]).status,
+            PredictedOutcome::WouldFail,
+            "no earlier step provides the secrets"
+        );
     }
 
     #[test]
@@ -331,7 +408,8 @@ mod tests {
         let fault = Fault::new(Reason::EngineMissing, "/opt/x does not exist");
         let text = render(&[StepPrediction::new("binaries", Err(fault))], false);
         assert!(
-            text.contains("WOULD FAIL") && text.contains("[engine_missing] /opt/x does not exist; install the binary")
+            text.contains("WOULD FAIL")
+                && text.contains("[engine_missing] /opt/x does not exist; install the binary")
         );
     }
 }

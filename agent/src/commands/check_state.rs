@@ -10,7 +10,7 @@ use serde_json::json;
 use super::CommandResult;
 use super::output::{print, print_json};
 use crate::fault::Fault;
-use crate::state::format;
+use crate::state_file::format;
 
 pub(super) fn run(state_dir: &Path, json: bool) -> CommandResult {
     super::require_readable_state(state_dir)?;

@@ -8,29 +8,29 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::anyhow;
+use forest_core::cluster_record::{ClusterRecord, LeaveStage};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::{NodeEntry, Registry};
-use forest_core::secrets::{ClusterRecord, LeaveStage};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{CommandResult, ProcessEnv, CommandError, block_on, register, status};
+use super::{CommandError, CommandResult, ProcessEnv, block_on, register, status};
+use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
 use crate::cluster::rescue;
+use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
-use crate::files::create_trusted_dir;
 use crate::health::client;
-use crate::jetstream::api::StreamListing;
-use crate::jetstream::client::NatsClient;
-use crate::jetstream::monitor::{MonitoringClient, RequestError};
-use crate::jetstream::streams::{EvacuationStep, StreamStatus};
+use crate::nats::client::NatsClient;
+use crate::nats::evacuation::{EvacuationStep, StreamStatus};
+use crate::nats::jetstream::StreamListing;
+use crate::nats::monitor::{MonitoringClient, RequestError};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
-use crate::settings::{EngineKind, AgentSettings};
 use crate::share::ShareDir;
-use crate::share::lane::IoWorker;
+use crate::share::io_worker::IoWorker;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
 
 /// Interval between progress polls.
@@ -51,7 +51,11 @@ pub(super) fn run(
 ) -> CommandResult {
     create_trusted_dir(&settings.runtime_dir)?;
     let io_worker = Arc::new(IoWorker::new("registry-read"));
-    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone(), Arc::clone(&io_worker));
+    let registrar = NodeRegistrar::new(
+        Arc::clone(settings),
+        environment.registry_timeouts.clone(),
+        Arc::clone(&io_worker),
+    );
     let cluster_records = SecretsStore::new(registrar.clone());
     let command = ForgetCommand { settings, registrar, cluster_records, node, rescue };
     let output = block_on(command.run(io_worker))??;
@@ -109,15 +113,17 @@ impl ForgetOutput {
                 format!("\nstreams scaled down to fit the remaining nodes: {streams}")
             }
         };
-        format!("{rescued}removed {node} from the meta group and from forest {forest}{scaled_down}{leaderless}")
+        format!(
+            "{rescued}removed {node} from the meta group and from forest {forest}{scaled_down}{leaderless}"
+        )
     }
 }
 
 impl ForgetCommand<'_> {
     async fn run(self, io_worker: Arc<IoWorker>) -> Result<ForgetOutput, CommandError> {
         let dir = register::open_registry_dir(self.settings, io_worker, false).await?;
-        let dir =
-            dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
+        let dir = dir
+            .ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
         let (registry, record) = self.read_cluster_state(&dir).await?;
         if self.is_removed(&registry, &record) {
             return Ok(ForgetOutput { already_removed: true, ..ForgetOutput::default() });
@@ -129,9 +135,14 @@ impl ForgetCommand<'_> {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
             let advice = match self.settings.engine.kind {
                 EngineKind::NatsServer => {
-                    format!("if the node is permanently lost, run `forest-agent forget {} --rescue`", self.node)
+                    format!(
+                        "if the node is permanently lost, run `forest-agent forget {} --rescue`",
+                        self.node
+                    )
                 }
-                EngineKind::Nimsforest => "restart the dead node; --rescue is not supported with NimsForest".to_owned(),
+                EngineKind::Nimsforest => {
+                    "restart the dead node; --rescue is not supported with NimsForest".to_owned()
+                }
             };
             return Err(Fault::new(Reason::QuorumLost, message).with_remedy(advice).into());
         }
@@ -141,9 +152,16 @@ impl ForgetCommand<'_> {
             rescue::restore_quorum(self.settings, &record).await?;
         }
         let node = self.node.clone();
-        self.cluster_records.update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now()))).await?;
+        self.cluster_records
+            .update(&dir, move |secrets| Ok(secrets.mark_dead(&node, Timestamp::now())))
+            .await?;
         let scaled_down = self.wait_for_removal(&dir).await?;
-        Ok(ForgetOutput { already_removed: false, rescued, scaled_down, leaderless_streams: self.list_leaderless_streams().await })
+        Ok(ForgetOutput {
+            already_removed: false,
+            rescued,
+            scaled_down,
+            leaderless_streams: self.list_leaderless_streams().await,
+        })
     }
 
     async fn read_cluster_state(&self, dir: &ShareDir) -> Result<(Registry, ClusterRecord), CommandError> {
@@ -151,7 +169,10 @@ impl ForgetCommand<'_> {
         let registry = snapshot.map_err(|err| steps::read_fault(self.settings, &err))?.doc;
         let secrets = self.cluster_records.read_current(dir).await?;
         let record = secrets.record().cloned().ok_or_else(|| {
-            Fault::new(Reason::SecretsMissing, format!("forest {} has not been bootstrapped", self.settings.forest))
+            Fault::new(
+                Reason::SecretsMissing,
+                format!("forest {} has not been bootstrapped", self.settings.forest),
+            )
         })?;
         Ok((registry, record))
     }
@@ -175,8 +196,10 @@ impl ForgetCommand<'_> {
         }
         if let Some(leaving) = record.leaving.as_ref().filter(|leaving| leaving.node != node.as_str()) {
             let stage = if leaving.stage == LeaveStage::Stopped { "is being removed" } else { "is leaving" };
-            let error =
-                anyhow!("{} {stage}, and only one node can be removed at a time; retry when it has finished", leaving.node);
+            let error = anyhow!(
+                "{} {stage}, and only one node can be removed at a time; retry when it has finished",
+                leaving.node
+            );
             return Err(CommandError::new(Reason::Busy.code(), error));
         }
         let Some(entry) = self.registry_entry(registry) else {
@@ -185,14 +208,19 @@ impl ForgetCommand<'_> {
             }
             let known_nodes: Vec<_> =
                 registry.entries(&settings.forest).into_iter().map(|entry| entry.id).collect();
-            let message =
-                format!("forest {} has no node {node} (known nodes: {})", settings.forest, known_nodes.join(", "));
+            let message = format!(
+                "forest {} has no node {node} (known nodes: {})",
+                settings.forest,
+                known_nodes.join(", ")
+            );
             return Err(Fault::new(Reason::NodeUnknown, message).into());
         };
         match self.find_live_process(&entry).await {
-            Some(process) => {
-                Err(Fault::new(Reason::NodeAlive, format!("{node} is not dead: its {process} responds at {}", entry.ip)).into())
-            }
+            Some(process) => Err(Fault::new(
+                Reason::NodeAlive,
+                format!("{node} is not dead: its {process} responds at {}", entry.ip),
+            )
+            .into()),
             None => Ok(()),
         }
     }
@@ -201,9 +229,9 @@ impl ForgetCommand<'_> {
     async fn find_live_process(&self, entry: &NodeEntry) -> Option<&'static str> {
         let ip = entry.address()?.ip();
         let agent = client::fetch_identity((ip, entry.health_port()).into()).await;
-        if agent
-            .is_ok_and(|identity| identity.node_id == entry.id && identity.forest_id == self.settings.forest.as_str())
-        {
+        if agent.is_ok_and(|identity| {
+            identity.node_id == entry.id && identity.forest_id == self.settings.forest.as_str()
+        }) {
             return Some("agent");
         }
         let varz = MonitoringClient::new(REQUEST_TIMEOUT).ok()?.varz((ip, entry.monitor_port()).into()).await;
@@ -214,7 +242,8 @@ impl ForgetCommand<'_> {
     /// nodes. Returns the streams that were scaled down.
     async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, CommandError> {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
-        let (mut scaled_down, mut has_pending_streams, mut last_leaving_at) = (BTreeSet::new(), true, Instant::now());
+        let (mut scaled_down, mut has_pending_streams, mut last_leaving_at) =
+            (BTreeSet::new(), true, Instant::now());
         while Instant::now() < deadline {
             let (registry, record) = self.read_cluster_state(dir).await?;
             if !has_pending_streams && self.is_removed(&registry, &record) {
@@ -224,21 +253,29 @@ impl ForgetCommand<'_> {
                 .entries(&self.settings.forest)
                 .into_iter()
                 .filter(|entry| entry.id != self.node.as_str());
-            has_pending_streams = match self.scale_down_streams(remaining_nodes.count().max(1), &mut scaled_down).await {
-                Ok(has_pending_streams) => has_pending_streams && last_leaving_at.elapsed() < STREAM_SCALE_DOWN_TIMEOUT,
-                Err(_) => true,
-            };
+            has_pending_streams =
+                match self.scale_down_streams(remaining_nodes.count().max(1), &mut scaled_down).await {
+                    Ok(has_pending_streams) => {
+                        has_pending_streams && last_leaving_at.elapsed() < STREAM_SCALE_DOWN_TIMEOUT
+                    }
+                    Err(_) => true,
+                };
             if record.leaving.is_some() {
                 last_leaving_at = Instant::now();
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let message = format!("timed out waiting for {} to be removed; the removal continues in the background", self.node);
+        let message = format!(
+            "timed out waiting for {} to be removed; the removal continues in the background",
+            self.node
+        );
         Err(Fault::new(Reason::Leaving, message).into())
     }
 
     async fn list_leaderless_streams(&self) -> Vec<String> {
-        let Ok(nats) = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await else { return Vec::new() };
+        let Ok(nats) = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await else {
+            return Vec::new();
+        };
         let StreamListing { streams, mut leaderless } = nats.list_streams().await.unwrap_or_default();
         leaderless
             .extend(streams.into_iter().filter(|stream| stream.leader.is_none()).map(|stream| stream.name));
@@ -248,13 +285,18 @@ impl ForgetCommand<'_> {
     /// Scales down the streams that have more than `max_replicas` replicas. Returns `true` if any such stream was found
     /// or a stream was missing from the listing. Leaderless streams are not updated, because the server could recreate
     /// them empty.
-    async fn scale_down_streams(&self, max_replicas: usize, scaled_down: &mut BTreeSet<String>) -> Result<bool, RequestError> {
+    async fn scale_down_streams(
+        &self,
+        max_replicas: usize,
+        scaled_down: &mut BTreeSet<String>,
+    ) -> Result<bool, RequestError> {
         let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await?;
         let listing = nats.list_streams().await?;
         let mut has_pending_streams = !listing.leaderless.is_empty();
         // The node that runs NimsForest scales down these streams, and stops NimsForest to do so.
         let is_nimsforest_stream = |stream: &StreamStatus| {
-            self.settings.engine.kind == EngineKind::Nimsforest && HOLDER_MANAGED_STREAMS.contains(&stream.name.as_str())
+            self.settings.engine.kind == EngineKind::Nimsforest
+                && HOLDER_MANAGED_STREAMS.contains(&stream.name.as_str())
         };
         for stream in listing.streams.iter().filter(|stream| stream.replicas > max_replicas) {
             has_pending_streams = true;
@@ -262,9 +304,15 @@ impl ForgetCommand<'_> {
                 continue;
             }
             let is_led_by_node = stream.leader.as_deref() == Some(self.node.as_str());
-            let step = if is_led_by_node { EvacuationStep::StepDown } else { EvacuationStep::ScaleDown(max_replicas) };
+            let step = if is_led_by_node {
+                EvacuationStep::StepDown
+            } else {
+                EvacuationStep::ScaleDown(max_replicas)
+            };
             // An old server may return an error and still apply the change. The next listing shows the real state.
-            if nats.apply_evacuation_step(stream, &step, self.node.as_str(), &Value::Null).await.is_ok() && !is_led_by_node {
+            if nats.apply_evacuation_step(stream, &step, self.node.as_str(), &Value::Null).await.is_ok()
+                && !is_led_by_node
+            {
                 scaled_down.insert(stream.name.clone());
             }
         }

@@ -2,7 +2,7 @@
 //! command that cloud-init has to call. Running it again with a newer agent updates the machine to that version's
 //! requirements.
 
-mod ground;
+mod prerequisites;
 pub(super) mod unit;
 
 use std::path::Path;
@@ -11,11 +11,11 @@ use std::process::{Command, ExitCode};
 use anyhow::{Context, anyhow, bail};
 use serde_json::json;
 
-pub(super) use self::ground::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
+pub(super) use self::prerequisites::{HOME_PARENT_DIR, SYSUSERS_CONFIG_PATH};
 use super::output::{print, print_json};
-use super::{CommandResult, ProcessEnv, CommandError, preflight};
+use super::{CommandError, CommandResult, ProcessEnv, preflight};
 use crate::cli::CommonArgs;
-use crate::settings::AgentSettings;
+use crate::config::AgentSettings;
 
 const UNIT_NAME: &str = "forest-agent.service";
 pub(super) const UNIT_DIR: &str = "/etc/systemd/system";
@@ -29,10 +29,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
              exist); run `forest-agent run` under your own process supervisor";
         return Err(CommandError::new("no_systemd", anyhow!(message)));
     }
-    let outcome = install(settings, common, environment).map_err(|err| CommandError::new("install_failed", err))?;
+    let outcome =
+        install(settings, common, environment).map_err(|err| CommandError::new("install_failed", err))?;
     let path = format!("{UNIT_DIR}/{UNIT_NAME}");
     if common.json {
-        print_json(&json!({"unit": path, "action": if outcome == InstallOutcome::Unchanged { "none" } else { "written" }}));
+        print_json(
+            &json!({"unit": path, "action": if outcome == InstallOutcome::Unchanged { "none" } else { "written" }}),
+        );
     } else {
         let summary = match outcome {
             InstallOutcome::Unchanged => "up to date, enabled and started",
@@ -55,17 +58,22 @@ enum InstallOutcome {
     Updated,
 }
 
-fn install(settings: &AgentSettings, common: &CommonArgs, environment: &ProcessEnv) -> anyhow::Result<InstallOutcome> {
-    let executable = environment.executable.as_deref().context("failed to determine the path of this executable")?;
+fn install(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+) -> anyhow::Result<InstallOutcome> {
+    let executable =
+        environment.executable.as_deref().context("failed to determine the path of this executable")?;
     let config = std::path::absolute(&common.config)
         .with_context(|| format!("failed to resolve the absolute path of {}", common.config.display()))?;
     let units = unit::render_all(settings, executable, &config)?;
-    ground::prepare(settings)?;
+    prerequisites::prepare(settings)?;
     let mut outcome = InstallOutcome::Unchanged;
     for (name, text) in units {
         let path = Path::new(UNIT_DIR).join(name);
         if std::fs::read_to_string(&path).ok().as_deref() != Some(text.as_str()) {
-            crate::files::write_atomic(&path, text.as_bytes(), 0o644)?;
+            crate::atomic_file::write_atomic(&path, text.as_bytes(), 0o644)?;
             outcome = InstallOutcome::Started;
         }
     }
@@ -93,8 +101,10 @@ fn install(settings: &AgentSettings, common: &CommonArgs, environment: &ProcessE
 
 /// Returns whether systemd has loaded outdated versions of the units.
 fn needs_daemon_reload() -> anyhow::Result<bool> {
-    let output =
-        run_tool("systemctl", &[&["show", "--property=NeedDaemonReload", "--value"], &unit::UNIT_NAMES[..]].concat())?;
+    let output = run_tool(
+        "systemctl",
+        &[&["show", "--property=NeedDaemonReload", "--value"], &unit::UNIT_NAMES[..]].concat(),
+    )?;
     Ok(output.lines().any(|output| output == "yes"))
 }
 
@@ -105,10 +115,16 @@ pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<()> {
 /// Runs a systemd tool to completion and returns its stdout.
 fn run_tool(binary: &str, args: &[&str]) -> anyhow::Result<String> {
     let command_line = format!("{binary} {}", args.join(" "));
-    let output =
-        Command::new(binary).args(args).output().with_context(|| format!("failed to run `{command_line}`"))?;
+    let output = Command::new(binary)
+        .args(args)
+        .output()
+        .with_context(|| format!("failed to run `{command_line}`"))?;
     if !output.status.success() {
-        bail!("`{command_line}` failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        bail!(
+            "`{command_line}` failed ({}): {}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr).trim()
+        );
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -10,13 +10,13 @@ use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::output::{print_diagnostic, print, print_json};
-use super::{CommandResult, CommandError, block_on, status};
+use super::output::{print, print_diagnostic, print_json};
+use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
-use crate::cluster::leave::intent::{LeaveRequest, LeaveRequestFile, LeaveStatus};
+use crate::cluster::leave::request::{LeaveRequest, LeaveRequestFile, LeaveStatus};
+use crate::config::AgentSettings;
 use crate::engine::store::{self, StoreKind};
-use crate::removal::RemovalMarker;
-use crate::settings::AgentSettings;
+use crate::removal_marker::RemovalMarker;
 
 /// Interval between progress polls.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -37,7 +37,11 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, force: bool) ->
 
 /// Writes a leave request or joins the one in progress, and returns its id. Returns `None` if the node has already
 /// left.
-fn submit_request(settings: &AgentSettings, file: &LeaveRequestFile, force: bool) -> Result<Option<String>, CommandError> {
+fn submit_request(
+    settings: &AgentSettings,
+    file: &LeaveRequestFile,
+    force: bool,
+) -> Result<Option<String>, CommandError> {
     let existing = file.read();
     let in_progress = existing.filter(|request| request.state == LeaveStatus::Requested);
     if RemovalMarker::new(settings).read().is_some() && in_progress.is_none() {
@@ -69,13 +73,18 @@ fn is_evacuated(settings: &AgentSettings, request: &LeaveRequest) -> bool {
 }
 
 /// Waits until the request has completed or been refused, and prints progress to stderr.
-async fn wait_for_completion(settings: &AgentSettings, file: &LeaveRequestFile, request_id: &str) -> Result<LeaveRequest, CommandError> {
+async fn wait_for_completion(
+    settings: &AgentSettings,
+    file: &LeaveRequestFile,
+    request_id: &str,
+) -> Result<LeaveRequest, CommandError> {
     let mut last_response_at = Instant::now();
     let mut last_progress = String::new();
     loop {
         match file.read() {
             Some(request) if request.request != request_id => {
-                let error = anyhow!("the leave request in {} was replaced by another one", file.path().display());
+                let error =
+                    anyhow!("the leave request in {} was replaced by another one", file.path().display());
                 return Err(CommandError::new(Reason::Busy.code(), error));
             }
             Some(request) if request.state != LeaveStatus::Requested => return Ok(request),

@@ -2,11 +2,10 @@
 //! to stderr. The exit code is 0 for success, 1 for failure, 2 for a usage error (from clap) and 78 for an invalid
 //! configuration.
 
-mod anew;
 mod check;
 mod check_state;
 mod forget;
-mod hand_over;
+mod import_store;
 mod install;
 mod leave;
 mod mount;
@@ -16,10 +15,11 @@ mod promote;
 mod register;
 mod rejoin;
 mod remount;
+mod reset_store;
 mod restart;
 mod run;
 mod status;
-mod take_over;
+mod switchover;
 mod uninstall;
 mod upgrade;
 
@@ -35,11 +35,11 @@ use serde_json::json;
 
 use crate::cli::{AgentCli, AgentCommand};
 use crate::completion;
-use crate::engine::program::VersionCache;
+use crate::config::{AgentSettings, ConfigError};
+use crate::engine::version::VersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::logging::LogEnv;
-use crate::settings::{ConfigError, AgentSettings};
-use crate::state::format;
+use crate::state_file::format;
 use crate::steps::{RegistryCache, StepDeps};
 use output::{print_diagnostic, print_json};
 
@@ -79,7 +79,7 @@ impl ProcessEnv {
                 journal_stream: std::env::var("JOURNAL_STREAM").ok(),
             },
             no_colour: std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty()),
-            child_env: crate::child::inherited_env(std::env::vars_os()),
+            child_env: crate::supervisor::inherited_env(std::env::vars_os()),
             engine_user: std::env::var("FOREST_AGENT_ENGINE_USER").ok().filter(|user| !user.is_empty()),
             share_socket: std::env::var_os("FOREST_AGENT_SHARE_SOCKET").map(PathBuf::from),
             registry_timeouts: RegistryTimeouts::default(),
@@ -92,8 +92,10 @@ impl ProcessEnv {
 fn resolve_executable(argv0: Option<OsString>, current_exe: Option<PathBuf>) -> Option<PathBuf> {
     let invoked_path = argv0.map(PathBuf::from).filter(|path| path.components().count() > 1);
     let invoked_path = invoked_path.and_then(|path| std::path::absolute(path).ok());
-    let is_current_exe =
-        |path: &PathBuf| path.canonicalize().ok() == current_exe.as_ref().and_then(|current_exe| current_exe.canonicalize().ok());
+    let is_current_exe = |path: &PathBuf| {
+        path.canonicalize().ok()
+            == current_exe.as_ref().and_then(|current_exe| current_exe.canonicalize().ok())
+    };
     invoked_path.filter(is_current_exe).or(current_exe)
 }
 
@@ -106,7 +108,8 @@ impl ProcessEnv {
 
     /// Returns the dependencies needed to construct the steps.
     fn step_deps<'a>(&'a self, cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
-        let (timeouts, search_path, share_socket) = (self.registry_timeouts.clone(), self.search_path(), self.share_socket.as_deref());
+        let (timeouts, search_path, share_socket) =
+            (self.registry_timeouts.clone(), self.search_path(), self.share_socket.as_deref());
         StepDeps { timeouts, registry_cache: cache, search_path, versions, share_socket }
     }
 }
@@ -150,7 +153,7 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
             forget::run(&settings, common, environment, node, *rescue)
         }
         AgentCommand::Restart { wait, accept_empty_store: true, common, .. } => {
-            anew::run(&settings, common, *wait)
+            reset_store::run(&settings, common, *wait)
         }
         AgentCommand::Restart { wait, downgrade, common, .. } => {
             restart::run(&settings, common, *wait, *downgrade)
@@ -158,7 +161,9 @@ pub fn run(cli: &AgentCli, environment: &ProcessEnv) -> ExitCode {
         AgentCommand::Promote { wait, common } => promote::run(&settings, common, *wait),
         AgentCommand::Remount(common) => remount::run(&settings, common),
         AgentCommand::Leave { force, common } => leave::run(&settings, common, *force),
-        AgentCommand::ImportStore { leave_behind, common } => take_over::run(&settings, common, leave_behind),
+        AgentCommand::ImportStore { leave_behind, common } => {
+            import_store::run(&settings, common, leave_behind)
+        }
         AgentCommand::Upgrade { args, common } => upgrade::run(&settings, common, environment, args),
         AgentCommand::Status { wait, common } => status::run(&settings, common, environment, *wait),
     };
@@ -244,9 +249,9 @@ impl From<Fault> for CommandError {
     }
 }
 
-impl From<crate::files::FileError> for CommandError {
+impl From<crate::atomic_file::FileError> for CommandError {
     /// Converts an error on a file in `state_dir` or `runtime_dir`.
-    fn from(err: crate::files::FileError) -> Self {
+    fn from(err: crate::atomic_file::FileError) -> Self {
         let is_denied = err.source.kind() == std::io::ErrorKind::PermissionDenied;
         let fault = Fault::new(Reason::StateDir, format_chain(&err));
         if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() }

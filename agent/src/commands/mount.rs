@@ -12,12 +12,12 @@ use anyhow::anyhow;
 use forest_core::reason::Reason;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use super::{CommandResult, ProcessEnv, CommandError, block_on};
+use super::{CommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
+use crate::config::{AgentSettings, ShareSettings};
 use crate::fault::Fault;
 use crate::logging;
-use crate::settings::{AgentSettings, ShareSettings};
-use crate::share::{ShareStep, request};
+use crate::share::{ShareStep, mount_helper};
 
 /// Idle time after which the helper exits. An agent whose mount failed retries sooner than this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -25,9 +25,10 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
     logging::init(&environment.log);
     let listener = listener_from_stdin().map_err(|err| {
-        let error =
-            anyhow!("standard input is not a socket ({err}); this command must be started by systemd \
-                 through forest-share.socket");
+        let error = anyhow!(
+            "standard input is not a socket ({err}); this command must be started by systemd \
+                 through forest-share.socket"
+        );
         CommandError::new(Reason::Usage.code(), error).with_exit_code(2)
     })?;
     let mut cached_step = None;
@@ -35,7 +36,7 @@ pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResul
         let (mut connection, _) = listener.accept().map_err(|err| CommandError::new("no_socket", err))?;
         // Reload `agent.yaml` for every request, so that the helper never uses outdated settings.
         let result = load_share_settings(common).and_then(|share| mount(share, &mut cached_step));
-        if let Err(err) = request::send_response(&mut connection, result) {
+        if let Err(err) = mount_helper::send_response(&mut connection, result) {
             tracing::warn!(%err, "failed to send the mount result to the agent");
         }
     }
@@ -57,17 +58,22 @@ fn wait_for_request(listener: &UnixListener) -> Result<bool, CommandError> {
 fn load_share_settings(common: &CommonArgs) -> Result<ShareSettings, Fault> {
     let settings = AgentSettings::load(&common.config);
     let settings = settings.map_err(|err| Fault::new(err.reason(), err.to_string()))?;
-    settings.share.ok_or_else(|| Fault::new(Reason::ShareNotMounted, "nothing to mount: agent.yaml has no `share` section"))
+    settings.share.ok_or_else(|| {
+        Fault::new(Reason::ShareNotMounted, "nothing to mount: agent.yaml has no `share` section")
+    })
 }
 
 /// Mounts `share`. `cached_step` is reused while the share is unchanged, because the step's I/O workers may
 /// still be blocked and must not be duplicated.
-fn mount(share: ShareSettings, cached_step: &mut Option<(ShareSettings, ShareStep)>) -> Result<String, Fault> {
+fn mount(
+    share: ShareSettings,
+    cached_step: &mut Option<(ShareSettings, ShareStep)>,
+) -> Result<String, Fault> {
     let (_, step) = match cached_step.take().filter(|(cached, _)| *cached == share) {
         Some(cached) => cached_step.insert(cached),
         None => cached_step.insert((share.clone(), ShareStep::new(share))),
     };
-    let probe =
-        block_on(step.apply()).map_err(|err| Fault::new(Reason::ShareMountFailed, err.error.to_string()))??;
+    let probe = block_on(step.apply())
+        .map_err(|err| Fault::new(Reason::ShareMountFailed, err.error.to_string()))??;
     Ok(probe.describe())
 }

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 
 use forest_core::reason::Reason;
 
+use crate::atomic_file;
 use crate::cluster::witness;
+use crate::config::{AgentSettings, EngineKind};
 use crate::engine::ports::{PortOwner, find_owner};
-use crate::engine::program::VersionCache;
+use crate::engine::version::VersionCache;
 use crate::fault::{Fault, format_chain};
-use crate::files;
-use crate::settings::{EngineKind, AgentSettings};
-use crate::state::format;
+use crate::state_file::format;
 use crate::steps::{StepCheck, ensure_dir_creatable};
 
 /// Checks that `state_dir` and `runtime_dir` can be created or belong to this user, and that the state format is
@@ -21,7 +21,8 @@ use crate::steps::{StepCheck, ensure_dir_creatable};
 pub(super) fn check_agent_dirs(settings: &AgentSettings) -> Result<StepCheck, Fault> {
     for dir in [&settings.state_dir, &settings.runtime_dir] {
         ensure_dir_creatable(dir, Reason::StateDir)?;
-        files::check_trusted_dir(dir).map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))?;
+        atomic_file::check_trusted_dir(dir)
+            .map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))?;
     }
     format::check(&settings.state_dir)?;
     Ok(StepCheck::InSync(settings.state_dir.display().to_string()))

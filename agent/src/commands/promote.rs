@@ -6,22 +6,22 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, NimsforestRole, HealthStatus};
+use forest_core::health::{CheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::output::{print_diagnostic, print, print_json};
-use super::{CommandResult, CommandError, block_on, status};
+use super::output::{print, print_diagnostic, print_json};
+use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
+use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
-use crate::jetstream::client::NatsClient;
-use crate::jetstream::monitor::RequestError;
-use crate::jetstream::streams::StreamStatus;
-use crate::nimsforest::claim::ledger::{LeaseStream, PromoteRequest};
-use crate::nimsforest::machine::MIN_NODES_FOR_FAILOVER;
+use crate::nats::client::NatsClient;
+use crate::nats::evacuation::StreamStatus;
+use crate::nats::monitor::RequestError;
+use crate::nimsforest::lease::stream::{LeaseStream, PromoteRequest};
+use crate::nimsforest::plan::MIN_NODES_FOR_FAILOVER;
 use crate::nimsforest::streams;
-use crate::settings::{EngineKind, AgentSettings};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -42,9 +42,13 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Durati
 /// Promotes this node and returns how long that took, or `None` if NimsForest already runs here.
 async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<Duration>, CommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
-        let message =
-            format!("nothing to promote: forest {} uses nats-server, which runs on every node", settings.forest);
-        return Err(Fault::new(Reason::NotSupported, message).with_remedy("use `promote` only with `engine.kind: nimsforest`").into());
+        let message = format!(
+            "nothing to promote: forest {} uses nats-server, which runs on every node",
+            settings.forest
+        );
+        return Err(Fault::new(Reason::NotSupported, message)
+            .with_remedy("use `promote` only with `engine.kind: nimsforest`")
+            .into());
     }
     let start = Instant::now();
     let report = status::fetch_report(settings).await?;
@@ -58,7 +62,10 @@ async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<D
     let lease_stream = loop {
         match check_promotable(settings).await {
             Ok(lease_stream) => break lease_stream,
-            Err(fault) if fault.reason == Reason::NotSupported || start.elapsed() >= CATCH_UP_TIMEOUT.min(timeout) => {
+            Err(fault)
+                if fault.reason == Reason::NotSupported
+                    || start.elapsed() >= CATCH_UP_TIMEOUT.min(timeout) =>
+            {
                 return Err(fault.into());
             }
             Err(_) => sleep(POLL_INTERVAL).await,
@@ -118,7 +125,10 @@ async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault
         return Err(Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when it has caught up"));
     }
     if !current.lease.holder.is_empty() {
-        print_diagnostic(&format!("waiting for {} to finish its work in progress and release the leader lease", current.lease.holder));
+        print_diagnostic(&format!(
+            "waiting for {} to finish its work in progress and release the leader lease",
+            current.lease.holder
+        ));
     }
     Ok(lease_stream)
 }
@@ -133,17 +143,26 @@ fn too_few_nodes_fault() -> Fault {
 }
 
 /// Builds the error for a promotion that timed out.
-async fn timeout_error(settings: &AgentSettings, lease_stream: &LeaseStream, timeout: Duration, cause: Option<String>) -> CommandError {
+async fn timeout_error(
+    settings: &AgentSettings,
+    lease_stream: &LeaseStream,
+    timeout: Duration,
+    cause: Option<String>,
+) -> CommandError {
     let local_node = settings.node.as_str();
     let holder = lease_stream.read_lease().await.ok().flatten().map(|current| current.lease.holder);
     let lease_status = match holder.as_deref() {
         None => "the leader lease cannot be read".to_owned(),
         Some("") => "the leader lease is free, and a node will acquire it automatically".to_owned(),
-        Some(holder) if holder == local_node => "this node holds the leader lease, and startup continues in the background".to_owned(),
+        Some(holder) if holder == local_node => {
+            "this node holds the leader lease, and startup continues in the background".to_owned()
+        }
         Some(holder) => format!("{holder} still holds the leader lease"),
     };
     let cause = cause.map_or(String::new(), |cause| format!("; {cause}"));
     let seconds = timeout.as_secs();
-    let error = anyhow!("timed out after {seconds} s waiting for NimsForest to run on {local_node}: {lease_status}{cause}");
+    let error = anyhow!(
+        "timed out after {seconds} s waiting for NimsForest to run on {local_node}: {lease_status}{cause}"
+    );
     CommandError::new(Reason::NotHealthy.code(), error)
 }

@@ -4,19 +4,21 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use forest_core::reason::Reason;
-use forest_core::registry::{RegistrationChange, SharedDocument, DocumentReadError, Registry, diff};
+use forest_core::registry::{DocumentReadError, RegistrationChange, Registry, SharedDocument, diff};
 use serde_json::{Value, json};
 
 use super::output::{print, print_json};
-use super::{CommandResult, EXIT_CONFIG, ProcessEnv, CommandError, block_on};
+use super::{CommandError, CommandResult, EXIT_CONFIG, ProcessEnv, block_on};
+use crate::atomic_file::create_trusted_dir;
 use crate::cli::CommonArgs;
+use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY};
-use crate::files::create_trusted_dir;
 use crate::node::StateUpdate;
-use crate::settings::AgentSettings;
 use crate::share::ShareDir;
-use crate::share::lane::IoWorker;
-use crate::steps::{self, AddressStep, RegistryDirStep, RegistryCache, StepCheck, NodeRegistrar, SecretsStore, Step};
+use crate::share::io_worker::IoWorker;
+use crate::steps::{
+    self, AddressStep, NodeRegistrar, RegistryCache, RegistryDirStep, SecretsStore, Step, StepCheck,
+};
 
 pub(super) fn run(
     settings: &Arc<AgentSettings>,
@@ -25,7 +27,11 @@ pub(super) fn run(
     dry_run: bool,
 ) -> CommandResult {
     let io_worker = Arc::new(IoWorker::new("registry-read"));
-    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone(), Arc::clone(&io_worker));
+    let registrar = NodeRegistrar::new(
+        Arc::clone(settings),
+        environment.registry_timeouts.clone(),
+        Arc::clone(&io_worker),
+    );
     let output = block_on(async {
         let dir = open_registry_dir(settings, io_worker, dry_run).await?;
         if dry_run {
@@ -119,11 +125,13 @@ async fn register(
     registrar: &NodeRegistrar,
     dir: Option<Arc<ShareDir>>,
 ) -> Result<RegisterOutput, CommandError> {
-    let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
+    let dir =
+        dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     // This directory holds the lock that queues this host's registry writers.
     create_trusted_dir(&settings.runtime_dir)?;
     let registry = registrar.read(&dir).await?.0.ok().map(|snapshot| snapshot.doc);
-    let (addresses, address_explanation) = AddressStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
+    let (addresses, address_explanation) =
+        AddressStep::one_shot(settings, registry.as_ref()).resolve(registry.as_ref())?;
     // Bootstrap the cluster record before the first entry is written, because any node that sees an entry relies on
     // that record.
     create_trusted_dir(&settings.state_dir)?;
@@ -131,7 +139,8 @@ async fn register(
     if !cluster_records.is_bootstrapped(&dir).await {
         cluster_records.ensure_bootstrapped(&dir).await?;
     }
-    let registration = registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
+    let registration =
+        registrar.register(&dir, &addresses, RegistryCache::new(settings).registry_with_own_entry()).await?;
     Ok(RegisterOutput {
         action: registration.action.as_str(),
         entry: registration.entry,
@@ -151,12 +160,18 @@ async fn preview(
         Some(dir) => registry_or_empty(settings, registrar.read(dir).await?.0)?,
         None => (<Registry as SharedDocument>::empty(), Vec::new()),
     };
-    let (addresses, address_explanation) = AddressStep::one_shot(settings, Some(&before)).resolve(Some(&before))?;
+    let (addresses, address_explanation) =
+        AddressStep::one_shot(settings, Some(&before)).resolve(Some(&before))?;
     let (change, _) = registrar.plan(&before, &addresses).await?;
     Ok(preview_output(settings, &bytes, change, address_explanation))
 }
 
-fn preview_output(settings: &AgentSettings, bytes: &[u8], change: RegistrationChange, address_explanation: String) -> RegisterOutput {
+fn preview_output(
+    settings: &AgentSettings,
+    bytes: &[u8],
+    change: RegistrationChange,
+    address_explanation: String,
+) -> RegisterOutput {
     let after = change.registry.as_ref().map(SharedDocument::render);
     let diff = after.map(|after| {
         let path = settings.registry.display().to_string();

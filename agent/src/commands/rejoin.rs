@@ -14,17 +14,17 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::output::{print, print_json};
-use super::{CommandResult, ProcessEnv, CommandError, block_on, register, status};
+use super::{CommandError, CommandResult, ProcessEnv, block_on, register, status};
 use crate::cli::CommonArgs;
-use crate::cluster::leave::intent::{LeaveRequestFile, LeaveStatus};
-use crate::cluster::marker::JoinMarkerFile;
-use crate::cluster::own_store::StoreIdentity;
+use crate::cluster::join_marker::JoinMarkerFile;
+use crate::cluster::leave::request::{LeaveRequestFile, LeaveStatus};
+use crate::cluster::store_identity::StoreIdentity;
+use crate::config::AgentSettings;
 use crate::engine::store;
 use crate::fault::Fault;
-use crate::removal::RemovalMarker;
-use crate::settings::AgentSettings;
+use crate::removal_marker::RemovalMarker;
 use crate::share::ShareDir;
-use crate::share::lane::IoWorker;
+use crate::share::io_worker::IoWorker;
 use crate::steps::{NodeRegistrar, SecretsStore, read_fault};
 
 /// Interval between polls of the agent.
@@ -33,7 +33,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// reads.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
-pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+pub(super) fn run(
+    settings: &Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+) -> CommandResult {
     let was_removed = block_on(rejoin(settings, environment))??;
     let AgentSettings { forest, node, .. } = &**settings;
     if common.json {
@@ -57,9 +61,14 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
     // The daemon must be running: only it knows when the old engine has stopped, and only it starts the new one.
     status::fetch_report(settings).await?;
     let io_worker = Arc::new(IoWorker::new("registry-read"));
-    let registrar = NodeRegistrar::new(Arc::clone(settings), environment.registry_timeouts.clone(), Arc::clone(&io_worker));
+    let registrar = NodeRegistrar::new(
+        Arc::clone(settings),
+        environment.registry_timeouts.clone(),
+        Arc::clone(&io_worker),
+    );
     let dir = register::open_registry_dir(settings, io_worker, false).await?;
-    let dir = dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
+    let dir =
+        dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     let registry = registrar.read(&dir).await?.0.map_err(|err| read_fault(settings, &err))?.doc;
     let (forest, node) = (settings.forest.clone(), settings.node.clone());
     let marker = RemovalMarker::new(settings);
@@ -74,12 +83,18 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
     wait_for_engine_stop(settings, deadline).await?;
     let cluster_records = SecretsStore::new(registrar.clone());
     while is_removal_in_progress(settings, &cluster_records, &dir).await? {
-        sleep_or_time_out(deadline, "the other nodes are still removing this node; retry when they have finished").await?;
+        sleep_or_time_out(
+            deadline,
+            "the other nodes are still removing this node; retry when they have finished",
+        )
+        .await?;
     }
     StoreIdentity::new(settings).delete_record()?;
     store::move_aside(&settings.engine.data_dir, "left")?;
     JoinMarkerFile::new(settings).remove()?;
-    registrar.apply_change(&dir, move |registry| remove_tombstone(registry, &forest, &node, Timestamp::now())).await?;
+    registrar
+        .apply_change(&dir, move |registry| remove_tombstone(registry, &forest, &node, Timestamp::now()))
+        .await?;
     loop {
         // Remove the marker on every pass, because an agent that was reading the old registry may write it again.
         marker.remove()?;
@@ -87,7 +102,11 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
         if !report.checks[CheckName::EngineProcess].has_reason(Reason::Removed) {
             return Ok(true);
         }
-        sleep_or_time_out(deadline, "the agent still reports this node as removed; run `forest-agent status` for details").await?;
+        sleep_or_time_out(
+            deadline,
+            "the agent still reports this node as removed; run `forest-agent status` for details",
+        )
+        .await?;
     }
 }
 
@@ -121,7 +140,11 @@ async fn wait_for_engine_stop(settings: &AgentSettings, deadline: Instant) -> Re
         if status::fetch_report(settings).await?.engine.pid.is_none() && !is_leaving {
             return Ok(());
         }
-        sleep_or_time_out(deadline, "this node is still leaving the forest; retry when its engine has stopped").await?;
+        sleep_or_time_out(
+            deadline,
+            "this node is still leaving the forest; retry when its engine has stopped",
+        )
+        .await?;
     }
 }
 

@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 use forest_core::reason::Reason;
-use forest_core::registry::{SharedDocument as _, Registry};
+use forest_core::registry::{Registry, SharedDocument as _};
 use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer};
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::output::{print_diagnostic, print, print_json};
-use super::{CommandResult, CommandError, block_on, upgrade};
+use super::output::{print, print_diagnostic, print_json};
+use super::{CommandError, CommandResult, block_on, upgrade};
+use crate::atomic_file;
 use crate::cli::CommonArgs;
-use crate::files;
-use crate::settings::{AgentSettings, ShareSettings};
+use crate::config::{AgentSettings, ShareSettings};
 use crate::share::ShareStep;
 
 /// Maximum number of bytes read from standard input.
@@ -53,13 +53,16 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs) -> CommandResul
     let (old, new) = block_on(async {
         let _lock = upgrade::acquire_upgrade_lock(settings, LOCK_TIMEOUT).await?;
         // Reload the settings, because they may have changed while this command waited for the lock.
-        let reloaded = AgentSettings::load(&common.config).map_err(|err| command_error(err.reason(), &err.to_string()))?;
+        let reloaded = AgentSettings::load(&common.config)
+            .map_err(|err| command_error(err.reason(), &err.to_string()))?;
         let share = reloaded.share.clone().ok_or_else(|| {
             let message = "nothing to remount: agent.yaml has no `share` section, so the registry is in a local \
                  directory";
             command_error(Reason::NotSupported, message)
         })?;
-        let new = RemountCommand { settings: &reloaded, config: &common.config, share: &share }.run(&account).await?;
+        let new = RemountCommand { settings: &reloaded, config: &common.config, share: &share }
+            .run(&account)
+            .await?;
         Ok::<_, CommandError>((share, new))
     })??;
     if common.json {
@@ -83,11 +86,15 @@ fn read_account() -> Result<ShareAccount, CommandError> {
         CommandError::new(Reason::Usage.code(), error).with_exit_code(2)
     };
     let mut text = String::new();
-    std::io::stdin().take(MAX_INPUT_BYTES).read_to_string(&mut text).map_err(|err| usage_error(err.to_string()))?;
+    std::io::stdin()
+        .take(MAX_INPUT_BYTES)
+        .read_to_string(&mut text)
+        .map_err(|err| usage_error(err.to_string()))?;
     let text = Secret::from(text);
     // Report only the position of a parse error, because the offending text may be part of the password.
-    serde_json::from_str(text.expose())
-        .map_err(|err| usage_error(format!("{:?} at line {}, column {}", err.classify(), err.line(), err.column())))
+    serde_json::from_str(text.expose()).map_err(|err| {
+        usage_error(format!("{:?} at line {}, column {}", err.classify(), err.line(), err.column()))
+    })
 }
 
 struct RemountCommand<'a> {
@@ -99,21 +106,24 @@ struct RemountCommand<'a> {
 impl RemountCommand<'_> {
     async fn run(&self, account: &ShareAccount) -> Result<ShareSettings, CommandError> {
         let password_file = self.password_file(&account.username)?;
-        let text =
-            fs::read_to_string(self.config).map_err(|err| self.config_file_error("read", &err.to_string()))?;
+        let text = fs::read_to_string(self.config)
+            .map_err(|err| self.config_file_error("read", &err.to_string()))?;
         let edited_yaml = rewrite_share_account(&text, account, &password_file);
         let new = self.verify_edited_config(&edited_yaml, account, &password_file).ok_or_else(|| {
-            let message =
-                "`share` is not in block style with one key per line; set source, username and \
+            let message = "`share` is not in block style with one key per line; set source, username and \
                  password_file manually";
             self.config_file_error("edit", message)
         })?;
         print_diagnostic(&format!("testing access to {} as user {}", account.source, account.username));
         self.test_account(&new, &account.password).await?;
         // Write the password first, so that after a crash both the old and the new `agent.yaml` name a working account.
-        files::write_atomic(&password_file, format!("{}\n", account.password.expose()).as_bytes(), 0o600)?;
+        atomic_file::write_atomic(
+            &password_file,
+            format!("{}\n", account.password.expose()).as_bytes(),
+            0o600,
+        )?;
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-        files::write_atomic(self.config, edited_yaml.as_bytes(), mode)?;
+        atomic_file::write_atomic(self.config, edited_yaml.as_bytes(), mode)?;
         print_diagnostic("remounting the share");
         replace_mount(&new).await?;
         upgrade::reload_daemon(self.settings).await?;
@@ -129,7 +139,8 @@ impl RemountCommand<'_> {
     fn password_file(&self, username: &str) -> Result<PathBuf, CommandError> {
         let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         if username.is_empty() || username.starts_with('.') || !username.chars().all(is_allowed) {
-            let message = "invalid username: use only letters, digits, `-`, `_` and `.`, and do not start with `.`";
+            let message =
+                "invalid username: use only letters, digits, `-`, `_` and `.`, and do not start with `.`";
             return Err(command_error(Reason::Usage, message).with_exit_code(2));
         }
         Ok(self.share.password_file.with_file_name(format!("{username}.password")))
@@ -137,7 +148,12 @@ impl RemountCommand<'_> {
 
     /// Parses the edited `agent.yaml` and returns its share. Returns `None` unless the share has the requested values
     /// and all other settings are unchanged.
-    fn verify_edited_config(&self, edited_yaml: &str, account: &ShareAccount, password_file: &Path) -> Option<ShareSettings> {
+    fn verify_edited_config(
+        &self,
+        edited_yaml: &str,
+        account: &ShareAccount,
+        password_file: &Path,
+    ) -> Option<ShareSettings> {
         let mut parsed = AgentSettings::parse(edited_yaml, self.config).ok()?;
         let new = parsed.share.take()?;
         let source = format!("//{}/{}", bracket_ipv6(&new.host), new.path);
@@ -153,9 +169,12 @@ impl RemountCommand<'_> {
     async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), CommandError> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
         let (mountpoint, password_file) = (temp_path("share.tried"), temp_path("share.tried.password"));
-        files::write_atomic(&password_file, format!("{}\n", password.expose()).as_bytes(), 0o600)?;
-        let share =
-            ShareSettings { mountpoint: mountpoint.clone(), password_file: password_file.clone(), ..new.clone() };
+        atomic_file::write_atomic(&password_file, format!("{}\n", password.expose()).as_bytes(), 0o600)?;
+        let share = ShareSettings {
+            mountpoint: mountpoint.clone(),
+            password_file: password_file.clone(),
+            ..new.clone()
+        };
         let step = ShareStep::new(share);
         step.detach_all().await?;
         let result = match step.apply().await {
@@ -190,7 +209,10 @@ impl RemountCommand<'_> {
     }
 
     fn config_file_error(&self, operation: &str, message: &str) -> CommandError {
-        command_error(Reason::NotSupported, &format!("failed to {operation} {}: {message}", self.config.display()))
+        command_error(
+            Reason::NotSupported,
+            &format!("failed to {operation} {}: {message}", self.config.display()),
+        )
     }
 }
 
@@ -204,7 +226,10 @@ async fn replace_mount(new: &ShareSettings) -> Result<(), CommandError> {
             return Ok(());
         }
     }
-    let message = format!("failed to remount {}: another process keeps mounting a different share there", new.mountpoint.display());
+    let message = format!(
+        "failed to remount {}: another process keeps mounting a different share there",
+        new.mountpoint.display()
+    );
     Err(command_error(Reason::ShareMountFailed, &message))
 }
 
@@ -262,10 +287,18 @@ mod tests {
         let share = new.share.clone().unwrap();
         assert_eq!((share.host.as_str(), share.username.as_str()), ("u1-sub2.box", "u1-sub2"));
         assert_eq!(share.password_file, Path::new("/etc/morpheus/u1-sub2.password"));
-        assert_eq!(AgentSettings { share: old.share.clone(), ..new }, old, "all other settings should be unchanged");
+        assert_eq!(
+            AgentSettings { share: old.share.clone(), ..new },
+            old,
+            "all other settings should be unchanged"
+        );
         assert!(!edited_yaml.contains("s3cret") && edited_yaml.contains("# share: no"));
         let without_password_file = text.replace("  password_file: /etc/morpheus/storagebox.password\n", "");
-        let edited_yaml = rewrite_share_account(&without_password_file, &account, Path::new("/etc/morpheus/u1-sub2.password"));
+        let edited_yaml = rewrite_share_account(
+            &without_password_file,
+            &account,
+            Path::new("/etc/morpheus/u1-sub2.password"),
+        );
         assert_eq!(AgentSettings::parse(&edited_yaml, Path::new("a")).unwrap().share.unwrap(), share);
     }
 }

@@ -5,20 +5,20 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use forest_core::health::{CheckName, HealthReport, NimsforestRole, HealthStatus};
+use forest_core::health::{CheckName, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::hand_over::switch_over;
-use super::output::{print_diagnostic, print, print_json};
-use super::{CommandResult, CommandError, block_on, status};
+use super::output::{print, print_diagnostic, print_json};
+use super::switchover::switch_over;
+use super::{CommandError, CommandResult, block_on, status};
 use crate::cli::CommonArgs;
-use crate::cluster::handover::{self, LeaderTransferOutcome};
-use crate::engine::program::VersionCache;
-use crate::engine::restart::{RestartRequest, RestartRequestFile};
-use crate::engine::writer::DowngradeGuard;
-use crate::settings::{EngineKind, AgentSettings};
+use crate::cluster::leader_transfer::{self, LeaderTransferOutcome};
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::restart_request::{RestartRequest, RestartRequestFile};
+use crate::engine::store::downgrade_guard::DowngradeGuard;
+use crate::engine::version::VersionCache;
 use crate::steps;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -26,7 +26,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// startup can still fail.
 const NIMSFOREST_STABILIZE_DELAY: Duration = Duration::from_secs(3);
 
-pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Duration, downgrade: bool) -> CommandResult {
+pub(super) fn run(
+    settings: &AgentSettings,
+    common: &CommonArgs,
+    timeout: Duration,
+    downgrade: bool,
+) -> CommandResult {
     let report = block_on(restart(settings, timeout, downgrade))??;
     if common.json {
         print_json(&format_json(&report));
@@ -69,7 +74,8 @@ pub(super) async fn restart(
             )
         };
         let pid = previous.engine.pid.ok_or_else(not_running)?;
-        let (downgrade_guard, binary) = (DowngradeGuard::for_engine(settings, &VersionCache::default()), &settings.engine.binary);
+        let (downgrade_guard, binary) =
+            (DowngradeGuard::for_engine(settings, &VersionCache::default()), &settings.engine.binary);
         if downgrade {
             downgrade_guard.accept_downgrade(binary)?;
         }
@@ -95,7 +101,11 @@ pub(super) async fn wait_until_healthy(
     has_restarted: impl Fn() -> bool,
 ) -> Result<HealthReport, CommandError> {
     let start = Instant::now();
-    let stabilize_delay = if settings.engine.kind == EngineKind::Nimsforest { NIMSFOREST_STABILIZE_DELAY } else { Duration::ZERO };
+    let stabilize_delay = if settings.engine.kind == EngineKind::Nimsforest {
+        NIMSFOREST_STABILIZE_DELAY
+    } else {
+        Duration::ZERO
+    };
     // Pid of the healthy process, and the time since which it has been healthy.
     let mut healthy_since: Option<(Option<u32>, Instant)> = None;
     let mut cause = first_failing_check(previous).map(|(_, message)| (CauseRank::Transient, message));
@@ -104,10 +114,14 @@ pub(super) async fn wait_until_healthy(
         let is_restarted = has_restarted();
         if let Ok(report) = status::fetch_report_once(settings).await {
             let pid = report.engine.pid;
-            let since = healthy_since.filter(|(previous_value, _)| *previous_value == pid).map_or_else(Instant::now, |(_, since)| since);
+            let since = healthy_since
+                .filter(|(previous_value, _)| *previous_value == pid)
+                .map_or_else(Instant::now, |(_, since)| since);
             // A healthy standby server runs while NimsForest's next start is prepared, and must not count.
-            let has_regained_role = previous.role != NimsforestRole::Active || report.role == NimsforestRole::Active;
-            healthy_since = (is_restarted && has_regained_role && is_engine_healthy(&report)).then_some((pid, since));
+            let has_regained_role =
+                previous.role != NimsforestRole::Active || report.role == NimsforestRole::Active;
+            healthy_since =
+                (is_restarted && has_regained_role && is_engine_healthy(&report)).then_some((pid, since));
             if healthy_since.is_some() && since.elapsed() >= stabilize_delay {
                 move_leadership_to_newest(settings).await;
                 return Ok(report);
@@ -142,22 +156,28 @@ enum CauseRank {
 /// Returns the first check that does not pass, with its rank. Returns `None` if that check only reports the expected
 /// stop or start.
 fn first_failing_check(report: &HealthReport) -> Option<(CauseRank, String)> {
-    let (key, check) = report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;
+    let (key, check) =
+        report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;
     let expected_reasons = [Reason::Starting, Reason::EngineStarting, Reason::EngineStopped];
     let rank = match report.engine.pid {
-        _ if check.is(Reason::NimsforestPreparingStore) => CauseRank::Transient,
+        _ if check.has_reason(Reason::NimsforestPreparingStore) => CauseRank::Transient,
         None => CauseRank::EngineExit,
         _ => CauseRank::RunningProcess,
     };
-    (!expected_reasons.iter().any(|reason| check.is(*reason))).then(|| (rank, format!("{key}: {}", check.output)))
+    (!expected_reasons.iter().any(|reason| check.has_reason(*reason)))
+        .then(|| (rank, format!("{key}: {}", check.output)))
 }
 
 /// Moves meta leadership off an older server, so that an upgraded one leads while versions are mixed.
 async fn move_leadership_to_newest(settings: &AgentSettings) {
     let secrets = steps::cached_secrets(&settings.state_dir);
-    match handover::transfer_from_older_leader(settings, secrets.as_ref()).await {
+    match leader_transfer::transfer_from_older_leader(settings, secrets.as_ref()).await {
         Ok(LeaderTransferOutcome::NotNeeded) => {}
-        Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => print_diagnostic(&format!("moved meta leadership off {old_leader}, which runs an older server version")),
-        Err(err) => print_diagnostic(&format!("failed to ensure that the meta leader runs the newest server version: {err}")),
+        Ok(LeaderTransferOutcome::TransferredFrom(old_leader)) => print_diagnostic(&format!(
+            "moved meta leadership off {old_leader}, which runs an older server version"
+        )),
+        Err(err) => print_diagnostic(&format!(
+            "failed to ensure that the meta leader runs the newest server version: {err}"
+        )),
     }
 }

@@ -7,34 +7,35 @@ use std::time::{Duration, Instant};
 
 use forest_core::health::NimsforestRole;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLockError, InstanceLock};
+use forest_core::registry::{InstanceLock, InstanceLockError};
 use futures::FutureExt;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::{CommandResult, ProcessEnv, CommandError};
-use crate::calm::idle_poll_interval;
-use crate::child::{SupervisorFactory, LogFilter, SupervisorLimits as ChildLimits, Redactor};
+use super::{CommandError, CommandResult, ProcessEnv};
+use crate::atomic_file::{allow_traversal, create_trusted_dir};
 use crate::cli::CommonArgs;
-use crate::cluster::gather::HealthFanout;
-use crate::cluster::{door, own_store, witness};
-use crate::driver::{Reconciler, ShutdownMode, ReconcilerDeps, ReloadCheck, ChildSupervisors};
-use crate::engine::program::VersionCache;
-use crate::engine::{certificate, diagnose, gifts, writer};
+use crate::cluster::health_fanout::HealthFanout;
+use crate::cluster::{client_gate, store_identity, witness};
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::version::VersionCache;
+use crate::engine::{certificate, diagnose, launch_options, store::downgrade_guard};
+use crate::event_log;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::files::{allow_traversal, create_trusted_dir};
-use crate::follow::RegistryWatcher;
-use crate::forward::ClientProxy;
 use crate::health::HealthServer;
-use crate::history;
-use crate::nimsforest::keeper;
+use crate::nimsforest::controller;
+use crate::nimsforest::proxy::ClientProxy;
 use crate::node::{
-    StepStats, EngineSnapshot, CheckResult, CheckResults, RegistrySnapshot, FailoverStatusReceiver, SecretsSnapshot, ObservedState, NodeSnapshot, FailoverStatus,
+    CheckResult, CheckResults, EngineSnapshot, FailoverStatus, FailoverStatusReceiver, NodeSnapshot,
+    ObservedState, RegistrySnapshot, SecretsSnapshot, StepStats,
 };
-use crate::settings::{EngineKind, AgentSettings};
-use crate::signals::{SignalRequest, BlockedSignals, exec_replace};
-use crate::state::format;
+use crate::poll_schedule::idle_poll_interval;
+use crate::reconciler::{ChildSupervisors, Reconciler, ReconcilerDeps, ReloadCheck, ShutdownMode};
+use crate::registry_watcher::RegistryWatcher;
+use crate::signals::{BlockedSignals, SignalRequest, exec_replace};
+use crate::state_file::format;
 use crate::steps::{self, RegistryCache};
+use crate::supervisor::{LogFilter, Redactor, SupervisorFactory, SupervisorLimits as ChildLimits};
 use crate::{logging, probe, systemd};
 
 /// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
@@ -51,7 +52,11 @@ const BLOCKING_THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum wait at shutdown for a registry update in progress, which holds the lease.
 const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
+pub(super) fn run(
+    settings: &Arc<AgentSettings>,
+    common: &CommonArgs,
+    environment: &ProcessEnv,
+) -> CommandResult {
     // Block signals before any other thread exists and before any slow work.
     let signals = BlockedSignals::block().map_err(|err| CommandError::new("no_signals", err))?;
     logging::init(&environment.log);
@@ -71,7 +76,8 @@ pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environmen
     }
     loop {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
-        let runtime = runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
+        let runtime =
+            runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
         let runtime = runtime.map_err(|err| CommandError::new("no_runtime", err))?;
         let exit_action = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
@@ -81,7 +87,10 @@ pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environmen
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
             ShutdownMode::Reload if signals.is_stop_requested() => {}
             // The exec returns only on failure. This agent then continues with the same children.
-            ShutdownMode::Reload => tracing::error!(err = reexec(&lock, environment), "failed to re-exec the agent; the current agent keeps running"),
+            ShutdownMode::Reload => tracing::error!(
+                err = reexec(&lock, environment),
+                "failed to re-exec the agent; the current agent keeps running"
+            ),
         }
     }
 }
@@ -89,7 +98,10 @@ pub(super) fn run(settings: &Arc<AgentSettings>, common: &CommonArgs, environmen
 fn acquire_instance_lock(path: &Path) -> Result<InstanceLock, CommandError> {
     let result = match InstanceLock::from_inherited(path) {
         Ok(Some(lock)) => {
-            tracing::info!(version = env!("CARGO_PKG_VERSION"), "inherited the instance lock from the previous agent");
+            tracing::info!(
+                version = env!("CARGO_PKG_VERSION"),
+                "inherited the instance lock from the previous agent"
+            );
             return Ok(lock);
         }
         Ok(None) => InstanceLock::acquire(path),
@@ -101,7 +113,8 @@ fn acquire_instance_lock(path: &Path) -> Result<InstanceLock, CommandError> {
             let is_denied = source.kind() == std::io::ErrorKind::PermissionDenied;
             return if is_denied { fault.with_remedy(SUDO_REMEDY).into() } else { fault.into() };
         }
-        let error = anyhow::anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
+        let error =
+            anyhow::anyhow!("another agent is already running with this state_dir: {}", format_chain(&err));
         CommandError::new("already_running", error)
     })
 }
@@ -140,7 +153,7 @@ async fn serve(
     let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = VersionCache::default();
-    let mut engine_hook = own_store::engine_pre_start_hook(&settings, &versions);
+    let mut engine_hook = store_identity::engine_pre_start_hook(&settings, &versions);
     if let Some(proxy) = &proxy {
         // The new engine may need to listen on the proxy's port itself.
         let release = proxy.release_handle();
@@ -149,31 +162,58 @@ async fn serve(
     let supervise = |name, hook| children.supervise_with_hook(Some(hook), name, ChildLimits::default());
     let children = ChildSupervisors {
         engine: supervise("engine", engine_hook),
-        witness: supervise("witness", writer::witness_downgrade_hook(&settings, &versions)),
+        witness: supervise("witness", downgrade_guard::witness_downgrade_hook(&settings, &versions)),
         admin_server: supervise("admin-server", versions.supported_version_hook()),
         ingress: supervise("ingress", versions.supported_version_hook()),
     };
     let cache = RegistryCache::new(&settings);
     let (role_tx, role_rx) = watch::channel(FailoverStatus::default());
-    let observed = ObservedState { failover_status: FailoverStatusReceiver(role_rx), ..restore_observed_state(&settings, &cache) };
+    let observed = ObservedState {
+        failover_status: FailoverStatusReceiver(role_rx),
+        ..restore_observed_state(&settings, &cache)
+    };
     let (observed_tx, observed_rx) = watch::channel(observed.clone());
-    let event_log_task = tokio::spawn(history::run_event_writer(settings.state_dir.clone(), snapshot_rx.clone(), stop.clone()));
+    let event_log_task = tokio::spawn(event_log::run_event_writer(
+        settings.state_dir.clone(),
+        snapshot_rx.clone(),
+        stop.clone(),
+    ));
     let shared_observed_rx = observed_rx.clone();
     let health_fanout = HealthFanout::new(Arc::clone(&settings), observed_rx.clone(), snapshot_rx.clone());
     let health_responder_task = tokio::spawn(health_fanout.clone().serve_requests());
     let certificate_file = certificate::cert_path(&settings);
-    let server = HealthServer::start(settings.listen.health, snapshot_rx, Arc::new(health_fanout), certificate_file, stop.clone());
+    let server = HealthServer::start(
+        settings.listen.health,
+        snapshot_rx,
+        Arc::new(health_fanout),
+        certificate_file,
+        stop.clone(),
+    );
     let (engine_pid_tx, running_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
     let proxy_fault = proxy.as_ref().map(ClientProxy::listen_error);
     let status = children.engine.status();
-    let prober = tokio::spawn(probe::run(Arc::clone(&settings), running_rx, status, observed_rx, probe_tx, proxy_fault));
-    let (_registry_watcher, registry_changes) = RegistryWatcher::start(&settings).map_err(|err| CommandError::new("no_thread", err))?;
+    let prober = tokio::spawn(probe::run(
+        Arc::clone(&settings),
+        running_rx,
+        status,
+        observed_rx,
+        probe_tx,
+        proxy_fault,
+    ));
+    let (_registry_watcher, registry_changes) =
+        RegistryWatcher::start(&settings).map_err(|err| CommandError::new("no_thread", err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
     let (steps, updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
-    let client_gate_task = tokio::spawn(door::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
-    let failover_task = tokio::spawn(keeper::run_failover_controller(Arc::clone(&settings), shared_observed_rx, desired_tx, role_tx));
+    let client_gate_task =
+        tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
+    let failover_task = tokio::spawn(controller::run_failover_controller(
+        Arc::clone(&settings),
+        shared_observed_rx,
+        desired_tx,
+        role_tx,
+    ));
     let parts = ReconcilerDeps {
         steps,
         observed,
@@ -225,7 +265,7 @@ fn start_client_proxy(
 fn build_log_filter(settings: &AgentSettings) -> LogFilter {
     let (redactor, secrets) = (Redactor::default(), steps::cached_secrets(&settings.state_dir));
     // An error here is reported later, when the engine is started.
-    let variables = gifts::resolve_env(settings, secrets.as_ref()).unwrap_or_default();
+    let variables = launch_options::resolve_env(settings, secrets.as_ref()).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
     LogFilter { redactor, classify: diagnose::classify_line }
 }
@@ -233,7 +273,9 @@ fn build_log_filter(settings: &AgentSettings) -> LogFilter {
 /// Restores the observed state that a previous run cached: the registry, the cluster secrets and the removal marker.
 fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> ObservedState {
     ObservedState {
-        registry: cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
+        registry: cache
+            .registry()
+            .map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None))),
         secrets: steps::cached_secrets(&settings.state_dir)
             .map(|secrets| Arc::new(SecretsSnapshot { secrets, read_at: None, is_cached: true })),
         removed_at: cache.cached_removal_time().map(Into::into),
@@ -243,7 +285,7 @@ fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> Ob
 
 fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
     let now = Instant::now();
-    let mut events = history::load_events(&settings.state_dir);
+    let mut events = event_log::load_events(&settings.state_dir);
     events.push("agent", "info", None, &format!("forest-agent {} started", env!("CARGO_PKG_VERSION")));
     NodeSnapshot {
         forest: settings.forest.clone(),
@@ -291,9 +333,7 @@ fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck
                 }
                 Ok(Ok(output)) => Err(format!("`{path} --version` failed ({})", output.status)),
                 Ok(Err(err)) => Err(format!("failed to execute {path}: {err}")),
-                Err(_) => {
-                    Err(format!("`{path} --version` timed out after {} s", VERSION_TIMEOUT.as_secs()))
-                }
+                Err(_) => Err(format!("`{path} --version` timed out after {} s", VERSION_TIMEOUT.as_secs())),
             }
         }
         .boxed()

@@ -7,17 +7,17 @@ use std::time::Duration;
 use anyhow::anyhow;
 use comfy_table::presets::NOTHING;
 use comfy_table::{Attribute, Cell, Color, Table};
-use forest_core::health::{CertificateReport, HealthCheck, HealthReport, NimsforestRole, HealthStatus};
+use forest_core::health::{CertificateReport, HealthCheck, HealthReport, HealthStatus, NimsforestRole};
 use forest_core::reason::Reason;
 use forest_core::registry::InstanceLock;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use super::output::{should_use_colour, print, print_json};
-use super::{CommandResult, ProcessEnv, CommandError, block_on};
+use super::output::{print, print_json, should_use_colour};
+use super::{CommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
+use crate::config::AgentSettings;
 use crate::health::client::{self, AgentIdentity, AgentRequestError};
-use crate::settings::AgentSettings;
 use crate::steps;
 
 /// Interval between polls while waiting.
@@ -33,7 +33,9 @@ pub(super) fn run(
 ) -> CommandResult {
     let report = block_on(wait_for_passing_report(settings, wait.unwrap_or_default()))??;
     if common.json {
-        print_json(&serde_json::to_value(&report).map_err(|err| CommandError::new(Reason::NoAgent.code(), err))?);
+        print_json(
+            &serde_json::to_value(&report).map_err(|err| CommandError::new(Reason::NoAgent.code(), err))?,
+        );
     } else {
         print(&render(&report, should_use_colour(environment)));
     }
@@ -42,12 +44,17 @@ pub(super) fn run(
 
 /// Returns the first passing report, or the latest result once there has been no improvement for `wait`. A slow node is
 /// waited for as long as it makes progress.
-async fn wait_for_passing_report(settings: &AgentSettings, wait: Duration) -> Result<HealthReport, CommandError> {
+async fn wait_for_passing_report(
+    settings: &AgentSettings,
+    wait: Duration,
+) -> Result<HealthReport, CommandError> {
     let mut progress = ProgressTracker { last_progress_at: Instant::now(), most_passing: 0 };
     loop {
         let result = fetch_report_once(settings).await;
         let is_healthy = result.as_ref().is_ok_and(|report| report.status == HealthStatus::Pass);
-        if is_healthy || progress.has_stalled(result.as_ref().map_or(0, count_passing_checks), wait, Instant::now()) {
+        if is_healthy
+            || progress.has_stalled(result.as_ref().map_or(0, count_passing_checks), wait, Instant::now())
+        {
             return result;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -127,8 +134,15 @@ fn render(report: &HealthReport, colour: bool) -> String {
         table.force_no_tty();
     }
     for (name, check) in report.checks.iter() {
-        let status = Cell::new(status_label(check.status)).fg(status_colour(check.status)).add_attribute(Attribute::Bold);
-        table.add_row([status, Cell::new(name), Cell::new(format_observed_value(check)), Cell::new(format_check_output(check))]);
+        let status = Cell::new(status_label(check.status))
+            .fg(status_colour(check.status))
+            .add_attribute(Attribute::Bold);
+        table.add_row([
+            status,
+            Cell::new(name),
+            Cell::new(format_observed_value(check)),
+            Cell::new(format_check_output(check)),
+        ]);
     }
     let mut text = format!("{}\n\n{}\n{}", headline(report), engine_line(report), table.trim_fmt());
     if let Some(certificate) = &report.certificate {
@@ -252,6 +266,13 @@ mod tests {
         assert!(!has_stalled(100, 5));
         assert!(!has_stalled(150, 4), "fewer passing checks should not count as progress");
         assert!(has_stalled(160, 5));
-        assert!(ProgressTracker { last_progress_at: start, most_passing: 0 }.has_stalled(0, Duration::ZERO, start), "a zero wait should expire immediately");
+        assert!(
+            ProgressTracker { last_progress_at: start, most_passing: 0 }.has_stalled(
+                0,
+                Duration::ZERO,
+                start
+            ),
+            "a zero wait should expire immediately"
+        );
     }
 }

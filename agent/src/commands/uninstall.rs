@@ -12,16 +12,16 @@ use forest_core::reason::Reason;
 use forest_core::registry::InstanceLock;
 use serde_json::json;
 
-use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, UNIT_DIR, SYSUSERS_CONFIG_PATH, systemctl, unit};
+use super::install::{HOME_PARENT_DIR, SYSTEMD_RUNTIME_DIR, SYSUSERS_CONFIG_PATH, UNIT_DIR, systemctl, unit};
 use super::output::{print, print_json};
-use super::{CommandResult, ProcessEnv, CommandError, block_on};
-use crate::child::{SupervisorFactory, SupervisorLimits};
+use super::{CommandError, CommandResult, ProcessEnv, block_on};
 use crate::cli::CommonArgs;
+use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
 use crate::firewall::tools::SystemFirewallTools;
-use crate::settings::AgentSettings;
 use crate::share::ShareStep;
 use crate::steps::remove_firewall_rules;
+use crate::supervisor::{SupervisorFactory, SupervisorLimits};
 
 /// Names of the agent's files in `state_dir`. The next two lists cover `runtime_dir` and `data_dir`. An entry matches a
 /// file name up to its first dot, or as a prefix if the entry ends with a dash. Nothing else is deleted from the
@@ -99,7 +99,8 @@ pub(super) fn run(
     report.record("the firewall rules", firewall);
     if let Some(share) = &settings.share {
         let mountpoint = share.mountpoint.display().to_string();
-        report.record(&format!("the mount at {mountpoint}"), block_on(ShareStep::new(share.clone()).detach())?);
+        report
+            .record(&format!("the mount at {mountpoint}"), block_on(ShareStep::new(share.clone()).detach())?);
     }
     delete_downloaded_binaries(settings, &mut report);
     report.delete_agent_files(&settings.runtime_dir, RUNTIME_DIR_FILES);
@@ -136,7 +137,10 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
 }
 
 /// Checks that no agent is running, and stops any children that a killed agent left running.
-async fn stop_orphaned_children(settings: &AgentSettings, environment: &ProcessEnv) -> Result<(), CommandError> {
+async fn stop_orphaned_children(
+    settings: &AgentSettings,
+    environment: &ProcessEnv,
+) -> Result<(), CommandError> {
     let lock = settings.state_dir.join("agent.lock");
     // Without the lock file, no agent has ever run here.
     if !lock.exists() {
@@ -144,7 +148,10 @@ async fn stop_orphaned_children(settings: &AgentSettings, environment: &ProcessE
     }
     let _lock = InstanceLock::acquire(&lock).map_err(|err| {
         let message = "an agent is running outside systemd";
-        CommandError::new("already_running", anyhow!("{message}: {}; stop it and run this command again", format_chain(&err)))
+        CommandError::new(
+            "already_running",
+            anyhow!("{message}: {}; stop it and run this command again", format_chain(&err)),
+        )
     })?;
     let env = environment.child_env.clone();
     let children = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?;
@@ -201,7 +208,9 @@ impl UninstallReport {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             let name = name.trim_start_matches('.').split('.').next().unwrap_or_default();
             *path != self.config
-                && agent_files.iter().any(|owned| name == *owned || owned.ends_with('-') && name.starts_with(owned))
+                && agent_files
+                    .iter()
+                    .any(|owned| name == *owned || owned.ends_with('-') && name.starts_with(owned))
         };
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let paths: Vec<_> = entries.filter(is_agent_file).collect();
@@ -212,7 +221,10 @@ impl UninstallReport {
     fn print_summary(self, common: &CommonArgs, delete_data: bool) -> CommandResult {
         let Self { removed, kept, failed, .. } = self;
         if !failed.is_empty() {
-            let error = anyhow!("{}; everything else was removed, so fix the cause and run this command again", failed.join("; "));
+            let error = anyhow!(
+                "{}; everything else was removed, so fix the cause and run this command again",
+                failed.join("; ")
+            );
             return Err(CommandError::new("uninstall_failed", error));
         }
         if common.json {

@@ -8,11 +8,11 @@ use std::process::{ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::anyhow;
+use forest_core::binary::redact_url;
 use forest_core::health::{CheckName, HealthReport, NimsforestRole};
-use forest_core::program::redact_url;
 use forest_core::reason::Reason;
-use forest_core::registry::beneath::open_configured;
-use forest_core::registry::{InstanceLockError, InstanceLock};
+use forest_core::registry::safe_open::open_configured;
+use forest_core::registry::{InstanceLock, InstanceLockError};
 use jiff::{SignedDuration, Timestamp};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
@@ -20,19 +20,19 @@ use tokio::process::Command;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::output::{print_diagnostic, print, print_json};
-use super::{CommandResult, ProcessEnv, CommandError, block_on, restart, status};
+use super::output::{print, print_diagnostic, print_json};
+use super::{CommandError, CommandResult, ProcessEnv, block_on, restart, status};
+use crate::atomic_file;
 use crate::cli::{CommonArgs, UpgradeArgs};
+use crate::config::{AgentSettings, DownloadSource};
 use crate::engine::binary::{BinaryInspector, BinaryState};
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
-use crate::engine::program::VersionCache;
-use crate::engine::writer::DowngradeGuard;
+use crate::engine::store::downgrade_guard::DowngradeGuard;
+use crate::engine::version::VersionCache;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::files;
 use crate::health::client;
 use crate::node::{EventRecord, RELOAD_REFUSED_PREFIX};
-use crate::settings::{DownloadSource, AgentSettings};
-use crate::state::format;
+use crate::state_file::format;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for a binary to print its version, and for a new agent to find its engine.
@@ -46,7 +46,8 @@ pub(super) fn run(
     environment: &ProcessEnv,
     args: &UpgradeArgs,
 ) -> CommandResult {
-    let upgrade = UpgradeCommand { settings, config: &common.config, executable: environment.executable.as_deref() };
+    let upgrade =
+        UpgradeCommand { settings, config: &common.config, executable: environment.executable.as_deref() };
     let report = block_on(async {
         let _lock = acquire_upgrade_lock(settings, args.wait).await?;
         upgrade.run(args).await
@@ -70,7 +71,10 @@ pub(super) fn run(
 
 /// Takes the lock that serializes upgrades and remounts. Waits for it, because an upgrade started by a CLI that has
 /// since disconnected still runs to completion.
-pub(super) async fn acquire_upgrade_lock(settings: &AgentSettings, wait: Duration) -> Result<InstanceLock, CommandError> {
+pub(super) async fn acquire_upgrade_lock(
+    settings: &AgentSettings,
+    wait: Duration,
+) -> Result<InstanceLock, CommandError> {
     let deadline = Instant::now() + wait;
     loop {
         match InstanceLock::acquire(&settings.state_dir.join("upgrade.lock")) {
@@ -151,7 +155,11 @@ impl UpgradeCommand<'_> {
 
     /// Checks that the new engine may run on this store. The binary is downloaded to a temporary path and queried
     /// before anything is replaced.
-    async fn check_engine_compatible(&self, engine: &DownloadSource, args: &UpgradeArgs) -> Result<(), CommandError> {
+    async fn check_engine_compatible(
+        &self,
+        engine: &DownloadSource,
+        args: &UpgradeArgs,
+    ) -> Result<(), CommandError> {
         let UpgradeArgs { downgrade, dry_run, .. } = *args;
         let binary = &self.settings.engine.binary;
         let downgrade_guard = DowngradeGuard::for_engine(self.settings, &VersionCache::default());
@@ -182,7 +190,9 @@ impl UpgradeCommand<'_> {
 
     /// Returns the canonical path of this executable.
     fn executable_path(&self) -> Result<PathBuf, CommandError> {
-        let target = self.executable.ok_or_else(|| agent_update_error("failed to determine the path of this executable"))?;
+        let target = self
+            .executable
+            .ok_or_else(|| agent_update_error("failed to determine the path of this executable"))?;
         target.canonicalize().map_err(|err| file_error("resolve", target, &err))
     }
 
@@ -226,8 +236,11 @@ impl UpgradeCommand<'_> {
         let daemon_path = self.daemon_executable()?;
         let daemon_path = PathBuf::from(daemon_path.to_string_lossy().trim_end_matches(" (deleted)"));
         if daemon_path != target {
-            let message =
-                format!("the daemon runs from {}, but this command runs from {}", daemon_path.display(), target.display());
+            let message = format!(
+                "the daemon runs from {}, but this command runs from {}",
+                daemon_path.display(),
+                target.display()
+            );
             let advice = format!("run `{} upgrade …` instead", daemon_path.display());
             return Err(Fault::new(Reason::AgentStart, message).with_remedy(advice).into());
         }
@@ -247,7 +260,7 @@ impl UpgradeCommand<'_> {
     fn save_engine_download(&self, download: &DownloadSource) -> Result<(), CommandError> {
         let Some(text) = self.config_with_download(download)? else { return Ok(()) };
         let mode = fs::metadata(self.config).map_or(0o600, |meta| meta.permissions().mode() & 0o7777);
-        Ok(files::write_atomic(self.config, text.as_bytes(), mode)?)
+        Ok(atomic_file::write_atomic(self.config, text.as_bytes(), mode)?)
     }
 
     /// Returns the text of agent.yaml with `download` as `engine.download`, or `None` if it already has that value.
@@ -289,16 +302,24 @@ impl UpgradeCommand<'_> {
         let rollback_note = match replaced {
             Some(ReplacedBinary { target, backup }) => match fs::rename(backup, target) {
                 Ok(()) => "; the previous binary was restored".to_owned(),
-                Err(err) => format!("; failed to restore the previous binary from {}: {err}", backup.display()),
+                Err(err) => {
+                    format!("; failed to restore the previous binary from {}: {err}", backup.display())
+                }
             },
             None => String::new(),
         };
-        Err(agent_update_error(&format!("the upgraded agent did not start{rollback_note}; see the agent's log for the cause")))
+        Err(agent_update_error(&format!(
+            "the upgraded agent did not start{rollback_note}; see the agent's log for the cause"
+        )))
     }
 
     /// Waits until the daemon has installed the new engine binary, then restarts the engine unless it already runs that
     /// binary.
-    async fn switch_engine(&self, engine: &DownloadSource, args: &UpgradeArgs) -> Result<HealthReport, CommandError> {
+    async fn switch_engine(
+        &self,
+        engine: &DownloadSource,
+        args: &UpgradeArgs,
+    ) -> Result<HealthReport, CommandError> {
         let wait = args.wait;
         let binary = &self.settings.engine.binary;
         let deadline = Instant::now() + wait;
@@ -306,8 +327,11 @@ impl UpgradeCommand<'_> {
             if Instant::now() >= deadline {
                 let report = status::fetch_report(self.settings).await?;
                 let engine_status = &report.checks[CheckName::EngineProcess].output;
-                let message =
-                    format!("the agent did not install {} within {} s: {engine_status}", binary.display(), wait.as_secs());
+                let message = format!(
+                    "the agent did not install {} within {} s: {engine_status}",
+                    binary.display(),
+                    wait.as_secs()
+                );
                 return Err(Fault::new(Reason::DownloadFailed, message).into());
             }
             sleep(POLL_INTERVAL).await;
@@ -327,7 +351,9 @@ impl UpgradeCommand<'_> {
 fn daemon_pid(settings: &AgentSettings) -> Result<Pid, CommandError> {
     let lock = settings.state_dir.join("agent.lock");
     let pid = match InstanceLock::acquire(&lock) {
-        Err(InstanceLockError::Held { pid, .. }) => pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?)),
+        Err(InstanceLockError::Held { pid, .. }) => {
+            pid.and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?))
+        }
         Err(err @ InstanceLockError::Io { .. }) => return Err(agent_update_error(&format_chain(&err))),
         Ok(_) => None,
     };
@@ -341,9 +367,10 @@ fn daemon_pid(settings: &AgentSettings) -> Result<Pid, CommandError> {
 pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), CommandError> {
     match signal_reload_and_wait(settings).await? {
         true => Ok(()),
-        false => {
-            Err(agent_update_error(&format!("the agent did not restart within {} s; see its log for the cause", AGENT_RESTART_TIMEOUT.as_secs())))
-        }
+        false => Err(agent_update_error(&format!(
+            "the agent did not restart within {} s; see its log for the cause",
+            AGENT_RESTART_TIMEOUT.as_secs()
+        ))),
     }
 }
 
@@ -368,7 +395,8 @@ async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, Comman
 
 /// Returns whether the daemon has reported a refused reload at or after `since`.
 async fn has_refused_reload(settings: &AgentSettings, since: Timestamp) -> bool {
-    let events = client::fetch_events(client::local_address(settings.listen.health)).await.unwrap_or_default();
+    let events =
+        client::fetch_events(client::local_address(settings.listen.health)).await.unwrap_or_default();
     let is_new = |event: &EventRecord| event.time.parse::<Timestamp>().is_ok_and(|time| time >= since);
     events.iter().any(|event| event.message.starts_with(RELOAD_REFUSED_PREFIX) && is_new(event))
 }
@@ -389,7 +417,9 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 /// Returns whether `path` is a binary with the digest of `download`.
 async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, CommandError> {
     let (path, sha256) = (path.to_owned(), download.sha256);
-    let task = spawn_blocking(move || BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryState::Present);
+    let task = spawn_blocking(move || {
+        BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryState::Present
+    });
     task.await.map_err(|err| agent_update_error(&err.to_string()))
 }
 
@@ -400,7 +430,9 @@ async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), Com
     let limits = DownloadLimits::default();
     let (desired, target, total) = (download.clone(), target.to_owned(), limits.total_timeout);
     let source_name = source.display().to_string();
-    let to_fault = move |cause: String| Fault::new(Reason::DownloadFailed, format!("failed to copy {source_name}: {cause}"));
+    let to_fault = move |cause: String| {
+        Fault::new(Reason::DownloadFailed, format!("failed to copy {source_name}: {cause}"))
+    };
     let to_open_fault = to_fault.clone();
     let result = spawn_blocking(move || {
         let mut file = open_configured(&source).map_err(|err| to_open_fault(err.to_string()))?;
@@ -419,14 +451,19 @@ async fn verify_agent_binary(path: &Path) -> Result<(), CommandError> {
             return Ok(());
         }
         Ok(Ok(output)) => {
-            format!("--version printed {}", String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing"))
+            format!(
+                "--version printed {}",
+                String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing")
+            )
         }
         Ok(Err(err)) => err.to_string(),
         Err(_) => format!("--version timed out after {} s", RESPONSE_TIMEOUT.as_secs()),
     };
     let _ = fs::remove_file(path);
-    Err(agent_update_error(&format!("the downloaded file is not a forest-agent binary that runs on this machine \
-         ({cause}); nothing was replaced")))
+    Err(agent_update_error(&format!(
+        "the downloaded file is not a forest-agent binary that runs on this machine \
+         ({cause}); nothing was replaced"
+    )))
 }
 
 fn agent_update_error(cause: &str) -> CommandError {

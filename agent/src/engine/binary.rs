@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-use forest_core::program::Sha256;
+use forest_core::binary::Sha256;
 use forest_core::reason::Reason;
 use rustix::fs::Access;
 
@@ -37,7 +37,9 @@ impl BinaryState {
         let (reason, message) = match self {
             Self::Present => return None,
             Self::Missing => (Reason::EngineMissing, format!("{path} does not exist")),
-            Self::NotAFile(file_type) => (Reason::EngineNotExecutable, format!("{path} is {file_type}, not a file")),
+            Self::NotAFile(file_type) => {
+                (Reason::EngineNotExecutable, format!("{path} is {file_type}, not a file"))
+            }
             Self::NotExecutable => (Reason::EngineNotExecutable, format!("{path} is not executable")),
             Self::UnknownFormat => (
                 Reason::EngineNotExecutable,
@@ -51,7 +53,9 @@ impl BinaryState {
                 Reason::DownloadSha256,
                 format!("{path} has sha256 {actual}, which does not match the configured digest"),
             ),
-            Self::Unreadable(error) => (Reason::EngineNotExecutable, format!("failed to read {path}: {error}")),
+            Self::Unreadable(error) => {
+                (Reason::EngineNotExecutable, format!("failed to read {path}: {error}"))
+            }
         };
         Some(Fault::new(reason, message))
     }
@@ -158,7 +162,11 @@ fn detect_format(header: &[u8]) -> ExecutableFormat {
         [b'#', b'!', ..] => ExecutableFormat::Script,
         [0x7f, b'E', b'L', b'F', _, byte_order, ..] if header.len() >= HEADER_BYTES => {
             let machine = [header[18], header[19]];
-            ExecutableFormat::Elf(if *byte_order == 2 { u16::from_be_bytes(machine) } else { u16::from_le_bytes(machine) })
+            ExecutableFormat::Elf(if *byte_order == 2 {
+                u16::from_be_bytes(machine)
+            } else {
+                u16::from_le_bytes(machine)
+            })
         }
         _ => ExecutableFormat::Unknown,
     }
@@ -207,7 +215,10 @@ mod tests {
         assert_eq!(inspect_content(b"#!/bin/sh\n", 0o755, None), BinaryState::Present);
         assert_eq!(inspect_content(b"\x1f\x8b a tarball", 0o755, None), BinaryState::UnknownFormat);
         assert_eq!(inspect_content(b"", 0o755, None), BinaryState::UnknownFormat);
-        assert_eq!(inspect_content(&elf(8), 0o755, None), BinaryState::WrongArchitecture("machine type 8".to_owned()));
+        assert_eq!(
+            inspect_content(&elf(8), 0o755, None),
+            BinaryState::WrongArchitecture("machine type 8".to_owned())
+        );
     }
 
     #[test]

@@ -7,21 +7,21 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use forest_core::address::NodeAddress;
-use forest_core::authority::{CertificateAuthority, ValidityPeriod};
+use forest_core::binary::Sha256;
+use forest_core::ca::{CertificateAuthority, ValidityPeriod};
+use forest_core::cluster_record::{ClusterRecord, TrustedCas};
 use forest_core::health::CertificateReport;
-use forest_core::program::Sha256;
 use forest_core::reason::Reason;
 use forest_core::registry::MAX_SOURCE_ADDRESSES;
 use forest_core::secret::Secret;
-use forest_core::secrets::{ClusterRecord, TrustedCas};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
+use crate::config::{AgentSettings, EngineKind};
 use crate::fault::Fault;
 use crate::node::NodeAddresses;
-use crate::settings::{EngineKind, AgentSettings};
-use crate::state::{StateFileKind, Persisted, StateFile};
+use crate::state_file::{Persisted, StateFile, StateFileKind};
 
 /// Names of the PEM files in `runtime_dir` that the servers read.
 const CERT_FILE_NAME: &str = "routes.pem";
@@ -109,9 +109,21 @@ impl CertificateManager {
 
     /// Returns the TLS files like `current`, with a certificate that covers every address at which clients may reach
     /// this node.
-    pub fn for_clients(&self, record: &ClusterRecord, addresses: &NodeAddresses) -> Result<Option<TlsFiles>, Fault> {
-        let extra_addresses = addresses.source_addresses.iter().map(|address| address.ip()).filter(|ip| *ip != addresses.address.ip());
-        self.ensure_valid(record, addresses.address, Some(extra_addresses.take(MAX_SOURCE_ADDRESSES).collect()))
+    pub fn for_clients(
+        &self,
+        record: &ClusterRecord,
+        addresses: &NodeAddresses,
+    ) -> Result<Option<TlsFiles>, Fault> {
+        let extra_addresses = addresses
+            .source_addresses
+            .iter()
+            .map(|address| address.ip())
+            .filter(|ip| *ip != addresses.address.ip());
+        self.ensure_valid(
+            record,
+            addresses.address,
+            Some(extra_addresses.take(MAX_SOURCE_ADDRESSES).collect()),
+        )
     }
 
     /// Returns the certificate details for `/health`.
@@ -138,18 +150,24 @@ impl CertificateManager {
         }
         let now = Timestamp::now();
         let is_reusable = |stored: &StoredCertificate| {
-            let matches_node = stored.ca_fingerprint == trust.issuer.fingerprint() && stored.address == address.ip();
+            let matches_node =
+                stored.ca_fingerprint == trust.issuer.fingerprint() && stored.address == address.ip();
             let is_covered = |ip: &IpAddr| stored.extra_addresses.contains(ip);
             // Replace the certificate at once if its lifetime exceeds the configured one.
-            let is_within_lifetime = stored.validity.duration().unsigned_abs() <= self.settings.certificate_lifetime;
-            matches_node && is_within_lifetime && extra_addresses.iter().flatten().all(is_covered) && !stored.validity.needs_renewal(now)
+            let is_within_lifetime =
+                stored.validity.duration().unsigned_abs() <= self.settings.certificate_lifetime;
+            matches_node
+                && is_within_lifetime
+                && extra_addresses.iter().flatten().all(is_covered)
+                && !stored.validity.needs_renewal(now)
         };
         let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let previous = cached.take().or_else(|| StateFile::<StoredCertificate>::new(&self.settings).read());
         let stored = match previous {
             Some(stored) if is_reusable(&stored) => stored,
             previous => {
-                let extra_addresses = extra_addresses.or(previous.map(|previous| previous.extra_addresses)).unwrap_or_default();
+                let extra_addresses =
+                    extra_addresses.or(previous.map(|previous| previous.extra_addresses)).unwrap_or_default();
                 self.issue(trust.issuer, address.ip(), extra_addresses, now)?
             }
         };
@@ -173,7 +191,8 @@ impl CertificateManager {
     ) -> Result<StoredCertificate, Fault> {
         // The servers on one node connect to each other over loopback.
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
-        let addresses: Vec<_> = [address].into_iter().chain(loopback).chain(extra_addresses.iter().copied()).collect();
+        let addresses: Vec<_> =
+            [address].into_iter().chain(loopback).chain(extra_addresses.iter().copied()).collect();
         let (forest, node) = (&self.settings.forest, &self.settings.node);
         let lifetime = self.settings.certificate_lifetime;
         let issued = ca.issue(forest, node, &addresses, now, lifetime).map_err(|err| {
@@ -191,10 +210,15 @@ impl CertificateManager {
         let runtime_path = |name: &str| self.settings.runtime_dir.join(name);
         // The digest covers the previous CA but not the next one. Trusting the next CA can wait for a restart, whereas
         // dropping the previous one requires a reload.
-        let previous_ca =
-            trust.previous.map(|previous_ca| format!(" beside {}", previous_ca.fingerprint())).unwrap_or_default();
+        let previous_ca = trust
+            .previous
+            .map(|previous_ca| format!(" beside {}", previous_ca.fingerprint()))
+            .unwrap_or_default();
         TlsFiles {
-            cert_and_key: (runtime_path(CERT_FILE_NAME), format!("{}{}", stored.certificate, stored.key.expose()).into()),
+            cert_and_key: (
+                runtime_path(CERT_FILE_NAME),
+                format!("{}{}", stored.certificate, stored.key.expose()).into(),
+            ),
             ca_bundle: (runtime_path(CA_FILE_NAME), trust.certificates().into()),
             digest: Sha256::digest(&stored.certificate).hex_prefix(8) + &previous_ca,
         }
@@ -205,38 +229,47 @@ impl CertificateManager {
 mod tests {
     use std::time::Duration;
 
+    use forest_core::cluster_record::ClusterDocument;
     use forest_core::registry::SharedDocument;
-    use forest_core::secrets::ClusterDocument;
 
     use super::*;
 
     fn record_with_ca(ca: &CertificateAuthority) -> ClusterRecord {
-        let bootstrapped = ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
+        let bootstrapped =
+            ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
         bootstrapped.with_ca(ca).unwrap().record().unwrap().clone()
     }
 
     #[test]
     fn certificate_is_reused_until_renewal_is_due_or_the_address_or_ca_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let settings = Arc::new(crate::state::tests::settings(dir.path()));
+        let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let ca = || CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap();
         let (record, address) = (record_with_ca(&ca()), "fd00::1".parse().unwrap());
         let certificates = CertificateManager::new(Arc::clone(&settings));
-        let digest =
-            |manager: &CertificateManager, record, address| manager.current(record, address).unwrap().unwrap().digest;
+        let digest = |manager: &CertificateManager, record, address| {
+            manager.current(record, address).unwrap().unwrap().digest
+        };
         let first = digest(&certificates, &record, address);
         assert_eq!(digest(&certificates, &record, address), first);
         certificates.persist().unwrap();
         let next_run = CertificateManager::new(Arc::clone(&settings));
-        assert_eq!(digest(&next_run, &record, address), first, "the certificate from the previous agent run is reused");
+        assert_eq!(
+            digest(&next_run, &record, address),
+            first,
+            "the certificate from the previous agent run is reused"
+        );
         assert_ne!(digest(&next_run, &record, "fd00::2".parse().unwrap()), first);
-        let other = self::record_with_ca(&ca());
+        let other = record_with_ca(&ca());
         assert_ne!(digest(&next_run, &other, address), first);
 
         let file = StateFile::<StoredCertificate>::new(&settings);
         let stored = file.read().unwrap();
         let age = Duration::from_secs(61 * 24 * 3600);
-        let validity = ValidityPeriod { issued_at: stored.validity.issued_at - age, not_after: stored.validity.not_after - age };
+        let validity = ValidityPeriod {
+            issued_at: stored.validity.issued_at - age,
+            not_after: stored.validity.not_after - age,
+        };
         file.write(&StoredCertificate { validity, ..stored }).unwrap();
         assert_ne!(digest(&CertificateManager::new(settings), &record, address), first);
     }
@@ -244,8 +277,9 @@ mod tests {
     #[test]
     fn certificate_for_clients_covers_all_addresses_and_is_reused_for_routes() {
         let dir = tempfile::tempdir().unwrap();
-        let settings = Arc::new(crate::state::tests::settings(dir.path()));
-        let record = record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
+        let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
+        let record =
+            record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
         let certificates = CertificateManager::new(settings);
         let addresses = |others: &[&str]| NodeAddresses {
             address: "fd00::1".parse().unwrap(),
@@ -269,9 +303,11 @@ mod tests {
     #[test]
     fn ca_rotation_trusts_both_then_reissues_then_drops_the_old_ca() {
         let dir = tempfile::tempdir().unwrap();
-        let settings = Arc::new(crate::state::tests::settings(dir.path()));
-        let [old, new] = [1, 2].map(|_| CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
-        let bootstrapped = ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
+        let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
+        let [old, new] =
+            [1, 2].map(|_| CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
+        let bootstrapped =
+            ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
         let mut secrets = bootstrapped.with_ca(&old).unwrap();
         let certificates = CertificateManager::new(settings);
         let mut stages = Vec::new();
@@ -279,8 +315,7 @@ mod tests {
         for _ in 0..3 {
             let record = secrets.record().unwrap().clone();
             let tls = certificates.current(&record, "fd00::1".parse().unwrap()).unwrap().unwrap();
-            let trusted =
-                [&old, &new].map(|ca| tls.ca_bundle.1.expose().contains(&ca.certificate));
+            let trusted = [&old, &new].map(|ca| tls.ca_bundle.1.expose().contains(&ca.certificate));
             let issuer = certificates.cached.lock().unwrap().clone().unwrap().ca_fingerprint;
             stages.push((issuer == new.fingerprint(), trusted, tls.digest));
             secrets = secrets.advance_rotation(record.rotation_progress()).unwrap();
@@ -293,7 +328,7 @@ mod tests {
     #[test]
     fn no_certificate_is_issued_without_a_ca_or_for_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
-        let mut settings = crate::state::tests::settings(dir.path());
+        let mut settings = crate::state_file::tests::settings(dir.path());
         let (certified, address) = (
             record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap()),
             "fd00::1".parse().unwrap(),

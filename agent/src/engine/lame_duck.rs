@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use forest_core::proc::stat;
 use rustix::process::{Pid, Signal, kill_process};
 
-use crate::engine::said::LogCursor;
+use crate::engine::log_cursor::LogCursor;
 
 /// Maximum wait for the server to exit. Closing a large store takes time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
@@ -47,9 +47,17 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
             confirmed_at.get_or_insert_with(Instant::now);
         }
         let signal = match confirmed_at {
-            None if signalled_at.is_none_or(|signalled_at| signalled_at.elapsed() >= SIGNAL_RESEND_INTERVAL) => Some(Signal::USR2),
+            None if signalled_at
+                .is_none_or(|signalled_at| signalled_at.elapsed() >= SIGNAL_RESEND_INTERVAL) =>
+            {
+                Some(Signal::USR2)
+            }
             // A server in lame duck mode ignores SIGTERM.
-            Some(confirmed_at) if !is_stopping && has_transferred_leadership(&log_output, confirmed_at.elapsed()) => Some(Signal::INT),
+            Some(confirmed_at)
+                if !is_stopping && has_transferred_leadership(&log_output, confirmed_at.elapsed()) =>
+            {
+                Some(Signal::INT)
+            }
             _ => None,
         };
         if let Some(signal) = signal {
@@ -61,14 +69,19 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    tracing::warn!(pid, "lame duck shutdown timed out after {} s; stopping the engine", EXIT_TIMEOUT.as_secs());
+    tracing::warn!(
+        pid,
+        "lame duck shutdown timed out after {} s; stopping the engine",
+        EXIT_TIMEOUT.as_secs()
+    );
     false
 }
 
 /// Returns whether the server has transferred its leaderships, given its log output `log_output` and the time spent in lame
 /// duck mode.
 fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {
-    log_output.contains(SHUTDOWN_DONE_LOG_LINE) || (elapsed >= LEADER_TRANSFER_TIMEOUT && !log_output.contains(SHUTDOWN_STARTED_LOG_LINE))
+    log_output.contains(SHUTDOWN_DONE_LOG_LINE)
+        || (elapsed >= LEADER_TRANSFER_TIMEOUT && !log_output.contains(SHUTDOWN_STARTED_LOG_LINE))
 }
 
 /// Sends SIGTERM to the process `pid`. This is for processes that no supervisor manages. A supervisor would also kill a

@@ -9,12 +9,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use forest_core::cluster_record::{Credentials, ExternalUser, InboxPrefix, NatsSubject};
 use forest_core::secret::Secret;
-use forest_core::secrets::{Credentials, InboxPrefix, NatsSubject, ExternalUser};
 
 use crate::engine::certificate::TlsFiles;
 use crate::engine::nats_server::CLIENT_GATE_FILE_NAME;
-use crate::jetstream::api::{NODE_TAG_PREFIX, node_tag};
+use crate::nats::jetstream::{NODE_TAG_PREFIX, node_tag};
 use crate::node::JetStreamLimits;
 
 /// Inputs from which a server's configuration is rendered.
@@ -209,7 +209,10 @@ impl ClusterConfig<'_> {
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
         // detects that they lead to itself.
         let own_route = routes.iter().find(|route| route.target == self.advertise).cloned();
-        let numbered_copy = |(number, own_route): (usize, RouteUrl)| RouteUrl { url: format!("{}/{number}", own_route.url), ..own_route };
+        let numbered_copy = |(number, own_route): (usize, RouteUrl)| RouteUrl {
+            url: format!("{}/{number}", own_route.url),
+            ..own_route
+        };
         let missing = self.expected_voters.saturating_sub(routes.len());
         routes.extend(own_route.into_iter().cycle().take(missing).enumerate().map(numbered_copy));
         routes

@@ -10,11 +10,11 @@ use forest_core::reason::Reason;
 use tokio::process::Command as Process;
 use tokio::time::timeout;
 
-use crate::account::ServiceUser;
-use crate::child::ChildCommand;
-use crate::engine::program::VersionCache;
+use crate::config::EngineKind;
+use crate::engine::version::VersionCache;
 use crate::fault::Fault;
-use crate::settings::EngineKind;
+use crate::service_user::ServiceUser;
+use crate::supervisor::ChildCommand;
 
 /// Name of the config file in `runtime_dir`.
 pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
@@ -64,7 +64,8 @@ pub async fn check_config(command: &ChildCommand, path: &Path) -> Result<(), Fau
     }
     // An old server may reject a valid configuration. Its version is then the cause to report.
     let binary_path = binary.clone();
-    let version_check = move || VersionCache::default().require_supported(&binary_path, EngineKind::NatsServer);
+    let version_check =
+        move || VersionCache::default().require_supported(&binary_path, EngineKind::NatsServer);
     if let Ok(Err(fault)) = tokio::task::spawn_blocking(version_check).await
         && fault.reason == Reason::EngineUnsupported
     {

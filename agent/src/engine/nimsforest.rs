@@ -5,6 +5,9 @@
 //! from the last successful read. It lists this node under the address that NimsForest takes as its own, and omits
 //! entries that would crash NimsForest.
 
+pub mod client_port;
+pub mod standby;
+
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
 
@@ -14,9 +17,9 @@ use forest_core::reason::Reason;
 use forest_core::registry::PeerNode;
 use serde_json::{Value, json};
 
-use crate::child::ChildCommand;
 use crate::fault::Fault;
-use crate::network::kernel;
+use crate::network::netlink;
+use crate::supervisor::ChildCommand;
 
 /// File name of the registry view in `runtime_dir`.
 pub const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
@@ -66,7 +69,8 @@ pub fn render_registry_view(
     mode: SingleNodeMode,
 ) -> String {
     let mut nodes = vec![view_entry(node.as_str(), forest, &first_address.to_string())];
-    let has_own_address = |peer: &&PeerNode| peer.address == own_address || peer.address.ip() == IpAddr::V6(first_address);
+    let has_own_address =
+        |peer: &&PeerNode| peer.address == own_address || peer.address.ip() == IpAddr::V6(first_address);
     let peers = peers.iter().filter(|peer| !has_own_address(peer));
     nodes.extend(peers.map(|peer| view_entry(peer.id.as_str(), forest, &peer.address.to_string())));
     if nodes.len() == 1 && mode == SingleNodeMode::OpenClusterPort {
@@ -96,7 +100,7 @@ pub fn first_ipv6(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Ipv6Add
 /// Fails with [`Reason::NimsforestNoAddress`] if there is no such address or the interfaces cannot be listed.
 pub fn own_ipv6() -> Result<Ipv6Addr, Fault> {
     let no_address = |message: String| Fault::new(Reason::NimsforestNoAddress, message);
-    let addresses = kernel::list_addresses()
+    let addresses = netlink::list_addresses()
         .map_err(|err| no_address(format!("failed to list this machine's addresses: {err}")))?;
     first_ipv6(addresses).ok_or_else(|| {
         no_address("NimsForest needs an IPv6 address, but this machine has none other than loopback".into())
@@ -121,7 +125,8 @@ mod tests {
         let peers: Vec<_> = entries.iter().map(peer).collect();
         let (forest, node) = ("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
         let own_address = "fd00::2".parse().unwrap();
-        let text = render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers, mode);
+        let text =
+            render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers, mode);
         let view: Value = serde_json::from_str(&text).unwrap();
         let text = |node: &Value, key: &str| node[key].as_str().unwrap().to_owned();
         let nodes = view["nodes"]["grove"].as_array().unwrap();
@@ -134,15 +139,22 @@ mod tests {
 
     #[test]
     fn view_lists_this_node_under_its_first_ipv6_and_normalizes_peer_addresses() {
-        let view = view_of(&[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")], SingleNodeMode::OpenClusterPort);
-        let expected = [("grove-node-1", FIRST_IPV6), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
+        let view = view_of(
+            &[("grove-node-2", "FD00::0003"), ("grove-node-3", "10.0.0.7")],
+            SingleNodeMode::OpenClusterPort,
+        );
+        let expected =
+            [("grove-node-1", FIRST_IPV6), ("grove-node-2", "fd00::3"), ("grove-node-3", "10.0.0.7")];
         assert_eq!(view, pairs(&expected));
     }
 
     #[test]
     fn single_node_view_lists_loopback_only_to_open_the_cluster_port() {
         assert_eq!(view_of(&[], SingleNodeMode::Standalone), pairs(&[("grove-node-1", FIRST_IPV6)]));
-        assert_eq!(view_of(&[], SingleNodeMode::OpenClusterPort), pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")]));
+        assert_eq!(
+            view_of(&[], SingleNodeMode::OpenClusterPort),
+            pairs(&[("grove-node-1", FIRST_IPV6), ("loopback", "::1")])
+        );
     }
 
     #[test]

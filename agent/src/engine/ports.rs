@@ -77,7 +77,8 @@ fn socket_inodes(process: &Process) -> HashSet<u64> {
 }
 
 fn overlaps(bound: IpAddr, requested: Option<IpAddr>) -> bool {
-    requested.is_none_or(|requested| bound.is_unspecified() || requested.is_unspecified() || bound == requested)
+    requested
+        .is_none_or(|requested| bound.is_unspecified() || requested.is_unspecified() || bound == requested)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Probes a running engine through its monitoring port and a client round trip. [`crate::node::verdict`] evaluates the
+//! Probes a running engine through its monitoring port and a client round trip. [`crate::node::nats_checks`] evaluates the
 //! results.
 
 use std::net::SocketAddr;
@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use forest_core::id::NodeId;
 
-use crate::engine::client_port;
-use crate::jetstream::client::{CachedClient, RoundTripResult};
-use crate::jetstream::monitor::{MonitoringClient, RequestError, Varz, dial_address};
-use crate::jetstream::signs::{self, PortStatus};
+use crate::engine::nimsforest::client_port;
+use crate::nats::client::{CachedClient, RoundTripResult};
+use crate::nats::liveness::{self, PortStatus};
+use crate::nats::monitor::{MonitoringClient, RequestError, Varz, dial_address};
 use crate::node::EngineProbeResult;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,7 +68,14 @@ impl EngineProbe {
         let port_status = async {
             match &healthz {
                 Ok(_) => PortStatus::Responding,
-                Err(_) => signs::probe_ports(dial_address(monitor_address), client, self.monitor.request_timeout()).await,
+                Err(_) => {
+                    liveness::probe_ports(
+                        dial_address(monitor_address),
+                        client,
+                        self.monitor.request_timeout(),
+                    )
+                    .await
+                }
             }
         };
         let (mut varz, jsz, routez, port_status) = tokio::join!(varz, jsz, routez, port_status);
@@ -84,7 +91,16 @@ impl EngineProbe {
             None => (Err(skipped_error()), Err(skipped_error())),
         };
         self.client_address = address.or(self.client_address);
-        EngineProbeResult { node: target.node.clone(), varz, healthz, jsz, routez, round_trip, api, port_status }
+        EngineProbeResult {
+            node: target.node.clone(),
+            varz,
+            healthz,
+            jsz,
+            routez,
+            round_trip,
+            api,
+            port_status,
+        }
     }
 
     /// Finds the client port among the process's sockets, for when `/varz` reports 0.
@@ -92,7 +108,8 @@ impl EngineProbe {
         let pid = self.pid?;
         if self.discovered_port.is_none_or(|(cached_pid, _)| cached_pid != pid) {
             let (name, monitor) = (target.node.as_str(), target.monitor.port());
-            let port = client_port::find_for_process(pid, name, monitor, self.monitor.request_timeout()).await?;
+            let port =
+                client_port::find_for_process(pid, name, monitor, self.monitor.request_timeout()).await?;
             self.discovered_port = Some((pid, port));
         }
         self.discovered_port.map(|(_, port)| port)
@@ -133,7 +150,10 @@ fn starting_error(error: &str) -> RequestError {
 }
 
 fn no_leader_error() -> RequestError {
-    RequestError { request: "$JS.API".to_owned(), cause: "skipped because /jsz reports no meta leader".to_owned() }
+    RequestError {
+        request: "$JS.API".to_owned(),
+        cause: "skipped because /jsz reports no meta leader".to_owned(),
+    }
 }
 
 fn skipped_error() -> RequestError {

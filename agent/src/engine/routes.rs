@@ -11,11 +11,14 @@
 //! suffix while they are listed together with the old ones. When the old ones are removed, the suffix goes too, and the
 //! server sees new URLs.
 
+pub mod pending;
+pub mod tls_state;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use forest_core::program::Sha256;
-use forest_core::secrets::{Credentials, ClusterRecord};
+use forest_core::binary::Sha256;
+use forest_core::cluster_record::{ClusterRecord, Credentials};
 
 use crate::engine::nats_config::{RenderedConfig, RouteDialCredentials, RouteUrl};
 
@@ -25,7 +28,10 @@ const NEW_URL_SUFFIX: &str = "/";
 
 /// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old password had
 /// stopped being accepted.
-pub fn engine_dial_credentials(record: &ClusterRecord, new_password_only: bool) -> Vec<RouteDialCredentials<'_>> {
+pub fn engine_dial_credentials(
+    record: &ClusterRecord,
+    new_password_only: bool,
+) -> Vec<RouteDialCredentials<'_>> {
     let dial = |credentials, url_suffix| RouteDialCredentials { credentials, url_suffix };
     let Some(rotation) = &record.rotation else { return vec![dial(&record.route, "")] };
     let accepted = record.active_credentials().accept == &rotation.route;
@@ -52,17 +58,24 @@ fn route_targets(config: &RenderedConfig) -> BTreeSet<SocketAddr> {
 /// Returns whether a server that has loaded `loaded` must reload to get `desired`. The flag is whether it has a route
 /// to every node.
 pub fn needs_reload(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> bool {
-    let differs_only_in_urls = loaded.without_routes() == desired.without_routes() && route_targets(loaded) == route_targets(desired);
+    let differs_only_in_urls = loaded.without_routes() == desired.without_routes()
+        && route_targets(loaded) == route_targets(desired);
     loaded != desired && !(differs_only_in_urls && all_routes_up)
 }
 
 /// Returns a transitional config to load instead of `desired`, which keeps the URLs from `loaded` so that no connected
 /// route is closed. It is on disk only for the duration of the reload.
-pub fn transitional_config(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> RenderedConfig {
+pub fn transitional_config(
+    loaded: &RenderedConfig,
+    desired: &RenderedConfig,
+    all_routes_up: bool,
+) -> RenderedConfig {
     // Find the routes whose target stays but whose URL changes.
     let desired_targets = route_targets(desired);
-    let is_replaced = |route: &&RouteUrl| !desired.routes.contains(route) && desired_targets.contains(&route.target);
-    let retained_targets: BTreeSet<_> = loaded.routes.iter().filter(is_replaced).map(|route| route.target).collect();
+    let is_replaced =
+        |route: &&RouteUrl| !desired.routes.contains(route) && desired_targets.contains(&route.target);
+    let retained_targets: BTreeSet<_> =
+        loaded.routes.iter().filter(is_replaced).map(|route| route.target).collect();
     if retained_targets.is_empty() || !all_routes_up {
         return desired.clone();
     }
@@ -74,7 +87,10 @@ pub fn transitional_config(loaded: &RenderedConfig, desired: &RenderedConfig, al
 /// Returns whether a reload from `loaded` to `desired` keeps all routes to the remaining nodes.
 pub fn reload_keeps_routes(loaded: &RenderedConfig, desired: &RenderedConfig) -> bool {
     let desired_targets = route_targets(desired);
-    loaded.routes.iter().all(|route| desired.routes.contains(route) || !desired_targets.contains(&route.target))
+    loaded
+        .routes
+        .iter()
+        .all(|route| desired.routes.contains(route) || !desired_targets.contains(&route.target))
 }
 
 /// Returns a digest of the route and system credentials that a witness accepts, for change detection.

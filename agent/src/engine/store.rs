@@ -1,5 +1,10 @@
 //! Inspects a JetStream store on disk, and moves it aside when a new one is needed. A store is never deleted.
 
+pub mod downgrade_guard;
+pub mod format;
+pub mod limits;
+pub(super) mod log_versions;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io;

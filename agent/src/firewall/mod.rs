@@ -6,15 +6,15 @@
 //!                          └──────► conflicts (detects other rules that drop traffic that the agent allows)
 //! ```
 //!
-//! The modules in the diagram are pure. [`keeper`] compares and applies the rules, and only [`tools`] runs commands.
+//! The modules in the diagram are pure. [`sync`] compares and applies the rules, and only [`tools`] runs commands.
 //!
 //! Inbound rules cover only the forest's ports, and outbound rules cover only the cloud metadata service, so ssh and
 //! SMB are never blocked. The table is replaced as a whole, in one transaction.
 
-pub mod blocker;
-pub mod keeper;
-pub mod packet;
+pub mod conflicts;
 pub mod policy;
+pub mod simulate;
+pub mod sync;
 pub mod table;
 pub mod tools;
 pub mod ufw;

@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 use forest_core::registry::{PeerSet, Registry};
 use ipnet::IpNet;
 
-use crate::settings::{EngineKind, AuxServerAddresses, AgentSettings, AllowedSources};
+use crate::config::{AgentSettings, AllowedSources, AuxServerAddresses, EngineKind};
 
 /// Maximum total number of additional peer addresses, beyond each node's primary address. The limit exists because
 /// anyone with access to the share can add addresses.
@@ -46,7 +46,9 @@ impl FirewallPolicy {
         let (listen, witness) = (settings.listen, settings.witness_listen());
         let (monitoring_sources, monitoring_addrs) = match &settings.firewall.monitoring_from {
             AllowedSources::Any => (PortAccess::Any, vec![listen.monitor, listen.health]),
-            AllowedSources::Nets(nets) => (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor, listen.health]),
+            AllowedSources::Nets(nets) => {
+                (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor, listen.health])
+            }
             // The health port stays open, so callers that cannot query the engine still get the agent's report.
             AllowedSources::Peers(nets) => (PortAccess::PeersAndNetworks(nets.clone()), vec![listen.monitor]),
         };
@@ -83,8 +85,13 @@ impl FirewallPolicy {
     pub fn with_ingress(mut self, ingress: AuxServerAddresses, from: Option<&[String]>) -> Self {
         let network =
             |text: &String| text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
-        let sources = from.map_or(PortAccess::Any, |from| PortAccess::PeersAndNetworks(from.iter().filter_map(network).collect()));
-        let rules = [("routes", ingress.cluster, PortAccess::PeersAndNetworks(Vec::new())), ("clients", ingress.client, sources)];
+        let sources = from.map_or(PortAccess::Any, |from| {
+            PortAccess::PeersAndNetworks(from.iter().filter_map(network).collect())
+        });
+        let rules = [
+            ("routes", ingress.cluster, PortAccess::PeersAndNetworks(Vec::new())),
+            ("clients", ingress.client, sources),
+        ];
         for (name, addr, sources) in rules {
             if !self.rules.iter().any(|rule| rule.ports.contains(&addr.port())) {
                 self.rules.push(PortRule { name, ports: [addr.port()].into(), sources });
@@ -172,7 +179,8 @@ pub(crate) mod tests {
         let peers = |count: u16| {
             let entries: Vec<_> = (1..=count).map(entry).collect();
             let text = serde_json::json!({"nodes": {"grove": entries}}).to_string();
-            FirewallPolicy::for_node(&settings(""), Some(&Registry::parse(text.as_bytes()).unwrap()), None).peers
+            FirewallPolicy::for_node(&settings(""), Some(&Registry::parse(text.as_bytes()).unwrap()), None)
+                .peers
         };
         assert_eq!(peers(1).len(), forest_core::registry::MAX_SOURCE_ADDRESSES);
         assert!(peers(1).contains(&"fd00::1:e".parse().unwrap()));
@@ -196,19 +204,32 @@ pub(crate) mod tests {
 
     #[test]
     fn client_ports_are_open_when_listening_on_all_addresses() {
-        let policy = FirewallPolicy::for_node(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
-        assert_eq!([4222, 4223].map(|port| sources_for_port(&policy, port)), [PortAccess::Any, PortAccess::Any]);
+        let policy =
+            FirewallPolicy::for_node(&settings("listen: { client: \"[::]:4222\" }\n"), None, Some(40001));
+        assert_eq!(
+            [4222, 4223].map(|port| sources_for_port(&policy, port)),
+            [PortAccess::Any, PortAccess::Any]
+        );
         assert!(!policy.ports().contains(&40001));
     }
 
     #[test]
     fn ingress_allows_clients_from_listed_networks_and_routes_from_peers() {
         let (settings, nets) = (settings(""), ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned));
-        let policy = |from| FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), from);
+        let policy = |from| {
+            FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), from)
+        };
         assert_eq!(sources_for_port(&policy(None), 4224), PortAccess::Any);
         let networks = ["10.0.0.0/8", "192.0.2.1/32"].map(|net| net.parse().unwrap());
-        assert_eq!(sources_for_port(&policy(Some(&nets)), 4224), PortAccess::PeersAndNetworks(networks.to_vec()));
-        assert_eq!(sources_for_port(&policy(Some(&[])), 4224), PortAccess::PeersAndNetworks(Vec::new()), "peers only");
+        assert_eq!(
+            sources_for_port(&policy(Some(&nets)), 4224),
+            PortAccess::PeersAndNetworks(networks.to_vec())
+        );
+        assert_eq!(
+            sources_for_port(&policy(Some(&[])), 4224),
+            PortAccess::PeersAndNetworks(Vec::new()),
+            "peers only"
+        );
         assert_eq!(sources_for_port(&policy(None), 6224), PortAccess::PeersAndNetworks(Vec::new()));
     }
 

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-use super::policy::{PortRule, FirewallPolicy, PortAccess};
+use super::policy::{FirewallPolicy, PortAccess, PortRule};
 
 /// The table's family: both IPv4 and IPv6.
 pub const TABLE_FAMILY: &str = "inet";
@@ -26,10 +26,13 @@ pub struct NftTable {
 impl NftTable {
     /// Builds the table `name` that enforces `policy`.
     pub fn from_policy(name: &str, policy: &FirewallPolicy) -> Self {
-        let mut objects = vec![peer_set(name, "peers4", policy, false), peer_set(name, "peers6", policy, true)];
+        let mut objects =
+            vec![peer_set(name, "peers4", policy, false), peer_set(name, "peers6", policy, true)];
         for hook in ["input", "output", "forward"] {
-            objects.push(json!({"chain": {"family": TABLE_FAMILY, "table": name, "name": hook, "type": "filter",
-                "hook": hook, "prio": 0, "policy": "accept"}}));
+            objects.push(
+                json!({"chain": {"family": TABLE_FAMILY, "table": name, "name": hook, "type": "filter",
+                "hook": hook, "prio": 0, "policy": "accept"}}),
+            );
         }
         let from_loopback = match_expr("==", &json!({"meta": {"key": "iifname"}}), &json!("lo"));
         objects.push(rule(name, "input", "loopback", vec![from_loopback], "accept"));
@@ -174,7 +177,8 @@ fn normalize_value(value: Value) -> Value {
     match value {
         Value::Object(map) => {
             let entries = map.into_iter().filter(|(key, _)| key != "handle");
-            let mut map: serde_json::Map<_, _> = entries.map(|(key, value)| (key, normalize_value(value))).collect();
+            let mut map: serde_json::Map<_, _> =
+                entries.map(|(key, value)| (key, normalize_value(value))).collect();
             for key in ["elem", "set"] {
                 if let Some(Value::Array(list)) = map.get_mut(key) {
                     list.sort_by_cached_key(Value::to_string);

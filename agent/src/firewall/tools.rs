@@ -128,12 +128,17 @@ impl FirewallTools for SystemFirewallTools {
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         async move {
             let result = tokio::time::timeout(COMMAND_TIMEOUT, run_with_input(command, input)).await;
-            let result = result.map_err(|_| FirewallToolError::TimedOut { binary, args: joined_args.clone() })?;
+            let result =
+                result.map_err(|_| FirewallToolError::TimedOut { binary, args: joined_args.clone() })?;
             let output = result.map_err(|source| FirewallToolError::Run { path: file, source })?;
             if output.status.success() {
                 return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
             }
-            Err(FirewallToolError::Failed { binary, args: joined_args, stderr: first_error_line(&output.stderr) })
+            Err(FirewallToolError::Failed {
+                binary,
+                args: joined_args,
+                stderr: first_error_line(&output.stderr),
+            })
         }
         .boxed()
     }
@@ -225,7 +230,9 @@ mod tests {
         assert_eq!(stdout.len(), 1 << 20);
         let err = system.run("cat", &["/nowhere/at/all"], "x".repeat(1 << 20)).await.unwrap_err();
         assert!(err.is_not_found(), "{err}");
-        let fault = Fault::from(SystemFirewallTools::new(None).run("nft", &["list"], String::new()).await.unwrap_err());
+        let fault = Fault::from(
+            SystemFirewallTools::new(None).run("nft", &["list"], String::new()).await.unwrap_err(),
+        );
         assert_eq!((fault.reason, fault.message.as_str()), (Reason::NftMissing, "nft is not installed"));
     }
 }

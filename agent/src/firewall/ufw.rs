@@ -41,8 +41,14 @@ impl UfwRules {
         let comment = const_hex::encode(tag);
         let mut observed = Self::default();
         for line in text.lines() {
-            let Some((rule, rule_comment)) = line.strip_prefix("### tuple ### ").and_then(parse_tuple) else { continue };
-            let list = if rule_comment == Some(comment.as_str()) { &mut observed.managed } else { &mut observed.unmanaged };
+            let Some((rule, rule_comment)) = line.strip_prefix("### tuple ### ").and_then(parse_tuple) else {
+                continue;
+            };
+            let list = if rule_comment == Some(comment.as_str()) {
+                &mut observed.managed
+            } else {
+                &mut observed.unmanaged
+            };
             list.insert(rule);
         }
         observed
@@ -50,7 +56,8 @@ impl UfwRules {
 
     /// Returns the changes that add the missing rules of `desired` and delete all other rules of the agent.
     pub fn plan(&self, desired: &BTreeSet<UfwRule>) -> UfwPlan {
-        let add = desired.iter().filter(|rule| !self.managed.contains(rule) && !self.unmanaged.contains(rule));
+        let add =
+            desired.iter().filter(|rule| !self.managed.contains(rule) && !self.unmanaged.contains(rule));
         UfwPlan { add: add.cloned().collect(), delete: self.managed.difference(desired).cloned().collect() }
     }
 }
@@ -101,7 +108,8 @@ pub fn desired_rules(policy: &FirewallPolicy) -> BTreeSet<UfwRule> {
 /// IP family. Either line counts as the rule.
 fn parse_tuple(tuple: &str) -> Option<(UfwRule, Option<&str>)> {
     let fields: Vec<_> = tuple.split_whitespace().collect();
-    let ["allow", "tcp", ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = fields.as_slice() else {
+    let ["allow", "tcp", ports, "0.0.0.0/0" | "::/0", "any", from, "in", rest @ ..] = fields.as_slice()
+    else {
         return None;
     };
     let ports = ports.split(',').map(str::parse).collect::<Result<_, _>>().ok()?;

@@ -21,8 +21,8 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::timeout;
 
-use super::guests::{ConnLimiter, ConnLimits, AdmitDecision};
-use super::patience::{ConnTimeouts, TimeoutStream};
+use super::conn_limit::{AdmitDecision, ConnLimiter, ConnLimits};
+use super::timeout::{ConnTimeouts, TimeoutStream};
 use super::tls::{TLS_HANDSHAKE_BYTE, TlsAcceptorCache};
 
 /// Maximum size of a request head, in bytes.
@@ -69,7 +69,12 @@ pub(super) fn listen(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 /// Serves `app` forever. Dropping the future closes all connections.
-pub(super) async fn accept(listener: TcpListener, app: Router, tls: TlsAcceptorCache, limits: ListenerLimits) -> Infallible {
+pub(super) async fn accept(
+    listener: TcpListener,
+    app: Router,
+    tls: TlsAcceptorCache,
+    limits: ListenerLimits,
+) -> Infallible {
     let mut connections = ConnectionTasks::new(limits, app, tls);
     loop {
         tokio::select! {
@@ -127,8 +132,13 @@ impl ConnectionTasks {
             let Some(finished) = self.tasks.join_next_with_id().await else { break };
             self.remove_finished(finished);
         }
-        let handle =
-            self.tasks.spawn(serve_connection(stream, peer, self.app.clone(), self.tls.clone(), self.limits.timeouts));
+        let handle = self.tasks.spawn(serve_connection(
+            stream,
+            peer,
+            self.app.clone(),
+            self.tls.clone(),
+            self.limits.timeouts,
+        ));
         self.limiter.insert(handle.id(), peer.ip());
         self.handles.insert(handle.id(), handle);
     }
@@ -140,7 +150,13 @@ impl ConnectionTasks {
     }
 }
 
-async fn serve_connection(stream: TcpStream, peer: SocketAddr, app: Router, tls: TlsAcceptorCache, timeouts: ConnTimeouts) {
+async fn serve_connection(
+    stream: TcpStream,
+    peer: SocketAddr,
+    app: Router,
+    tls: TlsAcceptorCache,
+    timeouts: ConnTimeouts,
+) {
     let mut first_byte = [0];
     // A client that sends nothing gets the idle timeout.
     let peek_result = timeout(timeouts.idle, stream.peek(&mut first_byte)).await;

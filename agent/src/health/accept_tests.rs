@@ -2,13 +2,13 @@ use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 use axum::routing::get;
-use forest_core::authority::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
 use jiff::Timestamp;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
 use super::*;
-use crate::jetstream::monitor::install_crypto_provider;
+use crate::nats::monitor::install_crypto_provider;
 
 /// A timeout that only a hung test reaches.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -26,13 +26,21 @@ impl TestServer {
     }
 
     /// Starts a server that uses the certificate in the given file.
-    async fn with_certificate(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts, certificate: PathBuf) -> Self {
+    async fn with_certificate(
+        max_total: usize,
+        max_per_address: usize,
+        timeouts: ConnTimeouts,
+        certificate: PathBuf,
+    ) -> Self {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = Router::new()
             .route("/", get(async |ConnectInfo(from): ConnectInfo<SocketAddr>| from.to_string()));
         let limits = ListenerLimits { connections: ConnLimits { max_total, max_per_address }, timeouts };
-        Self { address, task: tokio::spawn(accept(listener, app, TlsAcceptorCache::new(certificate), limits)) }
+        Self {
+            address,
+            task: tokio::spawn(accept(listener, app, TlsAcceptorCache::new(certificate), limits)),
+        }
     }
 
     async fn connect_from(&self, last_octet: u8) -> TcpStream {
@@ -55,7 +63,9 @@ fn connection_timeouts(request: Duration, idle: Duration) -> ConnTimeouts {
 /// Reads until the server closes or resets the connection.
 async fn read_until_closed(mut stream: TcpStream) -> String {
     let mut bytes = Vec::new();
-    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes)).await.expect("the server should close the connection");
+    let _ = timeout(TEST_TIMEOUT, stream.read_to_end(&mut bytes))
+        .await
+        .expect("the server should close the connection");
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
@@ -63,7 +73,8 @@ async fn read_until_closed(mut stream: TcpStream) -> String {
 async fn send_request(stream: &mut TcpStream) -> String {
     stream.write_all(GET_REQUEST).await.unwrap();
     let mut bytes = [0; 1024];
-    let count = timeout(TEST_TIMEOUT, stream.read(&mut bytes)).await.expect("the server should respond").unwrap();
+    let count =
+        timeout(TEST_TIMEOUT, stream.read(&mut bytes)).await.expect("the server should respond").unwrap();
     String::from_utf8_lossy(&bytes[..count]).into_owned()
 }
 
@@ -83,10 +94,13 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
     let dir = tempfile::tempdir().unwrap();
     let (file, forest, now) = (dir.path().join("routes.pem"), "grove".parse().unwrap(), Timestamp::now());
     let [forest_ca, foreign_ca] = [1, 2].map(|_| CertificateAuthority::generate(&forest, now).unwrap());
-    let server = TestServer::with_certificate(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), file.clone()).await;
+    let server =
+        TestServer::with_certificate(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), file.clone())
+            .await;
     let get_with_ca = async |ca: &CertificateAuthority| {
         let root = reqwest::Certificate::from_pem(ca.certificate.as_bytes()).unwrap();
-        let client = reqwest::Client::builder().no_proxy().tls_certs_only([root]).resolve("n1", server.address);
+        let client =
+            reqwest::Client::builder().no_proxy().tls_certs_only([root]).resolve("n1", server.address);
         client.build().unwrap().get(format!("https://n1:{}/", server.address.port())).send().await
     };
     get_with_ca(&forest_ca).await.expect_err("TLS should fail before a certificate exists");
@@ -94,14 +108,19 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
     std::fs::write(&file, issued.certificate + issued.key.expose()).unwrap();
     assert!(get_with_ca(&forest_ca).await.unwrap().text().await.unwrap().starts_with("127.0.0.1:"));
     get_with_ca(&foreign_ca).await.expect_err("another forest's CA should reject the certificate");
-    assert!(send_request(&mut server.connect_from(7).await).await.contains("200"), "plain HTTP should still work");
+    assert!(
+        send_request(&mut server.connect_from(7).await).await.contains("200"),
+        "plain HTTP should still work"
+    );
 }
 
 #[tokio::test]
 async fn connection_over_the_limit_evicts_an_older_one() {
     let server = TestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
     let (mut first, mut second) = (server.connect_from(1).await, server.connect_from(1).await);
-    assert!(send_request(&mut first).await.contains("200") && send_request(&mut second).await.contains("200"));
+    assert!(
+        send_request(&mut first).await.contains("200") && send_request(&mut second).await.contains("200")
+    );
     // The address is at its limit, so its new connection replaces its oldest one.
     let mut replacement = server.connect_from(1).await;
     assert!(send_request(&mut replacement).await.contains("200"));
@@ -112,7 +131,10 @@ async fn connection_over_the_limit_evicts_an_older_one() {
     let mut third = server.connect_from(3).await;
     assert!(send_request(&mut third).await.contains("200"));
     assert_eq!(read_until_closed(second).await, "");
-    assert!(send_request(&mut replacement).await.contains("200") && send_request(&mut other).await.contains("200"));
+    assert!(
+        send_request(&mut replacement).await.contains("200")
+            && send_request(&mut other).await.contains("200")
+    );
 }
 
 #[tokio::test]
@@ -133,7 +155,10 @@ async fn partial_requests_and_idle_connections_have_separate_timeouts() {
     slow_writes.await.expect("the server should close the connection");
     let mut idle_client = server.connect_from(1).await;
     tokio::time::sleep(2 * short).await;
-    assert!(send_request(&mut idle_client).await.contains("200"), "an idle connection should outlast the request timeout");
+    assert!(
+        send_request(&mut idle_client).await.contains("200"),
+        "an idle connection should outlast the request timeout"
+    );
 
     let server = TestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, long)).await;
     assert_eq!(read_until_closed(server.connect_from(1).await).await, "");

@@ -127,8 +127,11 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     max_bytes: usize,
 ) -> Result<T, AgentRequestError> {
     let url = format!("http://{address}/{path}");
-    let to_error =
-        |err: &reqwest::Error| AgentRequestError { url: url.clone(), cause: root_cause(err), is_timeout: err.is_timeout() };
+    let to_error = |err: &reqwest::Error| AgentRequestError {
+        url: url.clone(),
+        cause: root_cause(err),
+        is_timeout: err.is_timeout(),
+    };
     let client = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
@@ -141,7 +144,8 @@ async fn get_once<T: serde::de::DeserializeOwned>(
     while let Some(chunk) = response.chunk().await.map_err(|err| to_error(&err))? {
         body.extend_from_slice(&chunk);
         if body.len() > max_bytes {
-            let cause = format!("the response is not from a forest-agent (larger than {} MiB)", max_bytes >> 20);
+            let cause =
+                format!("the response is not from a forest-agent (larger than {} MiB)", max_bytes >> 20);
             return Err(AgentRequestError { url, cause, is_timeout: false });
         }
     }

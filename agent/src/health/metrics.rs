@@ -5,7 +5,9 @@ use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::AtomicU64;
 
-use forest_core::health::{CheckName, HealthReport, JetStreamReport, EngineLoad, PeerReport, NimsforestRole, HealthStatus};
+use forest_core::health::{
+    CheckName, EngineLoad, HealthReport, HealthStatus, JetStreamReport, NimsforestRole, PeerReport,
+};
 use jiff::Timestamp;
 use prometheus_client::encoding::{EncodeLabelSet, text::encode};
 use prometheus_client::metrics::counter::Counter;
@@ -125,7 +127,8 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {
-    let (statuses, reasons) = (Family::<CheckLabels, Gauge>::default(), Family::<CheckReasonLabels, Gauge>::default());
+    let (statuses, reasons) =
+        (Family::<CheckLabels, Gauge>::default(), Family::<CheckReasonLabels, Gauge>::default());
     for (name, result) in report.checks.iter() {
         let check = name.as_str();
         statuses.get_or_create(&CheckLabels { check }).set(i64::from(result.status as u8));
@@ -134,7 +137,11 @@ fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {
         }
     }
     registry.register("check_status", "Status of each /health check: 0 pass, 1 warn, 2 fail", statuses);
-    registry.register("check_reason", "1 for each check that does not pass, labelled with its reason code", reasons);
+    registry.register(
+        "check_reason",
+        "1 for each check that does not pass, labelled with its reason code",
+        reasons,
+    );
 }
 
 fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: bool) {
@@ -147,19 +154,39 @@ fn register_engine_metrics(registry: &mut Registry, report: &HealthReport, up: b
     let help = "Engine restarts since the agent started";
     registry.register("engine_restarts", help, restarts);
     let EngineLoad { cpu_percent, mem_mb, connections } = report.load;
-    register_gauge(registry, "engine_cpu_percent", "CPU usage of the engine, in percent of one core", cpu_percent);
+    register_gauge(
+        registry,
+        "engine_cpu_percent",
+        "CPU usage of the engine, in percent of one core",
+        cpu_percent,
+    );
     let bytes = mem_mb.map(|megabytes| megabytes * 1_048_576.0);
     register_gauge(registry, "engine_memory_bytes", "Resident memory of the engine", bytes);
-    register_gauge(registry, "engine_connections", "Client connections to the engine", connections.map(count_to_f64));
+    register_gauge(
+        registry,
+        "engine_connections",
+        "Client connections to the engine",
+        connections.map(count_to_f64),
+    );
     let rtt = observed_value(report, CheckName::NatsServer).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "nats_rtt", "Client round-trip time to the local NATS server", rtt);
 }
 
 fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
     let help = "Members of the JetStream meta group, including the witness";
-    register_gauge(registry, "jetstream_meta_members", help, observed_value(report, CheckName::NatsJetstream));
+    register_gauge(
+        registry,
+        "jetstream_meta_members",
+        help,
+        observed_value(report, CheckName::NatsJetstream),
+    );
     let is_leader = report.leader.as_ref().map(|leader| f64::from(u8::from(*leader == report.node_id)));
-    register_gauge(registry, "jetstream_meta_leader", "1 if this node is the meta leader, otherwise 0", is_leader);
+    register_gauge(
+        registry,
+        "jetstream_meta_leader",
+        "1 if this node is the meta leader, otherwise 0",
+        is_leader,
+    );
     let Some(jetstream) = &report.jetstream else { return };
     let JetStreamReport {
         storage_bytes,
@@ -182,7 +209,11 @@ fn register_jetstream_metrics(registry: &mut Registry, report: &HealthReport) {
             "Streams on this node that have no leader and cannot accept messages",
             &jetstream.leaderless,
         ),
-        ("replicas_behind", "Lagging replicas of the streams that this node leads", &jetstream.replicas_behind),
+        (
+            "replicas_behind",
+            "Lagging replicas of the streams that this node leads",
+            &jetstream.replicas_behind,
+        ),
     ] {
         register_gauge(registry, &format!("jetstream_{name}"), help, Some(count_to_f64(*value)));
     }
@@ -192,10 +223,16 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
     let peers = report.checks[CheckName::PeersReachable].peers.as_deref();
     #[expect(clippy::cast_precision_loss, reason = "the node count is small")]
     let known = peers.map(|peers| peers.len() as f64);
-    register_gauge(registry, "peers_known", "Other nodes of the forest that are listed in the registry", known);
+    register_gauge(
+        registry,
+        "peers_known",
+        "Other nodes of the forest that are listed in the registry",
+        known,
+    );
     let reachable = observed_value(report, CheckName::PeersReachable);
     register_gauge(registry, "peers_reachable", "Peers whose cluster port accepts connections", reachable);
-    let (routes, latencies) = (Family::<PeerLabels, Gauge>::default(), Family::<PeerLabels, FloatGauge>::default());
+    let (routes, latencies) =
+        (Family::<PeerLabels, Gauge>::default(), Family::<PeerLabels, FloatGauge>::default());
     for PeerReport { node_id, route, rtt_ms, .. } in peers.unwrap_or_default() {
         let peer = PeerLabels { peer: node_id.clone() };
         routes.get_or_create(&peer).set(i64::from(*route));
@@ -209,15 +246,16 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_step_metrics(registry: &mut Registry, step_stats: &StepStats) {
-    let (applies, durations) =
-        (Family::<StepOutcomeLabels, Counter>::default(), Family::<StepLabels, Counter<f64, AtomicU64>>::default());
+    let (applies, durations) = (
+        Family::<StepOutcomeLabels, Counter>::default(),
+        Family::<StepLabels, Counter<f64, AtomicU64>>::default(),
+    );
     for (step, stats) in step_stats.iter() {
         applies.get_or_create(&StepOutcomeLabels { step, outcome: "done" }).inc_by(stats.succeeded);
         applies.get_or_create(&StepOutcomeLabels { step, outcome: "failed" }).inc_by(stats.failed);
         durations.get_or_create(&StepLabels { step }).inc_by(stats.total_duration.as_secs_f64());
     }
-    let help =
-        "Times that the reconciler applied a step, by step and outcome";
+    let help = "Times that the reconciler applied a step, by step and outcome";
     registry.register("step_applies", help, applies);
     let help = "Time spent applying each step, including waits such as for the registry lease";
     registry.register_with_unit("step_apply_duration", help, Unit::Seconds, durations);
@@ -225,15 +263,26 @@ fn register_step_metrics(registry: &mut Registry, step_stats: &StepStats) {
 
 fn register_host_metrics(registry: &mut Registry, report: &HealthReport) {
     let age = observed_value(report, CheckName::RegistryEntry);
-    register_seconds_gauge(registry, "registry_age", "Time since the last successful read of the registry", age);
+    register_seconds_gauge(
+        registry,
+        "registry_age",
+        "Time since the last successful read of the registry",
+        age,
+    );
     let latency = observed_value(report, CheckName::ShareMounted).map(|ms| ms / 1e3);
     register_seconds_gauge(registry, "share_latency", "Duration of the last probe of the share", latency);
     let rules = observed_value(report, CheckName::FirewallRules);
     register_gauge(registry, "firewall_rules", "Active firewall rules managed by the agent", rules);
-    let not_after: Option<Timestamp> = report.certificate.as_ref().and_then(|certificate| certificate.not_after.parse().ok());
+    let not_after: Option<Timestamp> =
+        report.certificate.as_ref().and_then(|certificate| certificate.not_after.parse().ok());
     let help = "Expiry of this node's TLS certificate, as a Unix timestamp";
     #[expect(clippy::cast_precision_loss, reason = "a Unix timestamp is far below 2^53")]
-    register_seconds_gauge(registry, "certificate_expiry_timestamp", help, not_after.map(|not_after| not_after.as_second() as f64));
+    register_seconds_gauge(
+        registry,
+        "certificate_expiry_timestamp",
+        help,
+        not_after.map(|not_after| not_after.as_second() as f64),
+    );
     let stage = report.rotation.map(|progress| f64::from(progress.stage as u8));
     let help = "Stage of the latest credential rotation on this node: 0 offered, 1 accepted, 2 done";
     register_gauge(registry, "rotation_stage", help, stage);

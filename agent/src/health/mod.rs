@@ -2,19 +2,19 @@
 //! the server responds from memory.
 
 mod accept;
-mod answers;
 pub mod client;
-mod gathering;
-mod guests;
+mod conn_limit;
+mod forest_cache;
 pub mod metrics;
 mod page;
-mod patience;
 mod report;
+mod report_cache;
 mod server;
+mod timeout;
 mod tls;
 
-pub use gathering::NodeHealth;
-pub use report::{CallerTrust, redact_peer_report, build_report};
+pub use forest_cache::NodeHealth;
+pub use report::{CallerTrust, build_report, redact_peer_report};
 pub use server::{ForestHealthSource, HealthServer};
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ mod streams;
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{self, HealthReport, JetStreamReport, PeerReport, HealthStatus};
+use forest_core::health::{self, HealthReport, HealthStatus, JetStreamReport, PeerReport};
 use maud::{DOCTYPE, Markup, PreEscaped, html};
 
 use crate::node::EventRecord;
@@ -25,8 +25,17 @@ const MAX_LATENCY_LABELS: usize = 5;
 const MAX_EVENTS: usize = 30;
 
 /// Column headings of the node table.
-const NODE_TABLE_HEADINGS: [&str; 9] =
-    ["node", "health", "server", "CPU", "CPU, last hour", "memory", "clients", "stored", "certificate expires"];
+const NODE_TABLE_HEADINGS: [&str; 9] = [
+    "node",
+    "health",
+    "server",
+    "CPU",
+    "CPU, last hour",
+    "memory",
+    "clients",
+    "stored",
+    "certificate expires",
+];
 
 /// The data that the page shows.
 pub(super) struct StatusPage<'a> {
@@ -271,8 +280,11 @@ fn render_cpu_sparkline(minutes: &[u16]) -> Markup {
     let peak = minutes.iter().copied().max().unwrap_or_default();
     let height = |load: u16| 15.0 - 14.0 * f64::from(load) / f64::from(peak.max(100));
     let first_minute = 60usize.saturating_sub(minutes.len());
-    let points: Vec<_> =
-        minutes.iter().enumerate().map(|(n, load)| format!("{},{:.1}", first_minute + n, height(*load))).collect();
+    let points: Vec<_> = minutes
+        .iter()
+        .enumerate()
+        .map(|(n, load)| format!("{},{:.1}", first_minute + n, height(*load)))
+        .collect();
     html! {
         @if minutes.len() < 2 { "-" } @else {
             svg .curve viewBox="0 0 60 16" role="img" aria-label={ "CPU peaked at " (peak) " % in the last " (minutes.len()) " minutes" } {
@@ -305,10 +317,11 @@ mod tests {
     use jiff::Timestamp;
 
     use super::*;
-    use crate::health::{CallerTrust, report, test_snapshot};
+    use crate::health::{CallerTrust, build_report, test_snapshot};
 
     fn render_page(nodes: &BTreeMap<String, Option<HealthReport>>, events: &[(&str, EventRecord)]) -> String {
-        let page = StatusPage { forest: "grove", node: "grove-node-1", status: HealthStatus::Warn, nodes, events };
+        let page =
+            StatusPage { forest: "grove", node: "grove-node-1", status: HealthStatus::Warn, nodes, events };
         page.render("n0nce").into_string()
     }
 
@@ -330,17 +343,25 @@ mod tests {
 
     #[test]
     fn page_shows_every_node_and_expands_unreachable_ones() {
-        let nodes = [("grove-node-1".to_owned(), Some(healthy_report())), ("grove-node-2".to_owned(), None)].into();
+        let nodes =
+            [("grove-node-1".to_owned(), Some(healthy_report())), ("grove-node-2".to_owned(), None)].into();
         let page = render_page(&nodes, &[]);
         assert!(page.contains("id=\"node-grove-node-2\" open"), "{page}");
         assert!(!page.contains("id=\"node-grove-node-1\" open"), "{page}");
         assert!(page.contains("class=\"route\""), "{page}");
         assert!(
-            page.contains("CPU peaked at 130 % in the last 3 minutes") && page.contains("57,15.0 58,1.0 59,9.6"),
+            page.contains("CPU peaked at 130 % in the last 3 minutes")
+                && page.contains("57,15.0 58,1.0 59,9.6"),
             "{page}"
         );
-        assert!(page.contains(">0.3 ms</text>") && page.contains("round-trip times: node-2 0.3 ms"), "{page}");
-        assert!(page.len() < 100_000 && !page.contains("http:"), "the page should be small and self-contained");
+        assert!(
+            page.contains(">0.3 ms</text>") && page.contains("round-trip times: node-2 0.3 ms"),
+            "{page}"
+        );
+        assert!(
+            page.len() < 100_000 && !page.contains("http:"),
+            "the page should be small and self-contained"
+        );
     }
 
     #[test]
@@ -372,8 +393,11 @@ mod tests {
         let details = vec![stream_report("ORDERS", Some("grove-node-1")), stream_report("LOST", None)];
         let jetstream =
             Some(JetStreamReport { storage_limit_bytes: 5_000_000_000, details, ..Default::default() });
-        let nodes =
-            [("grove-node-1".to_owned(), Some(HealthReport { jetstream, founder: true, ..healthy_report() }))].into();
+        let nodes = [(
+            "grove-node-1".to_owned(),
+            Some(HealthReport { jetstream, founder: true, ..healthy_report() }),
+        )]
+        .into();
         let page = render_page(&nodes, &[]);
         assert!(page.contains("<span class=\"warn\">12 behind</span>"), "{page}");
         assert!(page.find("none (cannot accept messages)") < page.find("ORDERS"), "{page}");

@@ -3,14 +3,16 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use forest_core::health::{HealthCheck, CheckName, HealthChecks, EngineReport, HealthReport, HealthNote, PeerReport, HealthStatus};
+use forest_core::health::{
+    CheckName, EngineReport, HealthCheck, HealthChecks, HealthNote, HealthReport, HealthStatus, PeerReport,
+};
 use forest_core::reason::{Reason, ReasonCode};
 use forest_core::time::rfc3339;
 use jiff::{SignedDuration, Timestamp};
 use serde_json::Value;
 
-use crate::node::{MAX_PROBE_DURATION, ObservedValue, NodeSnapshot};
-use crate::settings::EngineKind;
+use crate::config::EngineKind;
+use crate::node::{MAX_PROBE_DURATION, NodeSnapshot, ObservedValue};
 
 /// Remaining validity below which a certificate is reported as expiring. Renewal is due a month before expiry, so by
 /// this point it has failed. For a lifetime shorter than the usual three months, the threshold is a sixth of the
@@ -43,7 +45,12 @@ impl CallerTrust {
 
 /// Returns the `/health` body for a caller with the given `trust`. `now` and `wall_clock` are the same instant.
 #[must_use]
-pub fn build_report(snapshot: &NodeSnapshot, trust: CallerTrust, now: Instant, wall_clock: Timestamp) -> HealthReport {
+pub fn build_report(
+    snapshot: &NodeSnapshot,
+    trust: CallerTrust,
+    now: Instant,
+    wall_clock: Timestamp,
+) -> HealthReport {
     let checks = build_checks(snapshot, trust, now, wall_clock);
     let report = HealthReport {
         status: checks.overall_status(),
@@ -129,12 +136,18 @@ fn build_engine_report(snapshot: &NodeSnapshot) -> EngineReport {
     }
 }
 
-fn build_checks(snapshot: &NodeSnapshot, trust: CallerTrust, now: Instant, wall_clock: Timestamp) -> HealthChecks {
+fn build_checks(
+    snapshot: &NodeSnapshot,
+    trust: CallerTrust,
+    now: Instant,
+    wall_clock: Timestamp,
+) -> HealthChecks {
     let max_age = snapshot.poll_interval * STALE_INTERVALS_THRESHOLD + MAX_PROBE_DURATION;
     HealthChecks::new(|name| {
         let result = &snapshot.checks[name];
         let age = result.checked_at.map(|at| now.saturating_duration_since(at));
-        let time = age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall_clock, |age| wall_clock - age);
+        let time =
+            age.and_then(|age| SignedDuration::try_from(age).ok()).map_or(wall_clock, |age| wall_clock - age);
         let output = match trust {
             CallerTrust::Untrusted => &result.public_output,
             CallerTrust::Trusted => &result.output,
@@ -161,10 +174,12 @@ fn build_checks(snapshot: &NodeSnapshot, trust: CallerTrust, now: Instant, wall_
             );
         }
         if let Some(age) = age.filter(|age| *age > max_age) {
-            check.status = if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };
+            check.status =
+                if name.is_fatal() { HealthStatus::Fail } else { check.status.max(HealthStatus::Warn) };
             check.reason = Some(Reason::Stale.into());
             let previous_output = if output.is_empty() { "passed" } else { output };
-            check.output = format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());
+            check.output =
+                format!("last checked {} s ago; previous result: {previous_output}", age.as_secs());
         }
         check
     })
@@ -174,7 +189,8 @@ fn build_checks(snapshot: &NodeSnapshot, trust: CallerTrust, now: Instant, wall_
 fn days_until_expiry(snapshot: &NodeSnapshot, wall_clock: Timestamp) -> Option<i64> {
     let not_after: Timestamp = snapshot.certificate.as_ref()?.not_after.parse().ok()?;
     let remaining = not_after.duration_since(wall_clock);
-    let sixth = SignedDuration::try_from(snapshot.certificate_lifetime / 6).unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
+    let sixth =
+        SignedDuration::try_from(snapshot.certificate_lifetime / 6).unwrap_or(CERTIFICATE_EXPIRY_THRESHOLD);
     (remaining < CERTIFICATE_EXPIRY_THRESHOLD.min(sixth)).then(|| remaining.as_hours() / 24)
 }
 

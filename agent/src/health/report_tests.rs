@@ -5,8 +5,8 @@ use forest_core::health::CertificateReport;
 
 use super::*;
 use crate::fault::Fault;
-use crate::health::answers::ReportCache;
-use crate::node::{StepStats, EngineSnapshot, EventLog, CheckResult, CheckResults, PeerProbe};
+use crate::health::report_cache::ReportCache;
+use crate::node::{CheckResult, CheckResults, EngineSnapshot, EventLog, PeerProbe, StepStats};
 
 pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
     let pass = |observed| CheckResult::pass(observed, "fine", now);
@@ -50,7 +50,7 @@ pub(crate) fn healthy_snapshot(now: Instant) -> NodeSnapshot {
         runs_witness: false,
         jetstream: None,
         certificate: None,
-        certificate_lifetime: forest_core::authority::DEFAULT_CERTIFICATE_TTL,
+        certificate_lifetime: forest_core::ca::DEFAULT_CERTIFICATE_TTL,
         ingress: None,
         peer_ips: Arc::from(vec!["fd00::3".parse().unwrap()]),
         rotation: None,
@@ -66,7 +66,12 @@ fn wall_clock() -> Timestamp {
 #[test]
 fn fresh_snapshot_passes() {
     let now = Instant::now();
-    let report = build_report(&healthy_snapshot(now), CallerTrust::Trusted, now + Duration::from_secs(2), wall_clock());
+    let report = build_report(
+        &healthy_snapshot(now),
+        CallerTrust::Trusted,
+        now + Duration::from_secs(2),
+        wall_clock(),
+    );
     assert_eq!(report.status, HealthStatus::Pass);
     assert_eq!(report.checks[CheckName::EngineProcess].observed_value, 4711);
     assert_eq!(report.checks[CheckName::NatsServer].observed_value, 0.512);
@@ -79,25 +84,41 @@ fn fresh_snapshot_passes() {
 fn cached_response_is_reused_only_briefly_for_the_same_audience_and_snapshot() {
     let (now, cache) = (Instant::now(), ReportCache::default());
     let first = Arc::new(healthy_snapshot(now));
-    let body_contains = |snapshot, trust, text| String::from_utf8_lossy(&cache.get_or_render(snapshot, trust, now).1).contains(text);
+    let body_contains = |snapshot, trust, text| {
+        String::from_utf8_lossy(&cache.get_or_render(snapshot, trust, now).1).contains(text)
+    };
     assert!(body_contains(&first, CallerTrust::Trusted, "10.0.0.7"));
     assert!(!body_contains(&first, CallerTrust::Untrusted, "10.0.0.7"));
     let next = Arc::new(NodeSnapshot { step: "stopping", ..healthy_snapshot(now) });
     assert!(body_contains(&next, CallerTrust::Trusted, "stopping"));
-    assert_eq!(cache.get_or_render(&next, CallerTrust::Trusted, now + Duration::from_secs(60)).0, HealthStatus::Fail);
+    assert_eq!(
+        cache.get_or_render(&next, CallerTrust::Trusted, now + Duration::from_secs(60)).0,
+        HealthStatus::Fail
+    );
 }
 
 #[test]
 fn stale_checks_warn_and_stale_fatal_checks_fail() {
     let now = Instant::now();
-    let report_after = |seconds| build_report(&healthy_snapshot(now), CallerTrust::Trusted, now + Duration::from_secs(seconds), wall_clock());
+    let report_after = |seconds| {
+        build_report(
+            &healthy_snapshot(now),
+            CallerTrust::Trusted,
+            now + Duration::from_secs(seconds),
+            wall_clock(),
+        )
+    };
     let limit = 15 + MAX_PROBE_DURATION.as_secs();
     assert_eq!(report_after(limit).status, HealthStatus::Pass);
     let stale = report_after(limit + 1);
     assert_eq!(stale.status, HealthStatus::Fail);
     for (key, check) in stale.checks.iter() {
-        assert!(check.is(Reason::Stale), "{key}");
-        assert_eq!(check.status, if key.is_fatal() { HealthStatus::Fail } else { HealthStatus::Warn }, "{key}");
+        assert!(check.has_reason(Reason::Stale), "{key}");
+        assert_eq!(
+            check.status,
+            if key.is_fatal() { HealthStatus::Fail } else { HealthStatus::Warn },
+            "{key}"
+        );
     }
 }
 
@@ -106,13 +127,18 @@ fn certificate_warning_starts_14_days_before_expiry() {
     let now = Instant::now();
     let peers = |days: i64| {
         let not_after = (wall_clock() + SignedDuration::from_hours(days * 24 + 1)).to_string();
-        let certificate = CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
+        let certificate =
+            CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
         let snapshot = NodeSnapshot { certificate: Some(certificate), ..healthy_snapshot(now) };
-        build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).checks[CheckName::PeersReachable].clone()
+        build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).checks[CheckName::PeersReachable]
+            .clone()
     };
     assert_eq!(peers(14).status, HealthStatus::Pass);
     let expiring = peers(13);
-    assert!(expiring.has_reason(Reason::CertificateExpiring) && expiring.output.contains("expires in 13 days"), "{expiring:?}");
+    assert!(
+        expiring.has_reason(Reason::CertificateExpiring) && expiring.output.contains("expires in 13 days"),
+        "{expiring:?}"
+    );
 }
 
 #[test]
@@ -120,7 +146,12 @@ fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
     let now = Instant::now();
     let snapshot = healthy_snapshot(now);
     let peers = |ip: &str| {
-        let report = build_report(&snapshot, CallerTrust::for_address(ip.parse().unwrap(), &snapshot), now, wall_clock());
+        let report = build_report(
+            &snapshot,
+            CallerTrust::for_address(ip.parse().unwrap(), &snapshot),
+            now,
+            wall_clock(),
+        );
         (
             report.engine.log_tail.len(),
             report.checks[CheckName::PeersReachable].peers.as_ref().unwrap()[0].address.is_some(),
@@ -146,9 +177,11 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
         pass("//u12345.your-storagebox.de/backup is mounted at /mnt/forest");
     let fault = Fault::new(Reason::RegistryFull, "/mnt/forest is full: 12.5 GB of 12.5 GB");
     let fault = fault.with_remedy("delete something below /mnt/forest");
-    snapshot.checks[CheckName::RegistryEntry] = CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    snapshot.checks[CheckName::RegistryEntry] =
+        CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
     let fault = Fault::new(Reason::PeerUnreachable, "unreachable: grove-node-2").mark_public();
-    snapshot.checks[CheckName::PeersReachable] = CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    snapshot.checks[CheckName::PeersReachable] =
+        CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
     let full_report = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock());
     let text = serde_json::to_string(&full_report).unwrap();
     assert!(secrets.iter().all(|secret| text.contains(secret)), "{text}");
@@ -163,8 +196,14 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
         assert!(secrets.iter().all(|secret| !text.contains(secret)), "{text}");
     }
     let redacted = build_report(&snapshot, CallerTrust::Untrusted, now, wall_clock());
-    assert!(redacted.checks[CheckName::PeersReachable].output.contains("grove-node-2"), "node names should be public");
-    assert!(redacted.checks[CheckName::RegistryEntry].output.contains("free up space"), "the remedy should be public");
+    assert!(
+        redacted.checks[CheckName::PeersReachable].output.contains("grove-node-2"),
+        "node names should be public"
+    );
+    assert!(
+        redacted.checks[CheckName::RegistryEntry].output.contains("free up space"),
+        "the remedy should be public"
+    );
 }
 
 #[test]
@@ -175,7 +214,7 @@ fn all_checks_fail_as_starting_before_the_first_probe() {
     let report = build_report(&snapshot, CallerTrust::Trusted, now + Duration::from_secs(60), wall_clock());
     assert_eq!(report.status, HealthStatus::Fail);
     for (key, check) in report.checks.iter() {
-        assert!(check.status == HealthStatus::Fail && check.is(Reason::Starting), "{key}");
+        assert!(check.status == HealthStatus::Fail && check.has_reason(Reason::Starting), "{key}");
     }
 }
 
@@ -184,7 +223,8 @@ fn warning_includes_the_remedy() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
     let fault = Fault::new(Reason::RegistryFull, "failed to write /mnt/forest/registry.json: no space left");
-    snapshot.checks[CheckName::RegistryEntry] = CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
+    snapshot.checks[CheckName::RegistryEntry] =
+        CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, now);
     let report = build_report(&snapshot, CallerTrust::Trusted, now, wall_clock());
     assert_eq!(report.status, HealthStatus::Warn);
     let check = &report.checks[CheckName::RegistryEntry];
@@ -196,10 +236,13 @@ fn warning_includes_the_remedy() {
 fn untrusted_callers_get_the_public_message_of_a_fault() {
     let now = Instant::now();
     let mut snapshot = healthy_snapshot(now);
-    let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"").with_public_message("engine exited");
-    snapshot.checks[CheckName::EngineProcess] = CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, now);
-    let output =
-        |trust| build_report(&snapshot, trust, now, wall_clock()).checks[CheckName::EngineProcess].output.clone();
+    let fault = Fault::new(Reason::EngineExited, "engine exited; last log line: \"hunter2\"")
+        .with_public_message("engine exited");
+    snapshot.checks[CheckName::EngineProcess] =
+        CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, now);
+    let output = |trust| {
+        build_report(&snapshot, trust, now, wall_clock()).checks[CheckName::EngineProcess].output.clone()
+    };
     assert!(output(CallerTrust::Trusted).contains("hunter2"));
     assert_eq!(output(CallerTrust::Untrusted), format!("engine exited; {}", Reason::EngineExited.remedy()));
 }

@@ -25,12 +25,12 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::health::accept::{ListenerLimits, accept, listen};
-use crate::health::answers::ReportCache;
-use crate::health::gathering::{ForestHealthCache, NodeHealth};
+use crate::health::forest_cache::{ForestHealthCache, NodeHealth};
 use crate::health::metrics::{self, render_metrics};
 use crate::health::page::StatusPage;
+use crate::health::report_cache::ReportCache;
 use crate::health::tls::TlsAcceptorCache;
-use crate::health::{CallerTrust, redact_peer_report, report};
+use crate::health::{CallerTrust, build_report, redact_peer_report};
 use crate::node::{EventRecord, NodeSnapshot};
 
 type SnapshotReceiver = watch::Receiver<Arc<NodeSnapshot>>;
@@ -154,9 +154,16 @@ fn current_report(snapshots: &SnapshotReceiver, caller: SocketAddr) -> (Arc<Node
     (snapshot, report)
 }
 
-async fn get_health(State(state): State<HandlerState>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+async fn get_health(
+    State(state): State<HandlerState>,
+    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
-    let (status, body) = state.report_cache.get_or_render(&snapshot, CallerTrust::for_address(caller.ip(), &snapshot), Instant::now());
+    let (status, body) = state.report_cache.get_or_render(
+        &snapshot,
+        CallerTrust::for_address(caller.ip(), &snapshot),
+        Instant::now(),
+    );
     let code = if status == HealthStatus::Fail { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let headers = [
         (header::CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE)),
@@ -177,7 +184,8 @@ async fn get_metrics(
     let wants_plain = accepts.contains("text/plain") && !accepts.contains("application/openmetrics-text");
     match render_metrics(&report, snapshot.engine.pid.is_some(), &snapshot.step_stats) {
         Ok(text) if wants_plain => {
-            ([(header::CONTENT_TYPE, metrics::PROMETHEUS_CONTENT_TYPE)], metrics::to_prometheus_text(&text)).into_response()
+            ([(header::CONTENT_TYPE, metrics::PROMETHEUS_CONTENT_TYPE)], metrics::to_prometheus_text(&text))
+                .into_response()
         }
         Ok(text) => ([(header::CONTENT_TYPE, metrics::CONTENT_TYPE)], text).into_response(),
         Err(err) => (StatusCode::INTERNAL_SERVER_ERROR, err.to_string()).into_response(),
@@ -187,7 +195,10 @@ async fn get_metrics(
 /// `GET /livez`: reports whether the agent itself is making progress. The body identifies the agent, so that another
 /// node can check before it replaces a registry entry. It also echoes the caller's source address, which the firewall
 /// may be blocking.
-async fn get_livez(State(snapshots): State<SnapshotReceiver>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+async fn get_livez(
+    State(snapshots): State<SnapshotReceiver>,
+    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+) -> Response {
     let snapshot = Arc::clone(&snapshots.borrow());
     let alive = snapshot.last_heartbeat.elapsed() <= HEARTBEAT_TIMEOUT;
     let body = json!({
@@ -195,7 +206,7 @@ async fn get_livez(State(snapshots): State<SnapshotReceiver>, ConnectInfo(caller
         "forest_id": snapshot.forest.as_str(),
         "node_id": snapshot.node.as_str(),
         "instance": &*snapshot.instance,
-        "process": crate::instance::process_instance_id(),
+        "process": crate::instance_id::process_instance_id(),
         "caller": caller.ip().to_canonical(),
     });
     probe_response(alive, body)
@@ -219,12 +230,16 @@ async fn get_readyz(
 }
 
 /// `GET /`: the status page. Its Content Security Policy allows only its own script, and requests only to this server.
-async fn get_page(State(state): State<HandlerState>, ConnectInfo(caller): ConnectInfo<SocketAddr>) -> Response {
+async fn get_page(
+    State(state): State<HandlerState>,
+    ConnectInfo(caller): ConnectInfo<SocketAddr>,
+) -> Response {
     let snapshot = Arc::clone(&state.snapshots.borrow());
     let trust = CallerTrust::for_address(caller.ip(), &snapshot);
     let health_by_node = state.forest_cache.get().await;
     let redact = |health: &NodeHealth| redact_peer_report(health.report.clone(), trust);
-    let nodes = health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
+    let nodes =
+        health_by_node.iter().map(|(node, health)| (node.clone(), health.as_ref().map(redact))).collect();
     let health = health_by_node.iter().filter_map(|(node, health)| Some((node, health.as_ref()?)));
     let events = health.flat_map(|(node, health)| {
         redact_events(trust, health.events.clone()).into_iter().map(|event| (node.as_str(), event))
@@ -253,7 +268,8 @@ async fn get_page(State(state): State<HandlerState>, ConnectInfo(caller): Connec
 
 /// Returns the overall status of the forest, computed as in `morpheus status`.
 fn forest_status(health_by_node: &BTreeMap<String, Option<NodeHealth>>) -> HealthStatus {
-    let statuses: Vec<_> = health_by_node.values().map(|health| health.as_ref().map(|health| health.report.status)).collect();
+    let statuses: Vec<_> =
+        health_by_node.values().map(|health| health.as_ref().map(|health| health.report.status)).collect();
     forest_core::health::forest_status(&statuses)
 }
 
@@ -265,7 +281,8 @@ async fn get_forest(
     let snapshot = Arc::clone(&state.snapshots.borrow());
     let trust = CallerTrust::for_address(caller.ip(), &snapshot);
     let health_by_node = state.forest_cache.get().await;
-    let unreachable: Vec<_> = health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node).collect();
+    let unreachable: Vec<_> =
+        health_by_node.iter().filter(|(_, health)| health.is_none()).map(|(node, _)| node).collect();
     let status = forest_status(&health_by_node);
     let nodes: Vec<_> = health_by_node
         .iter()
@@ -274,7 +291,9 @@ async fn get_forest(
             json!({"node_id": node, "health": report})
         })
         .collect();
-    Json(json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "unreachable": unreachable}))
+    Json(
+        json!({"forest_id": snapshot.forest.as_str(), "status": status, "nodes": nodes, "unreachable": unreachable}),
+    )
 }
 
 /// `GET /events`: the recent events. With `?follow`, streams new events as server-sent events until the client
@@ -292,13 +311,18 @@ async fn get_events(
     Json(json!({"events": redact_events(trust, snapshot.events.all())})).into_response()
 }
 
-fn stream_events(snapshots: SnapshotReceiver, caller: IpAddr) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
+fn stream_events(
+    snapshots: SnapshotReceiver,
+    caller: IpAddr,
+) -> Sse<impl Stream<Item = Result<sse::Event, Infallible>>> {
     let event_count = snapshots.borrow().events.count();
     let changes = stream::unfold((snapshots, event_count), move |(mut snapshots, event_count)| async move {
         let has_new_events = |snapshot: &Arc<NodeSnapshot>| snapshot.events.count() != event_count;
         let snapshot = Arc::clone(&*snapshots.wait_for(has_new_events).await.ok()?);
-        let new_events = redact_events(CallerTrust::for_address(caller, &snapshot), snapshot.events.after(event_count));
-        let new_events = new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
+        let new_events =
+            redact_events(CallerTrust::for_address(caller, &snapshot), snapshot.events.after(event_count));
+        let new_events =
+            new_events.into_iter().filter_map(|event| sse::Event::default().json_data(event).ok());
         Some((stream::iter(new_events.map(Ok).collect::<Vec<_>>()), (snapshots, snapshot.events.count())))
     });
     // Start the response immediately, or the request would time out.

@@ -6,13 +6,13 @@
 //!                                    └──► source_addresses: lists the possible source addresses of packets to peers
 //! ```
 //!
-//! Only [`kernel`] queries the system. The other modules are pure.
+//! Only [`netlink`] queries the system. The other modules are pure.
 
-pub mod choice;
-pub mod home;
-pub mod kernel;
-mod nature;
-pub mod senders;
+mod interface_kind;
+pub mod netlink;
+pub mod select;
+pub mod source_addresses;
+pub mod sticky;
 
 #[cfg(test)]
 mod tests;

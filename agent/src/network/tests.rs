@@ -1,13 +1,13 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use forest_core::address::{NodeAddress, AddressClass};
+use forest_core::address::{AddressClass, NodeAddress};
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 
-use super::choice::select_best;
-use super::home::StickyAddress;
-use super::senders::source_addresses;
+use super::select::select_best;
+use super::source_addresses::source_addresses;
+use super::sticky::StickyAddress;
 use super::*;
 
 /// Builds a network from one line per interface: its name, its properties and its addresses. A `!` adds a kernel flag
@@ -38,7 +38,9 @@ fn host_network(lines: &[&str]) -> HostNetwork {
             } else {
                 match word.split_once('=') {
                     Some(("uplink", source)) => {
-                        network.uplinks.push(KernelRoute { link: link.index, source: source.parse().unwrap() });
+                        network
+                            .uplinks
+                            .push(KernelRoute { link: link.index, source: source.parse().unwrap() });
                     }
                     Some(("master", name)) => link.master = Some(index_of(name)),
                     Some(("peer", name)) => link.peer = Some(index_of(name)),
@@ -94,7 +96,11 @@ fn best_address_is_selected_on_typical_hosts() {
         ),
         ("IPv6 only", "2001:db8::1", &["eth0 uplink=2001:db8::1 2001:db8::1", "enp7s0 10.0.0.2"]),
         ("both families", "2001:db8::1", &["eth0 uplink=192.0.2.1 uplink=2001:db8::1 192.0.2.1 2001:db8::1"]),
-        ("IPv6 without a default route", "192.0.2.1", &["eth0 uplink=192.0.2.1 192.0.2.1", "eth1 2001:db8::1"]),
+        (
+            "IPv6 without a default route",
+            "192.0.2.1",
+            &["eth0 uplink=192.0.2.1 192.0.2.1", "eth1 2001:db8::1"],
+        ),
         (
             "an emulator's user network",
             "10.0.2.15",
@@ -125,7 +131,11 @@ fn best_address_is_selected_on_typical_hosts() {
                 "eth3 10.0.0.7",
             ],
         ),
-        ("a deprecated address as a last resort", "2001:db8::1", &["eth0 2001:db8::1!deprecated 2001:db8::2!temporary"]),
+        (
+            "a deprecated address as a last resort",
+            "2001:db8::1",
+            &["eth0 2001:db8::1!deprecated 2001:db8::2!temporary"],
+        ),
     ] {
         assert_eq!(selected_address(lines).as_deref(), Some(expected), "{scenario}");
     }
@@ -141,7 +151,10 @@ fn error_lists_every_rejected_address_when_none_is_usable() {
         "127.0.0.1 on lo (loopback), 172.17.0.1 on docker0 (host-internal bridge), \
          fe80::1 on eth0 (link-local), 2001:db8::1 on eth0 (tentative)"
     );
-    assert_eq!(select_best(&HostNetwork::default()).unwrap_err().to_string(), "none (the host has no addresses)");
+    assert_eq!(
+        select_best(&HostNetwork::default()).unwrap_err().to_string(),
+        "none (the host has no addresses)"
+    );
 }
 
 #[test]
@@ -170,9 +183,16 @@ fn addresses_over_time(selector: &mut StickyAddress, steps: &[(u64, &[&str])]) -
 fn better_addresses_that_come_later_do_not_move_the_node() {
     let extra = "eth0 uplink=192.0.2.9 uplink=2001:db8::1 192.0.2.9 2001:db8::1 192.0.2.1";
     let mut selector = StickyAddress::new(None);
-    assert_eq!(addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE]), (5, &[extra]), (9000, &[extra])]), ["192.0.2.1"; 3]);
+    assert_eq!(
+        addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE]), (5, &[extra]), (9000, &[extra])]),
+        ["192.0.2.1"; 3]
+    );
     let mut selector = StickyAddress::new("192.0.2.1".parse().ok());
-    assert_eq!(addresses_over_time(&mut selector, &[(0, &[extra])]), ["192.0.2.1"], "the address is kept across a restart");
+    assert_eq!(
+        addresses_over_time(&mut selector, &[(0, &[extra])]),
+        ["192.0.2.1"],
+        "the address is kept across a restart"
+    );
 }
 
 #[test]
@@ -191,7 +211,10 @@ fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
         (114, &["eth0 192.0.2.1!tentative", private]),
     ];
     let (original, fallback) = ("192.0.2.1", "10.0.0.7");
-    assert_eq!(addresses_over_time(&mut selector, &steps), [original, original, fallback, fallback, original, original, original]);
+    assert_eq!(
+        addresses_over_time(&mut selector, &steps),
+        [original, original, fallback, fallback, original, original, original]
+    );
     let expired: [(u64, &[&str]); 4] =
         [(0, &later), (20, &later), (3600, &later), (3601, &[MAIN_INTERFACE, private])];
     assert_eq!(addresses_over_time(&mut selector, &expired), [original, fallback, fallback, fallback]);
@@ -201,7 +224,13 @@ fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
 fn tunnel_address_in_use_is_kept() {
     let mut selector = StickyAddress::new("fd7a:115c::1".parse().ok());
     let tunnel = "tailscale0 tun fd7a:115c::1";
-    assert_eq!(addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE, tunnel]), (99, &[MAIN_INTERFACE, tunnel])]), ["fd7a:115c::1"; 2]);
+    assert_eq!(
+        addresses_over_time(
+            &mut selector,
+            &[(0, &[MAIN_INTERFACE, tunnel]), (99, &[MAIN_INTERFACE, tunnel])]
+        ),
+        ["fd7a:115c::1"; 2]
+    );
 }
 
 #[test]
@@ -210,7 +239,10 @@ fn deprecated_address_is_kept_until_another_supersedes_it() {
     let old = "eth0 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated";
     let new = "eth0 uplink=2001:db8:1::1 uplink=192.0.2.1 192.0.2.1 2001:db8::1!deprecated 2001:db8:1::1";
     let steps: [(u64, &[&str]); 4] = [(0, &[old]), (99, &[old]), (100, &[new]), (115, &[new])];
-    assert_eq!(addresses_over_time(&mut selector, &steps), ["2001:db8::1", "2001:db8::1", "2001:db8::1", "2001:db8:1::1"]);
+    assert_eq!(
+        addresses_over_time(&mut selector, &steps),
+        ["2001:db8::1", "2001:db8::1", "2001:db8::1", "2001:db8:1::1"]
+    );
 }
 
 #[test]
@@ -220,7 +252,11 @@ fn unsuitable_previous_address_is_replaced_immediately() {
     {
         let address = unsuitable.split(' ').next_back().unwrap().split('!').next().unwrap();
         let mut selector = StickyAddress::new(address.parse().ok());
-        assert_eq!(addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE, unsuitable])]), ["192.0.2.1"], "{unsuitable}");
+        assert_eq!(
+            addresses_over_time(&mut selector, &[(0, &[MAIN_INTERFACE, unsuitable])]),
+            ["192.0.2.1"],
+            "{unsuitable}"
+        );
     }
 }
 

@@ -1,4 +1,4 @@
-//! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::keeper`] is waiting on a
+//! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::controller`] is waiting on a
 //! request.
 
 use std::time::Duration;
@@ -8,8 +8,8 @@ use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::child::DesiredRun;
-use crate::node::{ChildName, ObservedState, DesiredRunSender};
+use crate::node::{ChildName, DesiredRunSender, ObservedState};
+use crate::supervisor::DesiredRun;
 
 /// Poll interval, far shorter than the lease's safety margin. The boot-time clock is polled because timers do not
 /// advance while the host is suspended.

@@ -6,14 +6,15 @@
 //!   meta group ────┘
 //! ```
 //!
-//! Every node runs a standby server on its store. On the node that holds the leader lease ([`claim`]), NimsForest
-//! replaces that server once [`machine`] allows it. By then the consumers of previous runs are deleted, nothing is
+//! Every node runs a standby server on its store. On the node that holds the leader lease ([`lease`]), NimsForest
+//! replaces that server once [`plan`] allows it. By then the consumers of previous runs are deleted, nothing is
 //! bound to `decomposer`, and the standby server has transferred its leaderships ([`streams`]). Whenever NimsForest
 //! exits, the standby server returns and the cycle repeats.
 
-pub mod claim;
-mod due;
+pub mod controller;
 mod fence;
-pub mod keeper;
-pub mod machine;
+pub mod lease;
+mod pending_leaders;
+pub mod plan;
+pub(crate) mod proxy;
 pub mod streams;

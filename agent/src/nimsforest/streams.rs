@@ -3,17 +3,17 @@
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
 //! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`], [`Change::ScaleDown`] and [`create_streams`] must hold the lease, and
-//! NimsForest must be stopped or about to stop. [`super::machine`] ensures this.
+//! NimsForest must be stopped or about to stop. [`super::plan`] ensures this.
 
 use std::time::Duration;
 
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::jetstream::client::NatsClient;
-use crate::jetstream::monitor::RequestError;
-use crate::jetstream::streams::StreamStatus;
-use crate::nimsforest::claim::ledger::LEASE_STREAM;
+use crate::nats::client::NatsClient;
+use crate::nats::evacuation::StreamStatus;
+use crate::nats::monitor::RequestError;
+use crate::nimsforest::lease::stream::LEASE_STREAM;
 
 /// The work queue stream that NimsForest's trees consume.
 pub const RIVER: &str = "RIVER";
@@ -92,7 +92,8 @@ pub fn has_current_replica_on(stream: &StreamStatus, node: &str) -> bool {
 /// Fails if any request fails. The caller retries in its next iteration.
 pub async fn fetch_state(nats: &NatsClient, names: &[&str]) -> Result<NimsforestStreams, RequestError> {
     let streams = futures::future::try_join_all(names.iter().map(|name| fetch_stream(nats, name)));
-    let (streams, observers, decomposer) = tokio::try_join!(streams, fetch_observer_names(nats), fetch_decomposer(nats))?;
+    let (streams, observers, decomposer) =
+        tokio::try_join!(streams, fetch_observer_names(nats), fetch_decomposer(nats))?;
     Ok(NimsforestStreams { streams: streams.into_iter().flatten().collect(), observers, decomposer })
 }
 
@@ -101,7 +102,14 @@ pub async fn fetch_state(nats: &NatsClient, names: &[&str]) -> Result<Nimsforest
 /// # Errors
 /// Fails if the request times out or is rejected.
 pub async fn fetch_stream(nats: &NatsClient, name: &str) -> Result<Option<StreamStatus>, RequestError> {
-    let response = request_optional(nats, &format!("STREAM.INFO.{name}"), &Value::Null, QUERY_TIMEOUT, STREAM_NOT_FOUND_CODE).await?;
+    let response = request_optional(
+        nats,
+        &format!("STREAM.INFO.{name}"),
+        &Value::Null,
+        QUERY_TIMEOUT,
+        STREAM_NOT_FOUND_CODE,
+    )
+    .await?;
     Ok(response.as_ref().and_then(StreamStatus::from_json))
 }
 
@@ -114,7 +122,14 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Requ
     let (mut observer_names, mut offset) = (Vec::new(), 0);
     loop {
         let body = json!({"offset": offset});
-        let page = request_optional(nats, &format!("CONSUMER.NAMES.{RIVER}"), &body, QUERY_TIMEOUT, STREAM_NOT_FOUND_CODE).await?;
+        let page = request_optional(
+            nats,
+            &format!("CONSUMER.NAMES.{RIVER}"),
+            &body,
+            QUERY_TIMEOUT,
+            STREAM_NOT_FOUND_CODE,
+        )
+        .await?;
         let page = page.unwrap_or_default();
         let names = page.get("consumers").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
         observer_names.extend(
@@ -131,11 +146,12 @@ pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, Requ
 async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerState>, RequestError> {
     let subject = format!("CONSUMER.INFO.{HUMUS}.{DECOMPOSER}");
     // An error is expected if the stream does not exist, and means that there is no consumer.
-    let response = match request_optional(nats, &subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE).await {
-        Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
-        Err(_) => None,
-        Ok(response) => response,
-    };
+    let response =
+        match request_optional(nats, &subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE).await {
+            Err(err) if fetch_stream(nats, HUMUS).await?.is_some() => return Err(err),
+            Err(_) => None,
+            Ok(response) => response,
+        };
     Ok(response.map(|response| DecomposerState {
         leader: response.pointer("/cluster/leader").and_then(Value::as_str).map(str::to_owned),
         bound: response.get("push_bound").and_then(Value::as_bool).unwrap_or_default(),
@@ -156,17 +172,24 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestE
             Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
             Ok(remaining) if timed_out => {
                 let cause = format!("timed out with {} remaining", remaining.join(", "));
-                return Err(RequestError { request: format!("failed to delete the consumers of {RIVER}"), cause });
+                return Err(RequestError {
+                    request: format!("failed to delete the consumers of {RIVER}"),
+                    cause,
+                });
             }
             Err(err) if timed_out => return Err(err),
             // A delete request takes effect even if it gets no response.
             Ok(remaining) => {
                 let delete = |name: &String| format!("CONSUMER.DELETE.{RIVER}.{name}");
                 let subjects: Vec<_> = remaining.iter().map(delete).collect();
-                let deletions = subjects.iter().map(|subject| request_optional(nats, subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE));
+                let deletions = subjects.iter().map(|subject| {
+                    request_optional(nats, subject, &Value::Null, QUERY_TIMEOUT, CONSUMER_NOT_FOUND_CODE)
+                });
                 // No response arrives for a consumer whose leader is down.
                 let _ = timeout(DELETE_RESPONSE_TIMEOUT, futures::future::join_all(deletions)).await;
-                deleted_names.extend(remaining.into_iter().filter(|name| !deleted_names.contains(name)).collect::<Vec<_>>());
+                deleted_names.extend(
+                    remaining.into_iter().filter(|name| !deleted_names.contains(name)).collect::<Vec<_>>(),
+                );
             }
             Err(_) => sleep(RETRY_DELAY).await,
         }
@@ -191,17 +214,33 @@ pub enum StreamChange<'a> {
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.
-pub async fn apply_change(nats: &NatsClient, name: &str, change: StreamChange<'_>) -> Result<(), RequestError> {
+pub async fn apply_change(
+    nats: &NatsClient,
+    name: &str,
+    change: StreamChange<'_>,
+) -> Result<(), RequestError> {
     match change {
-        StreamChange::TransferLeader(target) => transfer_leader(nats, &format!("STREAM.LEADER.STEPDOWN.{name}"), target).await,
+        StreamChange::TransferLeader(target) => {
+            transfer_leader(nats, &format!("STREAM.LEADER.STEPDOWN.{name}"), target).await
+        }
         StreamChange::PeerRemove(node) => {
             let subject = format!("STREAM.PEER.REMOVE.{name}");
-            request_optional(nats, &subject, &json!({"peer": node}), CHANGE_TIMEOUT, STREAM_NOT_FOUND_CODE).await.map(drop)
+            request_optional(nats, &subject, &json!({"peer": node}), CHANGE_TIMEOUT, STREAM_NOT_FOUND_CODE)
+                .await
+                .map(drop)
         }
         StreamChange::ScaleUp(count) | StreamChange::ScaleDown(count) => {
             let Some(stream) = fetch_stream(nats, name).await? else { return Ok(()) };
             let config = stream.config_with("num_replicas", count.into());
-            request_optional(nats, &format!("STREAM.UPDATE.{name}"), &config, CHANGE_TIMEOUT, STREAM_NOT_FOUND_CODE).await.map(drop)
+            request_optional(
+                nats,
+                &format!("STREAM.UPDATE.{name}"),
+                &config,
+                CHANGE_TIMEOUT,
+                STREAM_NOT_FOUND_CODE,
+            )
+            .await
+            .map(drop)
         }
     }
 }
@@ -227,7 +266,10 @@ async fn transfer_leader(nats: &NatsClient, subject: &str, target: &str) -> Resu
     let reply = nats.request(&format!("$JS.API.{subject}"), body.into(), CHANGE_TIMEOUT).await;
     match reply {
         Err(err) if err.cause.contains("is already leader") => Ok(()),
-        Err(err) => Err(RequestError { request: format!("$JS.API.{subject} (preferred leader {target})"), cause: err.cause }),
+        Err(err) => Err(RequestError {
+            request: format!("$JS.API.{subject} (preferred leader {target})"),
+            cause: err.cause,
+        }),
         Ok(_) => Ok(()),
     }
 }

@@ -3,29 +3,32 @@
 //! Only the reconciler updates [`ObservedState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This module does not
 //! depend on the code that probes, decides or applies.
 
-mod acts;
-mod ailment;
-mod application;
+mod cluster_view;
+mod cpu_history;
 mod events;
-mod hour;
-mod lives;
-mod observation;
-mod ruling;
-mod seen;
+mod hang;
+mod join_slots;
+pub mod nats_checks;
+pub(crate) mod nimsforest;
+mod observed;
+mod probe_result;
 mod snapshot;
-mod turn;
-pub mod verdict;
-mod view;
+mod step_stats;
 
-pub use acts::StepStats;
-pub use ailment::{Hang, HangKind};
-pub use application::NimsforestStartup;
-pub use events::{EventRecord, EventLog, RELOAD_REFUSED_PREFIX};
-pub use hour::CpuHistory;
-pub use lives::RunHistory;
-pub use observation::{EngineProbeResult, MAX_PROBE_DURATION, ProbeResult};
-pub use ruling::{DesiredRole, FailoverStatusReceiver, FailoverStatus};
-pub use seen::{ChildName, ChildSummary, StateUpdate, RegistrySnapshot, NodeAddresses, SecretsSnapshot, ObservedState, DesiredRunSender};
-pub use snapshot::{EngineSnapshot, CheckResult, CheckResults, ObservedValue, ProxyTarget, PeerProbe, NodeSnapshot};
-pub use turn::JoinSlotTracker;
-pub use view::{JetStreamLimits, SystemEndpoint, ClusterView};
+pub use cluster_view::{ClusterView, JetStreamLimits, SystemEndpoint};
+pub use cpu_history::CpuHistory;
+pub use events::{EventLog, EventRecord, RELOAD_REFUSED_PREFIX};
+pub use hang::{Hang, HangKind};
+pub use join_slots::JoinSlotTracker;
+pub use nimsforest::role::{DesiredRole, FailoverStatus, FailoverStatusReceiver};
+pub use nimsforest::runs::RunHistory;
+pub use nimsforest::startup::NimsforestStartup;
+pub use observed::{
+    ChildName, ChildSummary, DesiredRunSender, NodeAddresses, ObservedState, RegistrySnapshot,
+    SecretsSnapshot, StateUpdate,
+};
+pub use probe_result::{EngineProbeResult, MAX_PROBE_DURATION, ProbeResult};
+pub use snapshot::{
+    CheckResult, CheckResults, EngineSnapshot, NodeSnapshot, ObservedValue, PeerProbe, ProxyTarget,
+};
+pub use step_stats::StepStats;

@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use forest_core::address::NodeAddress;
+use forest_core::cluster_record::RotationProgress;
 use forest_core::health::{
-    CertificateReport, JetStreamReport, LastExit, EngineLoad, IngressReport, PerCheck, NimsforestRole, HealthStatus,
+    CertificateReport, EngineLoad, HealthStatus, IngressReport, JetStreamReport, LastExit, NimsforestRole,
+    PerCheck,
 };
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::secrets::RotationProgress;
 
 use crate::fault::Fault;
-use crate::node::{StepStats, EventLog, CpuHistory};
+use crate::node::{CpuHistory, EventLog, StepStats};
 
 /// A published state of the node. Cloning is cheap, because large fields are shared.
 #[derive(Debug, Clone)]
@@ -157,7 +158,12 @@ impl CheckResult {
     }
 
     /// Returns a result with `status` for a check that does not pass because of `fault`.
-    pub fn from_fault(status: HealthStatus, fault: &Fault, observed_value: ObservedValue, at: Instant) -> Self {
+    pub fn from_fault(
+        status: HealthStatus,
+        fault: &Fault,
+        observed_value: ObservedValue,
+        at: Instant,
+    ) -> Self {
         Self {
             status,
             reason: Some(fault.reason),

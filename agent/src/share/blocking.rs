@@ -10,11 +10,11 @@ use rustix::io::Errno;
 use super::cifs::MountRequest;
 use super::dir::DirError;
 use super::errno;
+use super::mount::ShareProbe;
 use super::mounter::MountSyscalls;
 use super::mountinfo::MountEntry;
-use super::step::ShareProbe;
+use crate::config::ShareSettings;
 use crate::fault::{Fault, format_chain};
-use crate::settings::ShareSettings;
 
 pub(super) enum MountState {
     Absent,
@@ -48,7 +48,9 @@ pub(super) fn mount(
 ) -> Result<(), Fault> {
     let mountpoint = &share.mountpoint;
     if let Some(existing) = current_mount(mounter, mountpoint)? {
-        if dead_mount.is_none_or(|dead_mount| dead_mount.id != existing.id || dead_mount.source != existing.source) {
+        if dead_mount
+            .is_none_or(|dead_mount| dead_mount.id != existing.id || dead_mount.source != existing.source)
+        {
             return Ok(());
         }
         tracing::warn!(source = request.source, mountpoint = %mountpoint.display(), "detaching the dead share");

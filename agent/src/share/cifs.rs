@@ -13,8 +13,8 @@ use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 use rustix::mount::MountFlags;
 
+use crate::config::ShareSettings;
 use crate::fault::Fault;
-use crate::settings::ShareSettings;
 
 /// Default SMB port, used unless the options contain `port=`.
 const SMB_PORT: u16 = 445;

@@ -7,8 +7,8 @@ use rustix::io::Errno;
 
 use super::cifs;
 use super::mountinfo::MountEntry;
+use crate::config::ShareSettings;
 use crate::fault::Fault;
-use crate::settings::ShareSettings;
 
 /// Returns the reason code for a failed `mount(2)` of a CIFS share.
 ///
@@ -75,11 +75,14 @@ fn cause_and_advice(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'s
         Reason::ShareNotFound => ("the share or directory does not exist on the server", None),
         Reason::SharePermission => ("this process is not permitted to mount", None),
         Reason::ShareConnectionLimit => ("the user has reached the server's connection limit", None),
-        Reason::ShareNoEncryption => ("the server does not support the encryption that `seal` in share.options requires", None),
+        Reason::ShareNoEncryption => {
+            ("the server does not support the encryption that `seal` in share.options requires", None)
+        }
         Reason::ShareUnreachable => ("the connection to the server failed", None),
         _ if errno == Errno::INVAL => {
             let options = share.options.join(", ");
-            let advice = format!("run `dmesg` to see which of [{options}] was rejected (closetimeo needs Linux 6.0)");
+            let advice =
+                format!("run `dmesg` to see which of [{options}] was rejected (closetimeo needs Linux 6.0)");
             ("the kernel rejected a mount option", Some(advice))
         }
         _ => ("unexpected error from the kernel", None),

@@ -3,8 +3,8 @@
 //! The reconciler uses [`ShareStep`] to check, mount and open the share. The step calls `mount(2)` directly, without
 //! `mount.cifs`: it resolves the host name, tests the port, and passes the password only in the system call's data.
 //! When reconciling, it never mounts over another mount and detaches only its own dead mount. It never blocks its
-//! caller, because every call that may hang runs with a deadline on an I/O worker ([`lane`]). An agent that is not
-//! allowed to mount uses the mount helper ([`request`]).
+//! caller, because every call that may hang runs with a deadline on an I/O worker ([`io_worker`]). An agent that is not
+//! allowed to mount uses the mount helper ([`mount_helper`]).
 //!
 //! ```text
 //!   check ── mountinfo ── probe (statfs, one readdir)      Absent ─┐
@@ -16,13 +16,13 @@ mod blocking;
 pub mod cifs;
 pub mod dir;
 pub mod errno;
-pub mod lane;
+pub mod io_worker;
+mod mount;
+pub mod mount_helper;
 pub mod mounter;
 pub mod mountinfo;
 pub mod password;
-pub mod request;
 pub mod resolve;
-mod step;
 
 pub use dir::ShareDir;
-pub use step::{ShareTimeouts, ShareProbe, ShareStep};
+pub use mount::{ShareProbe, ShareStep, ShareTimeouts};

@@ -5,8 +5,8 @@ use std::path::Path;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
 
+use crate::atomic_file::read_secret_file;
 use crate::fault::Fault;
-use crate::files::read_secret_file;
 
 /// Maximum password length that cifs accepts, in bytes.
 const MAX_PASSWORD_BYTES: usize = 512;

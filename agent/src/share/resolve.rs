@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use forest_core::reason::Reason;
 
-use super::lane::IoWorker;
+use super::io_worker::IoWorker;
 use crate::fault::{Fault, format_chain};
 
 /// A name resolver. Calls may block.
@@ -85,9 +85,14 @@ mod tests {
         }
     }
 
-    async fn resolve_with(host: &str, resolved: Result<Vec<&'static str>, io::ErrorKind>) -> Result<Vec<String>, Fault> {
+    async fn resolve_with(
+        host: &str,
+        resolved: Result<Vec<&'static str>, io::ErrorKind>,
+    ) -> Result<Vec<String>, Fault> {
         let worker = IoWorker::new("resolve-test");
-        let result = resolve_host(&worker, Arc::new(FakeResolver(resolved)), host, 445, Duration::from_secs(60)).await?;
+        let result =
+            resolve_host(&worker, Arc::new(FakeResolver(resolved)), host, 445, Duration::from_secs(60))
+                .await?;
         Ok(result.iter().map(ToString::to_string).collect())
     }
 

@@ -11,14 +11,14 @@ use forest_core::registry::Registry;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
+use crate::config::{AddressSetting, AgentSettings};
 use crate::fault::Fault;
-use crate::network::choice::SelectedAddress;
-use crate::network::home::StickyAddress;
-use crate::network::senders::source_addresses;
-use crate::network::{HostNetwork, kernel};
-use crate::node::{StateUpdate, NodeAddresses, ObservedState};
-use crate::settings::{AddressSetting, AgentSettings};
-use crate::steps::{StepCheck, CheckOutcome, Step};
+use crate::network::select::SelectedAddress;
+use crate::network::source_addresses::source_addresses;
+use crate::network::sticky::StickyAddress;
+use crate::network::{HostNetwork, netlink};
+use crate::node::{NodeAddresses, ObservedState, StateUpdate};
+use crate::steps::{CheckOutcome, Step, StepCheck};
 
 /// Time after boot during which addresses may still appear, one address family after another.
 const BOOT_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -33,13 +33,17 @@ pub struct AddressStep {
 impl AddressStep {
     /// Creates the step. It prefers the address in this node's entry in `cached_registry`, if there is one.
     pub fn new(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
-        let selector = StickyAddress::new(cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)));
+        let selector = StickyAddress::new(
+            cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
+        );
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
     /// Creates the step for a command that checks only once.
     pub fn one_shot(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
-        let selector = StickyAddress::one_shot(cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)));
+        let selector = StickyAddress::one_shot(
+            cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
+        );
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
@@ -53,29 +57,33 @@ impl AddressStep {
         match self.settings.address {
             AddressSetting::Explicit(address) => Ok(use_configured_address(address, peers)),
             AddressSetting::Auto => {
-                let network = kernel::query_network(peers).map_err(|err| netlink_fault(&err))?;
+                let network = netlink::query_network(peers).map_err(|err| netlink_fault(&err))?;
                 let mut selector = self.selector.lock().unwrap_or_else(PoisonError::into_inner);
-                let choice = selector.select(&network, Instant::now(), is_host_booting()).map_err(|rejected| {
-                    let message = format!(
-                        "`address: auto` found no address reachable by other hosts; rejected addresses: \
+                let choice =
+                    selector.select(&network, Instant::now(), is_host_booting()).map_err(|rejected| {
+                        let message = format!(
+                            "`address: auto` found no address reachable by other hosts; rejected addresses: \
                          {rejected}"
-                    );
-                    Fault::new(Reason::AddressNone, message)
-                })?;
+                        );
+                        Fault::new(Reason::AddressNone, message)
+                    })?;
                 Ok(to_node_addresses(&network, choice))
             }
         }
     }
 }
 
-fn to_node_addresses(network: &HostNetwork, SelectedAddress { address, explanation }: SelectedAddress) -> (NodeAddresses, String) {
+fn to_node_addresses(
+    network: &HostNetwork,
+    SelectedAddress { address, explanation }: SelectedAddress,
+) -> (NodeAddresses, String) {
     (NodeAddresses { address, source_addresses: source_addresses(network, address).into() }, explanation)
 }
 
 /// Uses the configured address, even if the kernel cannot be queried or no interface has that address.
 fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddresses, String) {
     let explanation = format!("{address}: set in agent.yaml");
-    match kernel::query_network(peers) {
+    match netlink::query_network(peers) {
         Ok(network) => {
             // All of 127.0.0.0/8 is local, whichever addresses the interfaces have.
             let is_local = address.ip().is_loopback() || network.has_address(address);
@@ -91,9 +99,10 @@ fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddr
 
 fn netlink_fault(err: &std::io::Error) -> Fault {
     let message = format!("failed to list this machine's addresses over netlink: {err}");
-    Fault::new(Reason::AddressNone, message)
-        .with_remedy("allow the agent to open AF_NETLINK sockets, as the default systemd unit does, or set \
-             `address` in agent.yaml")
+    Fault::new(Reason::AddressNone, message).with_remedy(
+        "allow the agent to open AF_NETLINK sockets, as the default systemd unit does, or set \
+             `address` in agent.yaml",
+    )
 }
 
 /// Returns the IP addresses of the other nodes.
@@ -107,7 +116,10 @@ fn registered_address(settings: &AgentSettings, registry: &Registry) -> Option<N
     let entries = registry.entries(&settings.forest);
     let own_entry = entries.iter().find(|entry| entry.id == settings.node.as_str())?;
     let instance = super::instance_digest(&settings.state_dir);
-    own_entry.instance().is_none_or(|entry_instance| entry_instance == instance).then(|| own_entry.address())?
+    own_entry
+        .instance()
+        .is_none_or(|entry_instance| entry_instance == instance)
+        .then(|| own_entry.address())?
 }
 
 fn is_host_booting() -> bool {
@@ -119,7 +131,9 @@ impl Step for AddressStep {
     fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
         let outcome = match self.resolve(registry) {
-            Ok((addresses, explanation)) => CheckOutcome::new(Ok(StepCheck::InSync(explanation)), vec![StateUpdate::Address(addresses)]),
+            Ok((addresses, explanation)) => {
+                CheckOutcome::new(Ok(StepCheck::InSync(explanation)), vec![StateUpdate::Address(addresses)])
+            }
             Err(fault) => Err(fault).into(),
         };
         std::future::ready(outcome).boxed()

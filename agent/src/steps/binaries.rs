@@ -6,21 +6,21 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use forest_core::reason::Reason;
-use forest_core::registry::beneath::open_configured;
+use forest_core::registry::safe_open::open_configured;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::disk::run_blocking;
-use super::files::EngineFiles;
+use super::blocking::run_blocking;
+use super::engine_files::EngineFiles;
 
+use crate::atomic_file::{FileIdentity, file_identity};
+use crate::config::{AgentSettings, DownloadSource};
 use crate::engine::binary::BinaryInspector;
 use crate::engine::download::{DownloadLimits, copy, fetch_http, file_path};
 use crate::fault::{Fault, format_chain};
-use crate::files::{FileIdentity, file_identity};
-use crate::node::{StateUpdate, ObservedState};
-use crate::settings::{DownloadSource, AgentSettings};
-use crate::share::lane::IoWorker;
-use crate::steps::{StepCheck, CheckOutcome, Step};
+use crate::node::{ObservedState, StateUpdate};
+use crate::share::io_worker::IoWorker;
+use crate::steps::{CheckOutcome, Step, StepCheck};
 
 /// Timeout for copying a file. It is long because the source may be on the share.
 const COPY_TIMEOUT: Duration = Duration::from_secs(240);
@@ -41,7 +41,10 @@ impl BinariesStep {
     pub fn new(settings: &AgentSettings) -> Self {
         let engine = &settings.engine;
         let files = EngineFiles::new(settings);
-        Self { files: Some(files), ..Self::for_binary(settings, engine.binary.clone(), engine.download.clone()) }
+        Self {
+            files: Some(files),
+            ..Self::for_binary(settings, engine.binary.clone(), engine.download.clone())
+        }
     }
 
     /// Creates the step for the executable at `binary`, which is fetched from `download` if that is given.
@@ -74,16 +77,25 @@ impl BinariesStep {
     }
 
     /// Checks the binary and returns the result with the file's identity. Blocks while a changed file is hashed.
-    pub(super) fn compare(&self, observed: &ObservedState) -> (Result<StepCheck, Fault>, Option<FileIdentity>) {
+    pub(super) fn compare(
+        &self,
+        observed: &ObservedState,
+    ) -> (Result<StepCheck, Fault>, Option<FileIdentity>) {
         let sha256 = self.download.as_ref().map(|download| download.sha256);
-        let state = self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
+        let state =
+            self.inspector.lock().unwrap_or_else(PoisonError::into_inner).inspect(&self.binary, sha256);
         let unavailable_share = self.share.as_ref().filter(|_| observed.share_dir.is_none());
         let result = match state.fault(&self.binary) {
             None => {
-                let files = self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share_dir.is_some()));
-                files.map(|drift| drift.map_or(StepCheck::InSync(self.binary.display().to_string()), StepCheck::Drifted))
+                let files =
+                    self.files.as_ref().map_or(Ok(None), |files| files.compare(observed.share_dir.is_some()));
+                files.map(|drift| {
+                    drift.map_or(StepCheck::InSync(self.binary.display().to_string()), StepCheck::Drifted)
+                })
             }
-            Some(fault) if let Some(share) = unavailable_share => Err(fault.with_remedy(share_unavailable_remedy(share))),
+            Some(fault) if let Some(share) = unavailable_share => {
+                Err(fault.with_remedy(share_unavailable_remedy(share)))
+            }
             // Downloading the correct file fixes any problem with the existing one.
             Some(fault) if self.download.is_some() => Ok(StepCheck::Drifted(fault)),
             Some(fault) => Err(fault),
@@ -96,7 +108,8 @@ impl Step for BinariesStep {
     fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
         async move {
-            let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&observed)).await {
+            let (result, identity) = match tokio::task::spawn_blocking(move || step.compare(&observed)).await
+            {
                 Ok(comparison) => comparison,
                 Err(err) => (Err(Fault::new(Reason::EngineNotExecutable, err.to_string())), None),
             };
@@ -109,7 +122,8 @@ impl Step for BinariesStep {
         let step = self.clone();
         async move {
             let blocking_step = step.clone();
-            let (is_installed, download) = run_blocking(move || Ok((blocking_step.is_installed(), blocking_step.download))).await?;
+            let (is_installed, download) =
+                run_blocking(move || Ok((blocking_step.is_installed(), blocking_step.download))).await?;
             match (is_installed, download, step.files) {
                 (false, Some(download), _) => {
                     download_binary(&step.copy_worker, download, step.binary.clone()).await?;
@@ -117,8 +131,12 @@ impl Step for BinariesStep {
                 }
                 (true, _, Some(files)) => {
                     let summary = format!("copied the engine's files to {}", files.dir().display());
-                    let copy_result = step.copy_worker.run("copying the engine's files", COPY_TIMEOUT, move || files.sync());
-                    copy_result.await.map_err(|err| Fault::new(Reason::EngineFiles, format_chain(&err)))??;
+                    let copy_result =
+                        step.copy_worker
+                            .run("copying the engine's files", COPY_TIMEOUT, move || files.sync());
+                    copy_result
+                        .await
+                        .map_err(|err| Fault::new(Reason::EngineFiles, format_chain(&err)))??;
                     Ok(summary)
                 }
                 _ => Ok("nothing to download".to_owned()),
@@ -128,12 +146,17 @@ impl Step for BinariesStep {
     }
 }
 
-async fn download_binary(copy_worker: &IoWorker, download: DownloadSource, binary: PathBuf) -> Result<(), Fault> {
+async fn download_binary(
+    copy_worker: &IoWorker,
+    download: DownloadSource,
+    binary: PathBuf,
+) -> Result<(), Fault> {
     let Some(source) = file_path(&download.url) else {
         return fetch_http(&download, &binary, DownloadLimits::default()).await;
     };
     let operation = format!("copying {}", source.display());
-    let copy_result = copy_worker.run(&operation, COPY_TIMEOUT, move || copy_file(&source, &download, &binary)).await;
+    let copy_result =
+        copy_worker.run(&operation, COPY_TIMEOUT, move || copy_file(&source, &download, &binary)).await;
     copy_result.map_err(|err| Fault::new(Reason::DownloadFailed, format_chain(&err)))?
 }
 
@@ -168,15 +191,24 @@ mod tests {
     async fn download_from_the_share_waits_until_the_share_is_mounted() {
         let without_share = ObservedState::default();
         let dir = tempfile::tempdir().unwrap();
-        let with_share = ObservedState { share_dir: Some(Arc::new(ShareDir::open_local(dir.path()).unwrap())), ..ObservedState::default() };
+        let with_share = ObservedState {
+            share_dir: Some(Arc::new(ShareDir::open_local(dir.path()).unwrap())),
+            ..ObservedState::default()
+        };
         let on_share = || binaries_step("file:///mnt/forest/bin/nats-server");
         let fault = on_share().check(without_share.clone()).await.result.unwrap_err();
         assert!(fault.remedy().contains("/mnt/forest"), "{fault}");
         assert!(matches!(on_share().check(with_share).await.result, Ok(StepCheck::Drifted(_))));
-        assert!(matches!(on_share().assume_share_mounted().check(without_share.clone()).await.result, Ok(StepCheck::Drifted(_))));
+        assert!(matches!(
+            on_share().assume_share_mounted().check(without_share.clone()).await.result,
+            Ok(StepCheck::Drifted(_))
+        ));
         for other_url in ["https://x.example/nats-server", "file:///mnt/forest2/nats-server"] {
             assert!(
-                matches!(binaries_step(other_url).check(without_share.clone()).await.result, Ok(StepCheck::Drifted(_))),
+                matches!(
+                    binaries_step(other_url).check(without_share.clone()).await.result,
+                    Ok(StepCheck::Drifted(_))
+                ),
                 "{other_url}"
             );
         }

@@ -8,32 +8,32 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-use super::disk::run_blocking;
+use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
-use super::server::AuxiliaryServerBinary;
-use crate::child::DesiredRun;
-use crate::cluster::marker::JoinMarkerFile;
-use crate::engine::behind::PendingRoutesFile;
+use super::server_binary::AuxiliaryServerBinary;
+use crate::cluster::join_marker::JoinMarkerFile;
+use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::encrypted::routes_use_tls;
-use crate::engine::plain::EmbeddedVersion;
-use crate::engine::program::VersionCache;
-use crate::engine::restart::RestartRequestFile;
-use crate::engine::writer::DowngradeGuard;
+use crate::engine::nimsforest::standby::EmbeddedVersion;
+use crate::engine::restart_request::RestartRequestFile;
+use crate::engine::routes::pending::PendingRoutesFile;
+use crate::engine::routes::tls_state::routes_use_tls;
+use crate::engine::store::downgrade_guard::DowngradeGuard;
+use crate::engine::version::VersionCache;
 use crate::fault::Fault;
-use crate::node::{ChildName, StateUpdate, ObservedState, DesiredRunSender};
-use crate::settings::{EngineKind, AgentSettings};
-use crate::steps::{StepCheck, CheckOutcome, Step, Decision};
-use decide::{EngineStepState, EngineAction, EngineStateUpdate, decide};
-use wanted::DesiredEngine;
+use crate::node::{ChildName, DesiredRunSender, ObservedState, StateUpdate};
+use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
+use crate::supervisor::DesiredRun;
+use decide::{EngineAction, EngineStateUpdate, EngineStepState, decide};
+use desired::DesiredEngine;
 
-mod act;
+mod actual;
+mod apply;
+mod binaries;
 mod decide;
-mod found;
-mod programs;
-mod renewal;
+mod desired;
+mod restart;
 mod swap;
-mod wanted;
 
 /// The `engine` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
@@ -89,7 +89,8 @@ impl EngineStep {
         observed: &ObservedState,
         id_conflict: Option<Fault>,
     ) -> Result<(DesiredEngine, Decision<EngineAction>, Vec<EngineStateUpdate>), Fault> {
-        let desired = id_conflict.map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
+        let desired = id_conflict
+            .map_or_else(|| self.desired_state(observed), |fault| Ok(DesiredEngine::IdConflict(fault)))?;
         let inputs = self.collect_inputs(observed, &desired)?;
         let (decision, updates) = decide(&inputs, &desired, &mut self.state());
         Ok((desired, decision, updates))
@@ -105,15 +106,24 @@ impl EngineStep {
         })
         .await;
         let (routes_encrypted, comparison) = comparison.unwrap_or_else(|fault| (None, Err(fault)));
-        let (result, updates) = comparison
-            .map_or_else(|fault| (Err(fault), Vec::new()), |(_, decision, updates)| (decision.into(), updates));
-        let is_responding = observed.engine.pid.is_some() && observed.view.responding_pid == observed.engine.pid;
+        let (result, updates) = comparison.map_or_else(
+            |fault| (Err(fault), Vec::new()),
+            |(_, decision, updates)| (decision.into(), updates),
+        );
+        let is_responding =
+            observed.engine.pid.is_some() && observed.view.responding_pid == observed.engine.pid;
         let is_config_loaded = is_responding && matches!(result, Ok(StepCheck::InSync(_)));
         let rotation_progress = is_config_loaded.then(|| observed.rotation_progress()).flatten();
         let certificate = StateUpdate::Certificate(self.certificates.report());
-        let facts = vec![StateUpdate::RotationApplied(ChildName::Engine, rotation_progress), StateUpdate::RoutesEncrypted(routes_encrypted), certificate];
+        let facts = vec![
+            StateUpdate::RotationApplied(ChildName::Engine, rotation_progress),
+            StateUpdate::RoutesEncrypted(routes_encrypted),
+            certificate,
+        ];
         let outcome = CheckOutcome::new(result, facts);
-        outcome.with_persist(move || updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new()))
+        outcome.with_persist(move || {
+            updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new())
+        })
     }
 
     /// Persists a fact for later runs of the agent.
@@ -122,13 +132,21 @@ impl EngineStep {
         match update {
             EngineStateUpdate::Limits(limits) => limits.persist_if_absent(settings),
             EngineStateUpdate::Certificate => self.certificates.persist(),
-            EngineStateUpdate::JoinPhase(bootstrap_id, phase) => JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase),
+            EngineStateUpdate::JoinPhase(bootstrap_id, phase) => {
+                JoinMarkerFile::new(settings).write_phase(&bootstrap_id, phase)
+            }
             EngineStateUpdate::LaunchDigest(pid, digest) => digest.record(pid),
-            EngineStateUpdate::PendingRoutes(pid, config) => PendingRoutesFile::new(settings).record(pid, &config),
+            EngineStateUpdate::PendingRoutes(pid, config) => {
+                PendingRoutesFile::new(settings).record(pid, &config)
+            }
             EngineStateUpdate::RestartCompleted => RestartRequestFile::new(settings).remove(),
             EngineStateUpdate::Version(version, kind) => {
                 self.downgrade_guard.record_running(version)?;
-                if kind == EngineKind::Nimsforest { self.embedded_version.record_reported(version) } else { Ok(()) }
+                if kind == EngineKind::Nimsforest {
+                    self.embedded_version.record_reported(version)
+                } else {
+                    Ok(())
+                }
             }
         }
     }

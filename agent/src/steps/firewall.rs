@@ -9,13 +9,13 @@ use forest_core::reason::Reason;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
+use crate::config::AgentSettings;
 use crate::fault::Fault;
-use crate::firewall::keeper::FirewallSync;
 use crate::firewall::policy::FirewallPolicy;
+use crate::firewall::sync::FirewallSync;
 use crate::firewall::tools::FirewallTools;
-use crate::node::{StateUpdate, ObservedState};
-use crate::settings::AgentSettings;
-use crate::steps::{StepCheck, CheckOutcome, Step};
+use crate::node::{ObservedState, StateUpdate};
+use crate::steps::{CheckOutcome, Step, StepCheck};
 
 #[derive(Clone)]
 pub struct FirewallStep {
@@ -91,7 +91,10 @@ impl FirewallStep {
         }
         match self.sync.has_rules().await {
             Ok(true) => {
-                let message = format!("this node's firewall rules are still installed as {} ({cause})", self.sync.tag());
+                let message = format!(
+                    "this node's firewall rules are still installed as {} ({cause})",
+                    self.sync.tag()
+                );
                 Ok(StepCheck::Drifted(Fault::new(Reason::FirewallDrifted, message)))
             }
             Ok(false) => {

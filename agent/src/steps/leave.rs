@@ -3,35 +3,35 @@
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use forest_core::cluster_record::{ClusterDocument, ClusterRecord, LeaveStage};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry;
-use forest_core::secrets::{ClusterRecord, ClusterDocument, LeaveStage};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use tokio::sync::Mutex;
 
-use super::disk::run_blocking;
+use super::blocking::run_blocking;
 use super::registry::NodeRegistrar;
 use super::secrets::SecretsStore;
-use crate::cluster::leave::intent::{LeaveRequest, LeaveRequestFile, LeaveStatus};
-use crate::cluster::leave::machine::{LeaveInputs, LeaveAction, LeaveRefusal, LeaveWait, next_leave_action};
-use crate::cluster::leave::mover::{EvacuationProgress, Evacuator};
-use crate::cluster::machine::remaining_nodes;
-use crate::cluster::marker::JoinMarkerFile;
-use crate::cluster::own_store::StoreIdentity;
-use crate::cluster::situation::is_share_data_fresh;
+use crate::cluster::inputs::is_share_data_fresh;
+use crate::cluster::join_marker::JoinMarkerFile;
+use crate::cluster::leave::evacuate::{EvacuationProgress, Evacuator};
+use crate::cluster::leave::plan::{LeaveAction, LeaveInputs, LeaveRefusal, LeaveWait, next_leave_action};
+use crate::cluster::leave::request::{LeaveRequest, LeaveRequestFile, LeaveStatus};
+use crate::cluster::membership::remaining_nodes;
+use crate::cluster::store_identity::StoreIdentity;
+use crate::config::{AgentSettings, EngineKind};
 use crate::engine::store;
 use crate::fault::Fault;
-use crate::jetstream::client::CachedClient;
-use crate::jetstream::monitor::RequestError;
-use crate::jetstream::removal::PeerRemover;
+use crate::nats::client::CachedClient;
+use crate::nats::monitor::RequestError;
+use crate::nats::peer_remove::PeerRemover;
 use crate::nimsforest::streams;
 use crate::node::{ObservedState, SystemEndpoint};
-use crate::settings::{EngineKind, AgentSettings};
 use crate::share::ShareDir;
-use crate::steps::{StepCheck, CheckOutcome, Step};
+use crate::steps::{CheckOutcome, Step, StepCheck};
 
 /// Timeout for a request to the meta leader.
 const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -79,9 +79,22 @@ impl LeaveStep {
         let request_file = LeaveRequestFile::new(&settings);
         let (client, quorum_short_since) = (Arc::default(), Arc::default());
         let is_nimsforest = settings.engine.kind == EngineKind::Nimsforest;
-        let evacuator = Evacuator::with_nimsforest_streams(if is_nimsforest { &streams::HOLDER_MANAGED_STREAMS } else { &[] });
+        let evacuator = Evacuator::with_nimsforest_streams(if is_nimsforest {
+            &streams::HOLDER_MANAGED_STREAMS
+        } else {
+            &[]
+        });
         let evacuator = Arc::new(Mutex::new(evacuator));
-        Self { settings, registrar, secrets_store, request_file, client, remover: PeerRemover::default(), evacuator, quorum_short_since }
+        Self {
+            settings,
+            registrar,
+            secrets_store,
+            request_file,
+            client,
+            remover: PeerRemover::default(),
+            evacuator,
+            quorum_short_since,
+        }
     }
 
     fn pending_work(&self, observed: &ObservedState) -> PendingLeaveWork {
@@ -97,13 +110,18 @@ impl LeaveStep {
         }
         let record = observed.secrets.as_ref().and_then(|last_read| last_read.secrets.record().cloned());
         let (Some(record), Some(last_read)) = (record, &observed.registry) else {
-            return PendingLeaveWork::Nothing("nothing to do: the registry or the cluster record has not been read yet");
+            return PendingLeaveWork::Nothing(
+                "nothing to do: the registry or the cluster record has not been read yet",
+            );
         };
         let nodes = observed.peers().node_ids();
         let is_listed = record.leaving.as_ref().is_some_and(|leaving| {
             let id = leaving.node.parse::<NodeId>();
-            let has_entry =
-                last_read.registry.entries(&self.settings.forest).iter().any(|entry| entry.id == leaving.node);
+            let has_entry = last_read
+                .registry
+                .entries(&self.settings.forest)
+                .iter()
+                .any(|entry| entry.id == leaving.node);
             has_entry || id.is_ok_and(|id| last_read.registry.tombstone(&self.settings.forest, &id).is_none())
         });
         let inputs = LeaveInputs {
@@ -119,7 +137,8 @@ impl LeaveStep {
                 .then(|| SystemEndpoint::select(&self.settings, observed).is_some()),
         };
         let mut quorum_short_since = self.quorum_short_since.lock().unwrap_or_else(PoisonError::into_inner);
-        let action = defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
+        let action =
+            defer_quorum_refusal(next_leave_action(&inputs), &mut quorum_short_since, Instant::now());
         PendingLeaveWork::FollowPlan(Box::new(PlannedLeaveAction { action, request, record }))
     }
 
@@ -127,9 +146,13 @@ impl LeaveStep {
         let (action, record) = match self.pending_work(observed) {
             PendingLeaveWork::Nothing(cause) => return Ok(StepCheck::InSync(cause.to_owned())),
             PendingLeaveWork::Finish(_) => {
-                return Ok(StepCheck::Drifted(leaving_fault("the node has left the forest; its store has not been moved aside yet")));
+                return Ok(StepCheck::Drifted(leaving_fault(
+                    "the node has left the forest; its store has not been moved aside yet",
+                )));
             }
-            PendingLeaveWork::FinishAfterEngineStops => return Err(leaving_fault("the node has left the forest; waiting for its engine to stop")),
+            PendingLeaveWork::FinishAfterEngineStops => {
+                return Err(leaving_fault("the node has left the forest; waiting for its engine to stop"));
+            }
             PendingLeaveWork::FollowPlan(planned) => (planned.action, planned.record),
         };
         let node =
@@ -144,16 +167,24 @@ impl LeaveStep {
                 let (reason, message) = describe_refusal(&refusal, self.settings.node.as_str());
                 Ok(StepCheck::Drifted(Fault::new(reason, message)))
             }
-            LeaveAction::Begin => Ok(StepCheck::Drifted(leaving_fault("this node was asked to leave the forest"))),
-            LeaveAction::Evacuate => Ok(StepCheck::Drifted(leaving_fault("evacuating this node's streams to other nodes"))),
-            LeaveAction::RecordStopped => Ok(StepCheck::Drifted(leaving_fault("the engine of the leaving node has stopped"))),
-            LeaveAction::PeerRemove(name) => {
-                Ok(StepCheck::Drifted(leaving_fault(format!("peer-remove of {name} from the meta group is pending"))))
+            LeaveAction::Begin => {
+                Ok(StepCheck::Drifted(leaving_fault("this node was asked to leave the forest")))
             }
-            LeaveAction::WriteTombstone(_) => {
-                Ok(StepCheck::Drifted(leaving_fault(format!("replacing the registry entry of {node} with a tombstone"))))
+            LeaveAction::Evacuate => {
+                Ok(StepCheck::Drifted(leaving_fault("evacuating this node's streams to other nodes")))
             }
-            LeaveAction::ClearLeave(_) => Ok(StepCheck::Drifted(leaving_fault(format!("{node} has left; its leave record has not been cleared yet")))),
+            LeaveAction::RecordStopped => {
+                Ok(StepCheck::Drifted(leaving_fault("the engine of the leaving node has stopped")))
+            }
+            LeaveAction::PeerRemove(name) => Ok(StepCheck::Drifted(leaving_fault(format!(
+                "peer-remove of {name} from the meta group is pending"
+            )))),
+            LeaveAction::WriteTombstone(_) => Ok(StepCheck::Drifted(leaving_fault(format!(
+                "replacing the registry entry of {node} with a tombstone"
+            )))),
+            LeaveAction::ClearLeave(_) => Ok(StepCheck::Drifted(leaving_fault(format!(
+                "{node} has left; its leave record has not been cleared yet"
+            )))),
         }
     }
 
@@ -162,8 +193,12 @@ impl LeaveStep {
         let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
         let (action, request, record) = match work {
             PendingLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
-            PendingLeaveWork::FinishAfterEngineStops => return Ok("waiting for the engine to stop".to_owned()),
-            PendingLeaveWork::Finish(request) => return run_blocking(move || self.finish_leave(*request)).await,
+            PendingLeaveWork::FinishAfterEngineStops => {
+                return Ok("waiting for the engine to stop".to_owned());
+            }
+            PendingLeaveWork::Finish(request) => {
+                return run_blocking(move || self.finish_leave(*request)).await;
+            }
             PendingLeaveWork::FollowPlan(planned) => (planned.action, planned.request, planned.record),
         };
         let node = self.settings.node.clone();
@@ -172,19 +207,31 @@ impl LeaveStep {
             LeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
             LeaveAction::Refuse(refusal) => self.refuse(&observed, request, &record, &refusal).await,
             LeaveAction::Begin => {
-                self.update_secrets(&observed, move |secrets| secrets.begin_leave(&node, Timestamp::now())).await?;
+                self.update_secrets(&observed, move |secrets| secrets.begin_leave(&node, Timestamp::now()))
+                    .await?;
                 Ok("recorded that this node is leaving".to_owned())
             }
             LeaveAction::Evacuate => self.evacuate(&observed, request, &record).await,
             LeaveAction::RecordStopped => {
-                self.update_secrets(&observed, move |secrets| secrets.advance_leave(&node, LeaveStage::Stopped)).await?;
+                self.update_secrets(&observed, move |secrets| {
+                    secrets.advance_leave(&node, LeaveStage::Stopped)
+                })
+                .await?;
                 Ok("recorded that this node's engine has stopped".to_owned())
             }
             LeaveAction::PeerRemove(name) => {
-                let SystemEndpoint { address, credentials, .. } = SystemEndpoint::select(&self.settings, &observed)
-                    .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system account requests"))?;
+                let SystemEndpoint { address, credentials, .. } =
+                    SystemEndpoint::select(&self.settings, &observed).ok_or_else(|| {
+                        Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")
+                    })?;
                 let to_fault = |err: RequestError| Fault::new(Reason::Leaving, err.to_string());
-                let client = self.client.lock().await.get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+                let client = self
+                    .client
+                    .lock()
+                    .await
+                    .get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT)
+                    .await
+                    .map_err(to_fault)?;
                 let leader = observed.view.meta_group.as_ref().map_or("", |group| &group.leader);
                 self.remover.remove(&client, &name, leader, META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
                 Ok(format!("peer-removed {name} from the meta group"))
@@ -239,7 +286,12 @@ impl LeaveStep {
     }
 
     /// Evacuates this node. When that is done, it steps down as meta leader and records that its engine should stop.
-    async fn evacuate(&self, observed: &ObservedState, request: Option<LeaveRequest>, record: &ClusterRecord) -> Result<String, Fault> {
+    async fn evacuate(
+        &self,
+        observed: &ObservedState,
+        request: Option<LeaveRequest>,
+        record: &ClusterRecord,
+    ) -> Result<String, Fault> {
         let mut request = request.unwrap_or_else(|| self.request_file.new_request(false));
         let remaining = remaining_nodes(&observed.peers().node_ids(), record);
         let mut evacuator = self.evacuator.lock().await;
@@ -264,9 +316,13 @@ impl LeaveStep {
             EvacuationProgress::Unmovable(lost) => {
                 request.lost = lost.into_iter().map(|(stream, _)| stream).collect();
                 request.evacuated = true;
-                let message = format!("forced leave: these streams will be lost: {}", request.lost.join(", "));
+                let message =
+                    format!("forced leave: these streams will be lost: {}", request.lost.join(", "));
                 self.save_request(request).await?;
-                self.update_secrets(observed, move |secrets| secrets.advance_leave(&node, LeaveStage::Stopping)).await?;
+                self.update_secrets(observed, move |secrets| {
+                    secrets.advance_leave(&node, LeaveStage::Stopping)
+                })
+                .await?;
                 Ok(message)
             }
             EvacuationProgress::Complete
@@ -282,7 +338,10 @@ impl LeaveStep {
             EvacuationProgress::Complete => {
                 request.evacuated = true;
                 self.save_request(request).await?;
-                self.update_secrets(observed, move |secrets| secrets.advance_leave(&node, LeaveStage::Stopping)).await?;
+                self.update_secrets(observed, move |secrets| {
+                    secrets.advance_leave(&node, LeaveStage::Stopping)
+                })
+                .await?;
                 Ok("evacuation of this node is complete".to_owned())
             }
         }
@@ -299,22 +358,32 @@ impl LeaveStep {
         StoreIdentity::new(&self.settings).delete_record()?;
         let moved_to = store::move_aside(&self.settings.engine.data_dir, "left")?;
         JoinMarkerFile::new(&self.settings).remove()?;
-        let store_note = moved_to.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
+        let store_note =
+            moved_to.map_or(String::new(), |path| format!("; its store was moved to {}", path.display()));
         request.state = LeaveStatus::Left;
-        request.message = format!("{} has left forest {}{store_note}", self.settings.node, self.settings.forest);
+        request.message =
+            format!("{} has left forest {}{store_note}", self.settings.node, self.settings.forest);
         self.request_file.write(&request)?;
         Ok(request.message)
     }
 }
 
 /// Turns a quorum refusal into a wait until it has lasted for the timeout. `quorum_short_since` tracks when it began. Pure.
-fn defer_quorum_refusal(action: LeaveAction, quorum_short_since: &mut Option<Instant>, now: Instant) -> LeaveAction {
+fn defer_quorum_refusal(
+    action: LeaveAction,
+    quorum_short_since: &mut Option<Instant>,
+    now: Instant,
+) -> LeaveAction {
     if !matches!(action, LeaveAction::Refuse(LeaveRefusal::NoQuorum { .. })) {
         *quorum_short_since = None;
         return action;
     }
     let since = *quorum_short_since.get_or_insert(now);
-    if now.saturating_duration_since(since) < QUORUM_WAIT_TIMEOUT { LeaveAction::Wait(LeaveWait::Quorum) } else { action }
+    if now.saturating_duration_since(since) < QUORUM_WAIT_TIMEOUT {
+        LeaveAction::Wait(LeaveWait::Quorum)
+    } else {
+        action
+    }
 }
 
 fn share_dir(observed: &ObservedState) -> Result<&ShareDir, Fault> {
@@ -335,8 +404,12 @@ fn describe_wait(wait: &LeaveWait) -> String {
         LeaveWait::OtherNode(node) => format!("waiting for {node} to finish joining or leaving"),
         LeaveWait::Quorum => "waiting for the remaining servers to have a quorum".to_owned(),
         LeaveWait::MetaLeader => "waiting for a meta leader".to_owned(),
-        LeaveWait::ReplacementWitness => "waiting for a remaining node to add a witness to the meta group".to_owned(),
-        LeaveWait::LocalWitnessRemoval(name) => format!("waiting for witness {name} to be removed from the meta group"),
+        LeaveWait::ReplacementWitness => {
+            "waiting for a remaining node to add a witness to the meta group".to_owned()
+        }
+        LeaveWait::LocalWitnessRemoval(name) => {
+            format!("waiting for witness {name} to be removed from the meta group")
+        }
         LeaveWait::EngineStop => "waiting for the engine to finish lame duck mode and stop".to_owned(),
         LeaveWait::PeerRemoval => {
             "waiting for a remaining node to remove this node from the meta group and the registry".to_owned()
@@ -348,10 +421,15 @@ fn describe_refusal(refusal: &LeaveRefusal, node: &str) -> (Reason, String) {
     match refusal {
         LeaveRefusal::LastNode => (Reason::LeaveLastNode, format!("{node} is the forest's only node")),
         LeaveRefusal::NoQuorum { reachable, total: voters, unreachable } => {
-            let unreachable = if unreachable.is_empty() { String::new() } else { format!("; unreachable: {}", unreachable.join(", ")) };
-            let message =
-                format!("without {node}, the meta group would lose its quorum: only {reachable} of {voters} voters \
-                     would be reachable{unreachable}");
+            let unreachable = if unreachable.is_empty() {
+                String::new()
+            } else {
+                format!("; unreachable: {}", unreachable.join(", "))
+            };
+            let message = format!(
+                "without {node}, the meta group would lose its quorum: only {reachable} of {voters} voters \
+                     would be reachable{unreachable}"
+            );
             (Reason::LeaveQuorum, message)
         }
     }

@@ -3,21 +3,19 @@
 
 mod address;
 mod binaries;
-mod disk;
+mod blocking;
 mod engine;
-mod files;
+mod engine_files;
 mod firewall;
-mod front;
-mod kept;
+mod ingress;
 mod leave;
-mod local;
-mod queue;
+mod local_files;
 mod registry;
 mod secrets;
-mod server;
+mod server_binary;
 mod share;
 mod step;
-mod take_over;
+mod store_import;
 mod witness;
 
 use std::ffi::OsStr;
@@ -27,29 +25,29 @@ use std::sync::Arc;
 use forest_core::registry::RegistryTimeouts;
 use sha2::{Digest, Sha256};
 
+use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::program::VersionCache;
+use crate::engine::version::VersionCache;
 use crate::firewall::tools::SystemFirewallTools;
 use crate::node::DesiredRunSender;
-use crate::settings::{EngineKind, AgentSettings};
-use crate::share::lane::IoWorker;
+use crate::share::io_worker::IoWorker;
 
 pub use address::AddressStep;
 pub use binaries::BinariesStep;
-pub use disk::ensure_dir_creatable;
+pub use blocking::ensure_dir_creatable;
 pub use engine::EngineStep;
 pub use firewall::{FirewallStep, remove_rules as remove_firewall_rules};
-pub use front::IngressStep;
-pub use kept::RegistryCache;
+pub use ingress::IngressStep;
 pub use leave::LeaveStep;
-pub use local::{DataDirStep, NodeInfoStep};
-pub use queue::lock_path as queue_lock_path;
+pub use local_files::{DataDirStep, NodeInfoStep};
+pub use registry::cache::RegistryCache;
+pub use registry::queue_lock::lock_path as queue_lock_path;
 pub use registry::{NodeRegistrar, RegistryStep, read_fault};
-pub use secrets::{SecretsStore, SecretsStep, read_cached_secrets as cached_secrets};
-pub use server::AuxiliaryServerBinary;
+pub use secrets::{SecretsStep, SecretsStore, read_cached_secrets as cached_secrets};
+pub use server_binary::AuxiliaryServerBinary;
 pub use share::RegistryDirStep;
-pub use step::{StepCheck, CheckOutcome, Step, StepName, Decision};
-pub use take_over::StoreImportStep;
+pub use step::{CheckOutcome, Decision, Step, StepCheck, StepName};
+pub use store_import::StoreImportStep;
 pub use witness::WitnessStep;
 
 /// The steps in execution order.
@@ -69,7 +67,11 @@ pub struct StepDeps<'a> {
 
 /// Builds all steps for the daemon, in order, and also returns the I/O worker that updates the registry. The steps send
 /// the desired state of child processes to `supervisor_tx`.
-pub fn for_daemon(settings: &Arc<AgentSettings>, deps: StepDeps<'_>, supervisor_tx: &DesiredRunSender) -> (OrderedSteps, Arc<IoWorker>) {
+pub fn for_daemon(
+    settings: &Arc<AgentSettings>,
+    deps: StepDeps<'_>,
+    supervisor_tx: &DesiredRunSender,
+) -> (OrderedSteps, Arc<IoWorker>) {
     let address = AddressStep::new(settings, deps.registry_cache.registry().as_deref());
     build_steps(settings, deps, supervisor_tx, address, BinariesStep::new(settings))
 }
@@ -93,24 +95,42 @@ fn build_steps(
     let registrar = NodeRegistrar::new(Arc::clone(settings), timeouts, Arc::clone(&read_worker));
     let secrets_store = SecretsStore::new(registrar.clone());
     let certificates = CertificateManager::new(Arc::clone(settings));
-    let auxiliary_binary = AuxiliaryServerBinary::new(settings, crate::cluster::witness::witness_binary(settings, search_path));
+    let auxiliary_binary =
+        AuxiliaryServerBinary::new(settings, crate::cluster::witness::witness_binary(settings, search_path));
     let engine_server_binary = match settings.engine.kind {
         EngineKind::NatsServer => auxiliary_binary.clone(),
-        EngineKind::Nimsforest => {
-            AuxiliaryServerBinary::new(settings, crate::cluster::witness::standby_binary(settings, search_path))
-        }
+        EngineKind::Nimsforest => AuxiliaryServerBinary::new(
+            settings,
+            crate::cluster::witness::standby_binary(settings, search_path),
+        ),
     };
     let stores = || (secrets_store.clone(), certificates.clone());
-    let witness = WitnessStep::new(Arc::clone(settings), auxiliary_binary.clone(), stores(), supervisor_tx.clone(), versions);
-    let engine = EngineStep::new(Arc::clone(settings), engine_server_binary, stores(), supervisor_tx.clone(), versions);
-    let ingress = IngressStep::new(Arc::clone(settings), auxiliary_binary, stores(), supervisor_tx.clone(), versions);
+    let witness = WitnessStep::new(
+        Arc::clone(settings),
+        auxiliary_binary.clone(),
+        stores(),
+        supervisor_tx.clone(),
+        versions,
+    );
+    let engine = EngineStep::new(
+        Arc::clone(settings),
+        engine_server_binary,
+        stores(),
+        supervisor_tx.clone(),
+        versions,
+    );
+    let ingress =
+        IngressStep::new(Arc::clone(settings), auxiliary_binary, stores(), supervisor_tx.clone(), versions);
     let leave = LeaveStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone());
     let firewall = FirewallStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
     let (forest, node) = (settings.forest.clone(), settings.node.clone());
     let update_worker = Arc::clone(&registrar.update_worker);
     let steps: OrderedSteps = vec![
         (StepName::Address, Arc::new(address)),
-        (StepName::Share, Arc::new(RegistryDirStep::new(settings, read_worker).with_mount_helper(share_socket))),
+        (
+            StepName::Share,
+            Arc::new(RegistryDirStep::new(settings, read_worker).with_mount_helper(share_socket)),
+        ),
         (StepName::NodeInfo, Arc::new(NodeInfoStep::new(settings.node_info.clone(), forest, node))),
         (StepName::DataDir, Arc::new(DataDirStep::new(settings))),
         (StepName::Binaries, Arc::new(binaries)),
@@ -141,7 +161,7 @@ fn compute_instance_digest(machine: &str, state_dir: &Path) -> String {
         .chain_update([0])
         .chain_update(state_dir.as_os_str().as_encoded_bytes());
     if matches!(machine, "" | "uninitialized")
-        && let Ok(Some(id)) = crate::instance::load_or_create(state_dir, false)
+        && let Ok(Some(id)) = crate::instance_id::load_or_create(state_dir, false)
     {
         digest.update([0]);
         digest.update(id);
@@ -167,7 +187,7 @@ mod tests {
         for machine in ["", "\n", "uninitialized\n", "3d1219c7c4c5404aaa1f6d2a48adfda4\n"] {
             let _ = std::fs::remove_file(dir.path().join("instance"));
             let without = compute_instance_digest(machine, dir.path());
-            crate::instance::load_or_create(dir.path(), true).unwrap();
+            crate::instance_id::load_or_create(dir.path(), true).unwrap();
             let with = compute_instance_digest(machine, dir.path());
             assert_eq!(with == without, machine.len() > 20, "{machine:?}");
         }

@@ -1,37 +1,41 @@
 //! Step `registry`: ensures that the registry is intact and has an up-to-date entry for this node.
 
+pub(super) mod cache;
+pub(super) mod queue_lock;
+
 use std::convert::Infallible;
 use std::os::fd::AsFd;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use forest_core::cluster_record::{self, ClusterDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, RegistrationAction, RegistrationChange, Registration, RegistrationError, NodeEntry, DocumentPaths, FsBackend, RegistryTimeouts, UpdateOutcome, ProcessIdentity, NodePorts, ProbeResults,
-    UpdateQueue, DocumentReadError, Registry, DocumentSnapshot, SystemClock, UpdateError, UpdateOptions, claim,
+    self, DocumentPaths, DocumentReadError, DocumentSnapshot, FsBackend, NodeEntry, NodePorts, ProbeResults,
+    ProcessIdentity, Registration, RegistrationAction, RegistrationChange, RegistrationError, Registry,
+    RegistryTimeouts, SystemClock, UpdateError, UpdateOptions, UpdateOutcome, UpdateQueue, register,
 };
-use forest_core::secrets::{self, ClusterDocument};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use super::kept::RegistryCache;
+use super::registry::cache::RegistryCache;
 use super::secrets::read_cached_secrets as cached_secrets;
 use super::share::hung_fault;
-use crate::engine::{certificate, writer};
+use crate::config::AgentSettings;
+use crate::engine::{certificate, store::downgrade_guard};
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::node::{StateUpdate, RegistrySnapshot, NodeAddresses, ObservedState};
-use crate::removal;
-use crate::settings::AgentSettings;
+use crate::node::{NodeAddresses, ObservedState, RegistrySnapshot, StateUpdate};
+use crate::removal_marker;
 use crate::share::ShareDir;
-use crate::share::lane::IoWorker;
-use crate::steps::{StepCheck, CheckOutcome, Step};
-use overruled::DuplicateIdDetector;
+use crate::share::io_worker::IoWorker;
+use crate::steps::{CheckOutcome, Step, StepCheck};
+use duplicate_id::DuplicateIdDetector;
 
-mod others;
-mod overruled;
+mod conflicts;
+mod duplicate_id;
 
 /// Timeout for a read. It includes two seconds of retries after a torn read.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -65,11 +69,20 @@ pub struct RegistrationResult {
 impl NodeRegistrar {
     /// Creates the client. `read_worker` is the I/O worker shared by all checks, so a hung share blocks only one thread.
     pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts, read_worker: Arc<IoWorker>) -> Self {
-        let queue = Arc::new(UpdateQueue::new(super::queue::lock_path(&settings)));
+        let queue = Arc::new(UpdateQueue::new(queue_lock::lock_path(&settings)));
         let instance = super::instance_digest(&settings.state_dir).into();
         let update_worker = Arc::new(IoWorker::new("registry-update"));
         let (duplicate_detector, was_in_sync) = (Arc::default(), Arc::default());
-        Self { settings, instance, timeouts, queue, read_worker, update_worker, duplicate_detector, was_in_sync }
+        Self {
+            settings,
+            instance,
+            timeouts,
+            queue,
+            read_worker,
+            update_worker,
+            duplicate_detector,
+            was_in_sync,
+        }
     }
 
     pub(super) fn files(&self) -> DocumentPaths {
@@ -106,7 +119,11 @@ impl NodeRegistrar {
     ///
     /// # Errors
     /// Fails with `removed`, `id_conflict` or `address_conflict` if the node cannot register.
-    pub async fn plan(&self, registry: &Registry, addresses: &NodeAddresses) -> Result<(RegistrationChange, ProbeResults), Fault> {
+    pub async fn plan(
+        &self,
+        registry: &Registry,
+        addresses: &NodeAddresses,
+    ) -> Result<(RegistrationChange, ProbeResults), Fault> {
         let mut probes = ProbeResults::default();
         for _ in 0..MAX_PROBE_ROUNDS {
             match register(registry, &self.registration(addresses, probes.clone())) {
@@ -130,9 +147,14 @@ impl NodeRegistrar {
     ) -> Result<RegistrationResult, Fault> {
         let (mut probes, mut unresponsive) = (ProbeResults::default(), Vec::new());
         for _ in 0..MAX_PROBE_ROUNDS {
-            match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await? {
+            match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await?
+            {
                 Ok(registered) => {
-                    self.duplicate_detector().record_overwritten(unresponsive, &addresses.address.to_string(), Instant::now());
+                    self.duplicate_detector().record_overwritten(
+                        unresponsive,
+                        &addresses.address.to_string(),
+                        Instant::now(),
+                    );
                     return Ok(registered);
                 }
                 Err(entries) => {
@@ -170,7 +192,8 @@ impl NodeRegistrar {
                 Ok::<_, Infallible>(change(registry))
             })
         };
-        let result = self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))?;
+        let result =
+            self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))?;
         result.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)))
     }
 
@@ -189,11 +212,11 @@ impl NodeRegistrar {
         let deadline = 2 * timeouts.overall + 4 * timeouts.stale_after;
         let job = move || {
             let (mut action, mut entry) = (RegistrationAction::None, Value::Null);
-            let create_missing =
-                settings.share.is_none() || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
+            let create_missing = settings.share.is_none()
+                || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
             let options = UpdateOptions { create_missing, files, intent: Some(registration.to_intent()) };
             let change = |registry: &Registry| {
-                let change = registry::register(registry, &registration)?;
+                let change = register(registry, &registration)?;
                 // Keep the earlier action if a retry finds nothing to do, because the change was then made by or for
                 // this update.
                 if change.action != RegistrationAction::None || action == RegistrationAction::None {
@@ -203,11 +226,19 @@ impl NodeRegistrar {
                 Ok(change.registry)
             };
             let cached = cached.as_deref();
-            let outcome =
-                registry::update_with_cache(&backend, &SystemClock, &owner, &timeouts, &options, cached, change)?;
+            let outcome = registry::update_with_cache(
+                &backend,
+                &SystemClock,
+                &owner,
+                &timeouts,
+                &options,
+                cached,
+                change,
+            )?;
             let was_repaired = action == RegistrationAction::None && outcome != UpdateOutcome::Unchanged;
-            let repair =
-                repair_summary(&outcome).or_else(|| was_repaired.then(|| "restored lost registry data from this node's cache".to_owned()));
+            let repair = repair_summary(&outcome).or_else(|| {
+                was_repaired.then(|| "restored lost registry data from this node's cache".to_owned())
+            });
             Ok(RegistrationResult { action, entry, repair })
         };
         match self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))? {
@@ -219,7 +250,8 @@ impl NodeRegistrar {
     }
 
     fn registration(&self, addresses: &NodeAddresses, probes: ProbeResults) -> Registration {
-        let (listen, version_record) = (self.settings.listen, writer::read_version_record(&self.settings));
+        let (listen, version_record) =
+            (self.settings.listen, downgrade_guard::read_version_record(&self.settings));
         Registration {
             forest: self.settings.forest.clone(),
             node: self.settings.node.clone(),
@@ -231,7 +263,9 @@ impl NodeRegistrar {
                 monitor: listen.monitor.port(),
                 health: listen.health.port(),
                 // Report this together with the version, so that a new node's entry is updated once instead of twice.
-                https: version_record.map(|_| certificate::cert_path(&self.settings).exists()).filter(|exists| *exists),
+                https: version_record
+                    .map(|_| certificate::cert_path(&self.settings).exists())
+                    .filter(|exists| *exists),
             },
             engine_version: version_record.map(|record| record.newest),
             accepted_downgrade: version_record.and_then(|record| record.accepted),
@@ -244,7 +278,7 @@ impl NodeRegistrar {
 /// Returns whether the directory has the same bootstrap id as this node's cached secrets, which proves that it is the
 /// forest's.
 fn is_forest_directory(backend: &FsBackend, settings: &AgentSettings, timeouts: &RegistryTimeouts) -> bool {
-    let files = secrets::document_paths(&settings.forest);
+    let files = cluster_record::document_paths(&settings.forest);
     let bootstrap_id = |secrets: &ClusterDocument| secrets.record().map(|record| record.bootstrap_id.clone());
     let shared = registry::read::<ClusterDocument>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
@@ -278,8 +312,7 @@ fn registration_fault(err: &RegistrationError) -> Fault {
 }
 
 fn probe_limit_fault() -> Fault {
-    let message =
-        "failed to register: the registry entries with this node's id or address are too many to probe, \
+    let message = "failed to register: the registry entries with this node's id or address are too many to probe, \
          or keep changing";
     Fault::new(Reason::EntryDrifted, message)
 }
@@ -331,7 +364,11 @@ impl Step for RegistryStep {
     }
 }
 
-async fn check_registry(registrar: NodeRegistrar, cache: RegistryCache, observed: ObservedState) -> CheckOutcome {
+async fn check_registry(
+    registrar: NodeRegistrar,
+    cache: RegistryCache,
+    observed: ObservedState,
+) -> CheckOutcome {
     let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
         return Err(Fault::new(
             Reason::EntryMissing,
@@ -347,7 +384,9 @@ async fn check_registry(registrar: NodeRegistrar, cache: RegistryCache, observed
     let snapshot = match snapshot {
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
-        Err(DocumentReadError::Missing(_)) if observed.secrets.is_none() && registrar.settings.share.is_none() => {
+        Err(DocumentReadError::Missing(_))
+            if observed.secrets.is_none() && registrar.settings.share.is_none() =>
+        {
             let message = "waiting for the forest's secrets before creating the registry";
             return CheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), facts);
         }
@@ -374,7 +413,7 @@ async fn check_registry(registrar: NodeRegistrar, cache: RegistryCache, observed
     facts.push(StateUpdate::Registry(Arc::new(last_read)));
     facts.push(StateUpdate::Removed(removed_at.clone()));
     let result = match removed_at {
-        Some(since) => Err(removal::removed_fault(&registrar.settings, &since)),
+        Some(since) => Err(removal_marker::removed_fault(&registrar.settings, &since)),
         None if has_lost_data && observed.secrets.is_some() => {
             let path = registrar.settings.registry.display();
             let message = format!(
@@ -412,7 +451,11 @@ async fn check_entry(
         // Report drift so that the apply notifies the other machine of the conflict too.
         Err(fault)
             if fault.reason == Reason::IdConflict
-                && registry::record_clone_address(registry, &registrar.registration(addresses, ProbeResults::default())).is_some() =>
+                && registry::record_clone_address(
+                    registry,
+                    &registrar.registration(addresses, ProbeResults::default()),
+                )
+                .is_some() =>
         {
             StepCheck::Drifted(fault)
         }
@@ -436,9 +479,9 @@ fn check_from_read_error(registrar: &NodeRegistrar, err: &DocumentReadError) -> 
     let fault = read_fault(&registrar.settings, err);
     match err {
         DocumentReadError::Unreadable(_) => Err(fault),
-        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => {
-            Ok(StepCheck::Drifted(fault.with_remedy("wait for the agent to create the registry or restore its last good copy")))
-        }
+        DocumentReadError::Missing(_) if registrar.settings.share.is_none() => Ok(StepCheck::Drifted(
+            fault.with_remedy("wait for the agent to create the registry or restore its last good copy"),
+        )),
         DocumentReadError::Missing(_) | DocumentReadError::Corrupt { .. } => Ok(StepCheck::Drifted(fault)),
     }
 }
@@ -451,11 +494,16 @@ pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
         message = format!("{path}: {message}");
     }
     let fault = Fault::new(err.reason(), message);
-    let denied = matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::BackendErrorKind::Denied);
+    let denied =
+        matches!(err, DocumentReadError::Unreadable(err) if err.kind == registry::BackendErrorKind::Denied);
     if denied { fault.with_remedy(SUDO_REMEDY) } else { fault }
 }
 
-fn check_from_change(settings: &AgentSettings, registry: &Registry, change: &RegistrationChange) -> StepCheck {
+fn check_from_change(
+    settings: &AgentSettings,
+    registry: &Registry,
+    change: &RegistrationChange,
+) -> StepCheck {
     let path = settings.registry.display();
     let others = registry.entries(&settings.forest).len().saturating_sub(1);
     match &change.action {

@@ -5,29 +5,29 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use forest_core::authority::CertificateAuthority;
+use forest_core::ca::CertificateAuthority;
+use forest_core::cluster_record::{self, ClusterDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    self, SharedDocument, Backend, FsBackend, BackendErrorKind, UpdateOutcome, ProcessIdentity, DocumentReadError, Registry, SystemClock, UpdateError,
-    UpdateOptions,
+    self, Backend, BackendErrorKind, DocumentReadError, FsBackend, ProcessIdentity, Registry, SharedDocument,
+    SystemClock, UpdateError, UpdateOptions, UpdateOutcome,
 };
 use forest_core::secret::Secret;
-use forest_core::secrets::{self, ClusterDocument};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use jiff::Timestamp;
 
-use super::disk::run_blocking;
-use super::registry::{READ_TIMEOUT, NodeRegistrar};
+use super::blocking::run_blocking;
+use super::registry::{NodeRegistrar, READ_TIMEOUT};
 use super::share::hung_fault;
-use crate::cluster::machine::{MIN_NODES_WITHOUT_WITNESS, ClusterRecordAction, plan_cluster_record};
-use crate::cluster::marker::{JoinMarkerFile, JoinPhase};
+use crate::atomic_file::write_atomic;
+use crate::cluster::join_marker::{JoinMarkerFile, JoinPhase};
+use crate::cluster::membership::{ClusterRecordAction, MIN_NODES_WITHOUT_WITNESS, plan_cluster_record};
+use crate::config::EngineKind;
 use crate::fault::{Fault, format_chain};
-use crate::files::write_atomic;
-use crate::node::{StateUpdate, SecretsSnapshot, ObservedState};
-use crate::settings::EngineKind;
+use crate::node::{ObservedState, SecretsSnapshot, StateUpdate};
 use crate::share::ShareDir;
-use crate::steps::{StepCheck, CheckOutcome, Step};
+use crate::steps::{CheckOutcome, Step, StepCheck};
 
 /// One node's access to the forest's secrets, on the share and in the local cache.
 #[derive(Debug, Clone)]
@@ -85,7 +85,7 @@ impl SecretsStore {
                     let message = format!(
                         "{} is missing and this node has no cached copy; it cannot be regenerated because \
                          other nodes use its credentials",
-                        secrets::document_paths(&settings.forest).file
+                        cluster_record::document_paths(&settings.forest).file
                     );
                     Err(Fault::new(Reason::SecretsLost, message))
                 }
@@ -98,9 +98,13 @@ impl SecretsStore {
                     if settings.engine.kind == EngineKind::Nimsforest {
                         return Ok(bootstrapped);
                     }
-                    let needs_bootstrap_peer = registry.founders(&settings.forest).len() >= MIN_NODES_WITHOUT_WITNESS;
-                    let bootstrapped =
-                        if needs_bootstrap_peer { bootstrapped.and_then(|document| document.with_pair_bootstrap()) } else { bootstrapped };
+                    let needs_bootstrap_peer =
+                        registry.founders(&settings.forest).len() >= MIN_NODES_WITHOUT_WITNESS;
+                    let bootstrapped = if needs_bootstrap_peer {
+                        bootstrapped.and_then(|document| document.with_pair_bootstrap())
+                    } else {
+                        bootstrapped
+                    };
                     let ca = CertificateAuthority::generate(&settings.forest, now)
                         .map_err(|err| Fault::new(Reason::SecretsMissing, err.to_string()))?;
                     Ok(bootstrapped.and_then(|bootstrapped| bootstrapped.with_ca(&ca)))
@@ -130,7 +134,7 @@ impl SecretsStore {
     ) -> Result<bool, Fault> {
         let registrar = &self.registrar;
         let (backend, timeouts) = (registrar.backend(dir)?, registrar.timeouts.clone());
-        let files = secrets::document_paths(&registrar.settings.forest);
+        let files = cluster_record::document_paths(&registrar.settings.forest);
         let owner = ProcessIdentity::current(&format!("forest-agent {}", registrar.settings.node));
         let operation = format!("updating {}", dir.path().join(&files.file).display());
         let deadline = timeouts.overall + timeouts.overall / 2;
@@ -138,14 +142,17 @@ impl SecretsStore {
         let job = move || {
             create_secrets_dir(&backend)?;
             let cached = cached.as_ref();
-            registry::update_with_cache(&backend, &SystemClock, &owner, &timeouts, &options, cached, change).map_err(
-                |err| match err {
+            registry::update_with_cache(&backend, &SystemClock, &owner, &timeouts, &options, cached, change)
+                .map_err(|err| match err {
                     UpdateError::Change(fault) => fault,
                     err => Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)),
-                },
-            )
+                })
         };
-        let outcome = registrar.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))??;
+        let outcome = registrar
+            .update_worker
+            .run(&operation, deadline, job)
+            .await
+            .map_err(|err| hung_fault(&err))??;
         Ok(matches!(outcome, UpdateOutcome::Committed { .. }))
     }
 
@@ -164,7 +171,8 @@ impl SecretsStore {
             return Err(Fault::new(Reason::Removed, message)).into();
         }
         let Some(dir) = &observed.share_dir else {
-            return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet")).into();
+            return Err(Fault::new(Reason::SecretsMissing, "the share directory is not available yet"))
+                .into();
         };
         match self.read(dir).await {
             Ok(secrets) if secrets.record().is_some() => self.check_against_cache(secrets).await,
@@ -177,37 +185,44 @@ impl SecretsStore {
     async fn read(&self, dir: &ShareDir) -> Result<ClusterDocument, Result<StepCheck, Fault>> {
         let registrar = &self.registrar;
         let (backend, timeouts) = (registrar.backend(dir).map_err(Err)?, registrar.timeouts.clone());
-        let files = secrets::document_paths(&registrar.settings.forest);
+        let files = cluster_record::document_paths(&registrar.settings.forest);
         let path = dir.path().join(&files.file).display().to_string();
         let read = move || registry::read::<ClusterDocument>(&backend, &SystemClock, &timeouts, &files);
         let read = registrar.read_worker.run(&format!("reading {path}"), READ_TIMEOUT, read).await;
         match read.map_err(|err| Err(hung_fault(&err)))? {
             Ok(snapshot) => Ok(snapshot.doc),
             Err(DocumentReadError::Missing(_)) => Err(self.missing_check()),
-            Err(err @ DocumentReadError::Corrupt { .. }) => {
-                Err(Ok(StepCheck::Drifted(Fault::new(err.reason(), format!("{path}: {}", format_chain(&err))))))
-            }
+            Err(err @ DocumentReadError::Corrupt { .. }) => Err(Ok(StepCheck::Drifted(Fault::new(
+                err.reason(),
+                format!("{path}: {}", format_chain(&err)),
+            )))),
             Err(err) => Err(Err(Fault::new(err.reason(), format_chain(&err)))),
         }
     }
 
     fn missing_check(&self) -> Result<StepCheck, Fault> {
-        let file = secrets::document_paths(&self.registrar.settings.forest).file;
+        let file = cluster_record::document_paths(&self.registrar.settings.forest).file;
         Ok(StepCheck::Drifted(Fault::new(Reason::SecretsMissing, format!("{file} does not exist yet"))))
     }
 
     async fn check_against_cache(&self, secrets: ClusterDocument) -> CheckOutcome {
         let path = self.cache_path.clone();
-        let cached_bytes = run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
+        let cached_bytes =
+            run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
         let (cache, text) = (self.cache_path.clone(), secrets.render());
         let is_cached = cached_bytes == text.as_bytes();
-        if !is_cached && ClusterDocument::parse(&cached_bytes).is_ok_and(|cache| secrets.repaired_from(&cache).is_some()) {
-            let file = secrets::document_paths(&self.registrar.settings.forest).file;
-            let message = format!("{file} is older than this node's cached copy: an old version was restored on the share");
+        if !is_cached
+            && ClusterDocument::parse(&cached_bytes)
+                .is_ok_and(|cache| secrets.repaired_from(&cache).is_some())
+        {
+            let file = cluster_record::document_paths(&self.registrar.settings.forest).file;
+            let message = format!(
+                "{file} is older than this node's cached copy: an old version was restored on the share"
+            );
             return Ok(StepCheck::Drifted(Fault::new(Reason::RegistryRolledBack, message))).into();
         }
         let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
-        let read = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached: is_cached };
+        let read = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached };
         let in_sync = StepCheck::InSync(format!("the forest was bootstrapped by {founder}"));
         let outcome = CheckOutcome::new(Ok(in_sync), vec![StateUpdate::Secrets(Arc::new(read.clone()))]);
         if is_cached {
@@ -216,7 +231,10 @@ impl SecretsStore {
         outcome.with_persist(move || match write_atomic(&cache, text.as_bytes(), 0o600) {
             Ok(()) => Ok(vec![StateUpdate::Secrets(Arc::new(SecretsSnapshot { is_cached: true, ..read }))]),
             Err(err) => {
-                tracing::warn!("failed to cache the secrets, so a boot without the share would have no credentials: {}", format_chain(&err));
+                tracing::warn!(
+                    "failed to cache the secrets, so a boot without the share would have no credentials: {}",
+                    format_chain(&err)
+                );
                 Ok(Vec::new())
             }
         })
@@ -230,7 +248,7 @@ pub fn read_cached_secrets(state_dir: &Path) -> Option<ClusterDocument> {
 }
 
 fn create_secrets_dir(backend: &FsBackend) -> Result<(), Fault> {
-    match backend.mkdir(secrets::RECORD_DIR) {
+    match backend.mkdir(cluster_record::RECORD_DIR) {
         Err(err) if err.kind != BackendErrorKind::Exists => Err(Fault::new(err.reason(), format_chain(&err))),
         _ => Ok(()),
     }

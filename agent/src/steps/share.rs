@@ -10,14 +10,14 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use rustix::io::Errno;
 
-use super::disk::{ensure_dir_creatable, run_blocking};
+use super::blocking::{ensure_dir_creatable, run_blocking};
+use crate::config::AgentSettings;
 use crate::fault::{Fault, SUDO_REMEDY, format_chain};
-use crate::node::{StateUpdate, ObservedState};
-use crate::settings::AgentSettings;
+use crate::node::{ObservedState, StateUpdate};
 use crate::share::dir::DirError;
-use crate::share::lane::{IoWorker, IoWorkerError};
-use crate::share::{ShareDir, ShareStep, request};
-use crate::steps::{StepCheck, CheckOutcome, Step};
+use crate::share::io_worker::{IoWorker, IoWorkerError};
+use crate::share::{ShareDir, ShareStep, mount_helper};
+use crate::steps::{CheckOutcome, Step, StepCheck};
 
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,7 +47,11 @@ impl RegistryDirStep {
         match &settings.share {
             Some(share) => {
                 let relative_dir = dir.strip_prefix(&share.mountpoint).unwrap_or(Path::new("")).to_owned();
-                Self::Mounted { share: Arc::new(ShareStep::new(share.clone())), relative_dir, helper_socket: None }
+                Self::Mounted {
+                    share: Arc::new(ShareStep::new(share.clone())),
+                    relative_dir,
+                    helper_socket: None,
+                }
             }
             None => Self::Local { path: dir.to_owned(), io_worker },
         }
@@ -82,7 +86,9 @@ impl Step for RegistryDirStep {
 
     fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         match self {
-            Self::Mounted { share, relative_dir, .. } => check_mounted(Arc::clone(share), relative_dir.clone()).boxed(),
+            Self::Mounted { share, relative_dir, .. } => {
+                check_mounted(Arc::clone(share), relative_dir.clone()).boxed()
+            }
             Self::Local { path, io_worker } => check_local(path.clone(), Arc::clone(io_worker)).boxed(),
         }
     }
@@ -93,7 +99,7 @@ impl Step for RegistryDirStep {
                 let (share, asked) = (Arc::clone(share), helper_socket.clone());
                 async move {
                     match asked {
-                        Some(socket) => request::request_mount(&socket).await,
+                        Some(socket) => mount_helper::request_mount(&socket).await,
                         None => share.apply().await.map(|status| status.describe()),
                     }
                 }
@@ -104,7 +110,9 @@ impl Step for RegistryDirStep {
                 async move {
                     let operation = format!("creating {}", path.display());
                     let display_path = path.display().to_string();
-                    let result = io_worker.run(&operation, LOCAL_DIR_TIMEOUT, move || ShareDir::open_local(&path).map(drop)).await;
+                    let result = io_worker
+                        .run(&operation, LOCAL_DIR_TIMEOUT, move || ShareDir::open_local(&path).map(drop))
+                        .await;
                     result.map_err(|err| hung_fault(&err))?.map_err(|err| unreadable_fault(&err))?;
                     Ok(format!("created directory {display_path}"))
                 }
@@ -126,8 +134,15 @@ async fn check_mounted(share: Arc<ShareStep>, relative_dir: PathBuf) -> CheckOut
     };
     match share.open(&relative_dir).await {
         Ok(dir) => {
-            let detail = format!("{} is mounted at {} and responding", status.mount.source, status.mount.mountpoint.display());
-            CheckOutcome::new(Ok(StepCheck::InSync(detail)), vec![StateUpdate::ShareDir(Arc::new(dir), Some(status.latency))])
+            let detail = format!(
+                "{} is mounted at {} and responding",
+                status.mount.source,
+                status.mount.mountpoint.display()
+            );
+            CheckOutcome::new(
+                Ok(StepCheck::InSync(detail)),
+                vec![StateUpdate::ShareDir(Arc::new(dir), Some(status.latency))],
+            )
         }
         Err(fault) => CheckOutcome::new(Err(fault), vec![StateUpdate::ShareDirUnavailable]),
     }
@@ -142,14 +157,19 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> CheckOutcome {
         _ => ShareDir::open_local(&path).map(Some),
     };
     match io_worker.run(&operation, LOCAL_DIR_TIMEOUT, open).await {
-        Ok(Ok(Some(dir))) => CheckOutcome::new(Ok(StepCheck::InSync(display_path)), vec![StateUpdate::ShareDir(Arc::new(dir), None)]),
+        Ok(Ok(Some(dir))) => CheckOutcome::new(
+            Ok(StepCheck::InSync(display_path)),
+            vec![StateUpdate::ShareDir(Arc::new(dir), None)],
+        ),
         Ok(Ok(None)) => {
             let fault =
                 Fault::new(Reason::RegistryMissing, format!("directory {display_path} does not exist yet"));
             let fault = fault.with_remedy("wait for the agent to create the directory");
             CheckOutcome::new(Ok(StepCheck::Drifted(fault)), vec![StateUpdate::ShareDirUnavailable])
         }
-        Ok(Err(err)) => CheckOutcome::new(Err(unreadable_fault(&err)), vec![StateUpdate::ShareDirUnavailable]),
+        Ok(Err(err)) => {
+            CheckOutcome::new(Err(unreadable_fault(&err)), vec![StateUpdate::ShareDirUnavailable])
+        }
         Err(err) => CheckOutcome::new(Err(hung_fault(&err)), vec![StateUpdate::ShareDirUnavailable]),
     }
 }

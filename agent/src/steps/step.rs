@@ -2,9 +2,9 @@
 
 use futures::future::{BoxFuture, FutureExt};
 
-use super::disk::run_blocking;
+use super::blocking::run_blocking;
 use crate::fault::Fault;
-use crate::node::{StateUpdate, ObservedState};
+use crate::node::{ObservedState, StateUpdate};
 
 /// The steps of `run`, in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -151,7 +151,10 @@ impl CheckOutcome {
     }
 
     /// Attaches a function that persists state after the check.
-    pub fn with_persist(self, persist_fn: impl FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send + 'static) -> Self {
+    pub fn with_persist(
+        self,
+        persist_fn: impl FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send + 'static,
+    ) -> Self {
         Self { persist_fn: Some(Box::new(persist_fn)), ..self }
     }
 

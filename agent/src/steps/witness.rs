@@ -1,46 +1,46 @@
 //! Step `witness`: runs the witness on this node while it is needed here, and removes it safely afterwards.
 //!
-//! [`crate::cluster::machine`] makes the membership plan, and a pure function turns that plan into a local action.
+//! [`crate::cluster::membership`] makes the membership plan, and a pure function turns that plan into a local action.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
+use forest_core::cluster_record::{ClusterDocument, WitnessAssignment};
 use forest_core::reason::Reason;
-use forest_core::secrets::{WitnessAssignment, ClusterDocument};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::sync::Mutex as AsyncMutex;
 
-use super::disk::run_blocking;
+use super::blocking::run_blocking;
 use super::secrets::SecretsStore;
-use super::server::AuxiliaryServerBinary;
-use crate::child::DesiredRun;
-use crate::cluster::companion::AdminServer;
-use crate::cluster::first_vote::wait_for_route_port;
-use crate::cluster::machine::{WitnessPlan, witness_assignment_for};
+use super::server_binary::AuxiliaryServerBinary;
+use crate::cluster::admin_server::AdminServer;
+use crate::cluster::inputs::MembershipInputs;
+use crate::cluster::membership::{WitnessPlan, witness_assignment_for};
 use crate::cluster::reload::reload_server;
-use crate::cluster::situation::MembershipInputs;
+use crate::cluster::start_order::wait_for_route_port;
 use crate::cluster::witness;
-use crate::cluster::witness::note::{LoadedWitnessConfigFile, sha256_of};
+use crate::cluster::witness::loaded_config::{LoadedWitnessConfigFile, sha256_of};
+use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
-use crate::engine::plain::EmbeddedVersion;
-use crate::engine::planned::LaunchSpec;
-use crate::engine::program::VersionCache;
-use crate::engine::restart::RestartRequestFile;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nimsforest::standby::EmbeddedVersion;
+use crate::engine::restart_request::RestartRequestFile;
+use crate::engine::version::VersionCache;
 use crate::engine::{nats_server, routes};
 use crate::fault::Fault;
-use crate::jetstream::client::{NatsClient, CachedClient};
-use crate::jetstream::monitor::RequestError;
-use crate::jetstream::removal::PeerRemover;
-use crate::jetstream::strays::{self, WitnessReplica};
+use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::monitor::RequestError;
+use crate::nats::peer_remove::PeerRemover;
+use crate::nats::witness_replicas::{self, WitnessReplica};
 use crate::nimsforest::streams::HOLDER_MANAGED_STREAMS;
-use crate::node::{ChildName, StateUpdate, DesiredRole, ObservedState, SystemEndpoint, DesiredRunSender};
-use crate::settings::{EngineKind, AgentSettings};
-use crate::steps::{StepCheck, CheckOutcome, Step, Decision};
-use decide::{WitnessAction, ActualWitness, WitnessRunState, decide_absent, decide};
+use crate::node::{ChildName, DesiredRole, DesiredRunSender, ObservedState, StateUpdate, SystemEndpoint};
+use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
+use crate::supervisor::DesiredRun;
+use decide::{ActualWitness, WitnessAction, WitnessRunState, decide, decide_absent};
 
 mod decide;
-mod order;
+mod meta_request;
 
 /// The `witness` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
@@ -77,9 +77,21 @@ impl WitnessStep {
         versions: &VersionCache,
     ) -> Self {
         let (last_request, client, remover) = (Arc::default(), Arc::default(), PeerRemover::default());
-        let admin_server = AdminServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
+        let admin_server =
+            AdminServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
         let versions = versions.clone();
-        Self { settings, binary, secrets_store, certificates, supervisor_tx, admin_server, versions, last_request, client, remover }
+        Self {
+            settings,
+            binary,
+            secrets_store,
+            certificates,
+            supervisor_tx,
+            admin_server,
+            versions,
+            last_request,
+            client,
+            remover,
+        }
     }
 
     fn last_request(&self) -> Option<DesiredRun> {
@@ -98,7 +110,10 @@ impl WitnessStep {
             child: observed.witness,
             is_stop_requested: matches!(self.last_request(), Some(DesiredRun::Stop { .. })),
             has_store: observed.removed_at.is_none() && witness::has_local_files(&self.settings),
-            streams_on_witness: replicas_to_move(observed).into_iter().map(|replica| replica.stream.clone()).collect(),
+            streams_on_witness: replicas_to_move(observed)
+                .into_iter()
+                .map(|replica| replica.stream.clone())
+                .collect(),
             run_state: WitnessRunState::default(),
         };
         if observed.removed_at.is_some() {
@@ -123,7 +138,12 @@ impl WitnessStep {
     }
 
     /// Collects the actual state that matters for running the witness `assignment`.
-    fn actual_run_state(&self, membership: &MembershipInputs, observed: &ObservedState, assignment: &WitnessAssignment) -> Result<WitnessRunState, Fault> {
+    fn actual_run_state(
+        &self,
+        membership: &MembershipInputs,
+        observed: &ObservedState,
+        assignment: &WitnessAssignment,
+    ) -> Result<WitnessRunState, Fault> {
         if let Some(fault) = self.binary.pending_download(observed)? {
             return Ok(WitnessRunState { binary_problem: Some(fault), ..WitnessRunState::default() });
         }
@@ -139,16 +159,25 @@ impl WitnessStep {
             binary_problem: None,
             // A witness's store is created before its first start, so a running witness without this store is a
             // different one.
-            is_other_witness: observed.witness.active && !witness::store_dir(&self.settings, &assignment.name).exists(),
+            is_other_witness: observed.witness.active
+                && !witness::store_dir(&self.settings, &assignment.name).exists(),
             is_prepared: spec.is_written() && is_requested && is_recorded,
             restart_pid: self.pid_needing_restart(observed),
         })
     }
 
     /// Returns the witness's launch spec and a digest of its credentials and certificate.
-    fn launch_spec(&self, membership: &MembershipInputs, observed: &ObservedState, assignment: &WitnessAssignment) -> Result<(LaunchSpec, String), Fault> {
+    fn launch_spec(
+        &self,
+        membership: &MembershipInputs,
+        observed: &ObservedState,
+        assignment: &WitnessAssignment,
+    ) -> Result<(LaunchSpec, String), Fault> {
         let (Some(record), Some(address)) = (&membership.record, observed.address) else {
-            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets or the node's address are no longer available"));
+            return Err(Fault::new(
+                Reason::SecretsMissing,
+                "the forest's secrets or the node's address are no longer available",
+            ));
         };
         let binary = self.binary.path.clone()?;
         let (settings, tls) = (&*self.settings, self.certificates.current(record, address)?);
@@ -188,13 +217,16 @@ impl WitnessStep {
             return Some(hang.pid);
         }
         let restart = RestartRequestFile::new(&self.settings).read()?;
-        let is_engine_ready = observed.view.reported_leader.is_some() && observed.view.responding_pid == observed.engine.pid;
+        let is_engine_ready =
+            observed.view.reported_leader.is_some() && observed.view.responding_pid == observed.engine.pid;
         // The witness is still needed while the standby server runs, because NimsForest is about to replace that
         // server.
         let runs = &observed.nimsforest_runs;
         let is_nimsforest_healthy = runs.pid().is_some() && runs.not_ready_fault(Instant::now()).is_none();
-        let is_engine_ready = is_engine_ready && (is_nimsforest_healthy || !observed.is_active_node(&self.settings));
-        let is_engine_replaced = observed.engine.pid.is_some_and(|pid| pid != restart.engine) && is_engine_ready;
+        let is_engine_ready =
+            is_engine_ready && (is_nimsforest_healthy || !observed.is_active_node(&self.settings));
+        let is_engine_replaced =
+            observed.engine.pid.is_some_and(|pid| pid != restart.engine) && is_engine_ready;
         observed.witness.pid.filter(|pid| is_engine_replaced && restart.witness == Some(*pid))
     }
 
@@ -234,7 +266,10 @@ impl WitnessStep {
                 Ok("assigned the witness to this node".to_owned())
             }
             (WitnessAction::BootstrapWithWitness(bootstrap_peer), _) => {
-                self.update_secrets(&observed, move |secrets| secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())).await?;
+                self.update_secrets(&observed, move |secrets| {
+                    secrets.fall_back_to_witness(&node, bootstrap_peer.as_deref())
+                })
+                .await?;
                 Ok("stopped waiting for a bootstrap peer; bootstrapping with a witness instead".to_owned())
             }
             (WitnessAction::Retire(name), _) => {
@@ -250,9 +285,15 @@ impl WitnessStep {
                 .await?;
                 Ok(summary)
             }
-            (WitnessAction::Run(assignment), Some(membership)) => self.configure_and_run(&membership, &observed, &assignment).await,
-            (WitnessAction::SendMetaRequest(request, name), Some(membership)) => self.send_meta_request(&membership, &observed, request, &name).await,
-            (WitnessAction::Run(_) | WitnessAction::SendMetaRequest(..), None) => Ok("nothing to do".to_owned()),
+            (WitnessAction::Run(assignment), Some(membership)) => {
+                self.configure_and_run(&membership, &observed, &assignment).await
+            }
+            (WitnessAction::SendMetaRequest(request, name), Some(membership)) => {
+                self.send_meta_request(&membership, &observed, request, &name).await
+            }
+            (WitnessAction::Run(_) | WitnessAction::SendMetaRequest(..), None) => {
+                Ok("nothing to do".to_owned())
+            }
         }
     }
 
@@ -263,14 +304,19 @@ impl WitnessStep {
     async fn try_reload_certificate(&self, observed: &ObservedState, pid: u32) -> bool {
         let loaded_config = LoadedWitnessConfigFile::new(&self.settings);
         let record = observed.cluster_record();
-        let assignment = record.and_then(|record| witness_assignment_for(record, self.settings.node.as_str()));
-        let is_current_member =
-            |assignment: &WitnessAssignment| observed.view.meta_group.as_ref().is_some_and(|group| group.has_current_member(&assignment.name));
+        let assignment =
+            record.and_then(|record| witness_assignment_for(record, self.settings.node.as_str()));
+        let is_current_member = |assignment: &WitnessAssignment| {
+            observed.view.meta_group.as_ref().is_some_and(|group| group.has_current_member(&assignment.name))
+        };
         if loaded_config.pid_needing_reload() != Some(pid) || !assignment.is_some_and(is_current_member) {
             return false;
         }
         let log = self.settings.state_dir.join("log/witness.log");
-        match reload_server(pid, &log).await.and_then(|()| loaded_config.record_reload(&witness::config_path(&self.settings))) {
+        match reload_server(pid, &log)
+            .await
+            .and_then(|()| loaded_config.record_reload(&witness::config_path(&self.settings)))
+        {
             Ok(()) => true,
             Err(fault) => {
                 tracing::info!(%fault, "failed to reload the witness's certificate; restarting the witness");
@@ -284,10 +330,16 @@ impl WitnessStep {
         format!("stopping the witness: {reason}")
     }
 
-    async fn configure_and_run(&self, membership: &MembershipInputs, observed: &ObservedState, assignment: &WitnessAssignment) -> Result<String, Fault> {
+    async fn configure_and_run(
+        &self,
+        membership: &MembershipInputs,
+        observed: &ObservedState,
+        assignment: &WitnessAssignment,
+    ) -> Result<String, Fault> {
         self.binary.download_if_needed(observed).await?;
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
-        let (settings, name, spec_to_write) = (Arc::clone(&self.settings), assignment.name.clone(), spec.clone());
+        let (settings, name, spec_to_write) =
+            (Arc::clone(&self.settings), assignment.name.clone(), spec.clone());
         let running = observed.witness;
         run_blocking(move || {
             let loaded_config = LoadedWitnessConfigFile::new(&settings);
@@ -302,7 +354,10 @@ impl WitnessStep {
             let previous_digest = sha256_of(&spec_to_write.config_path);
             spec_to_write.write()?;
             loaded_config.record_digest(&digest, running.pid)?;
-            loaded_config.record_start_config(if running.active { previous_digest } else { sha256_of(&spec_to_write.config_path) }, running.active)
+            loaded_config.record_start_config(
+                if running.active { previous_digest } else { sha256_of(&spec_to_write.config_path) },
+                running.active,
+            )
         })
         .await?;
         nats_server::check_config(&spec.command, &spec.config_path).await?;
@@ -321,10 +376,12 @@ impl WitnessStep {
         let nodes = members.filter(|member| member.current && member.name != name);
         let nodes: Vec<_> = nodes.map(|member| member.name.clone()).collect();
         let to_fault = |err: RequestError| Fault::new(Reason::StreamOnWitness, err.to_string());
-        let client = NatsClient::connect(self.settings.listen.client, order::META_REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let client = NatsClient::connect(self.settings.listen.client, meta_request::META_REQUEST_TIMEOUT)
+            .await
+            .map_err(to_fault)?;
         let mut summary = Vec::new();
         for replica in replicas_to_move(observed) {
-            summary.push(strays::move_off_witness(&client, replica, name, &nodes).await?);
+            summary.push(witness_replicas::move_off_witness(&client, replica, name, &nodes).await?);
         }
         Ok(summary.join("; "))
     }
@@ -345,32 +402,46 @@ impl WitnessStep {
 /// because the node that runs NimsForest moves them, possibly through the witness.
 fn replicas_to_move(observed: &ObservedState) -> Vec<&WitnessReplica> {
     let record = observed.cluster_record();
-    let uses_leader_lease = !matches!(observed.failover_status.desired_role(), DesiredRole::Unknown | DesiredRole::Founder);
+    let uses_leader_lease =
+        !matches!(observed.failover_status.desired_role(), DesiredRole::Unknown | DesiredRole::Founder);
     let moved_by_nimsforest_node = uses_leader_lease && record.is_some_and(|record| record.leaving.is_some());
     let replicas = observed.view.witness_replicas.iter();
-    replicas.filter(|replica| !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.stream.as_str())).collect()
+    replicas
+        .filter(|replica| {
+            !moved_by_nimsforest_node || !HOLDER_MANAGED_STREAMS.contains(&replica.stream.as_str())
+        })
+        .collect()
 }
 
 impl Step for WitnessStep {
     fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
         let step = self.clone();
-        if let (Some(endpoint), Ok(mut client)) = (SystemEndpoint::select(&self.settings, &observed), self.client.try_lock()) {
+        if let (Some(endpoint), Ok(mut client)) =
+            (SystemEndpoint::select(&self.settings, &observed), self.client.try_lock())
+        {
             client.drop_if_credentials_differ(&endpoint.credentials);
         }
         async move {
             if let Some(fault) = step.secrets_store.id_conflict(&observed).await {
                 // A cloned machine must not run the witness either.
-                let is_stopped = !observed.witness.active || matches!(step.last_request(), Some(DesiredRun::Stop { .. }));
+                let is_stopped =
+                    !observed.witness.active || matches!(step.last_request(), Some(DesiredRun::Stop { .. }));
                 return if is_stopped { Err(fault) } else { Ok(StepCheck::Drifted(fault)) }.into();
             }
             let progress = observed.rotation_progress();
             let comparison = run_blocking(move || step.compare(&observed)).await;
             let (result, has_read) = comparison.map_or_else(
                 |fault| (Err(fault), false),
-                |WitnessComparison { decision, has_loaded_credentials, .. }| (decision.into(), has_loaded_credentials),
+                |WitnessComparison { decision, has_loaded_credentials, .. }| {
+                    (decision.into(), has_loaded_credentials)
+                },
             );
-            let rotation_progress = progress.filter(|_| has_read && matches!(result, Ok(StepCheck::InSync(_))));
-            CheckOutcome::new(result, vec![StateUpdate::RotationApplied(ChildName::Witness, rotation_progress)])
+            let rotation_progress =
+                progress.filter(|_| has_read && matches!(result, Ok(StepCheck::InSync(_))));
+            CheckOutcome::new(
+                result,
+                vec![StateUpdate::RotationApplied(ChildName::Witness, rotation_progress)],
+            )
         }
         .boxed()
     }

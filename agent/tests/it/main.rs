@@ -2,6 +2,6 @@
 
 // `cfg(test)` lets the helpers in these modules use `unwrap`, as tests may.
 #[cfg(test)]
-mod child;
+mod config;
 #[cfg(test)]
-mod settings;
+mod supervisor;

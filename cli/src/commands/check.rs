@@ -23,6 +23,10 @@ pub struct CheckArgs {
     pub fix: bool,
 }
 
-pub(super) async fn run(&CheckArgs { part, fix }: &CheckArgs, config_path: Option<&Path>, env: &Environment) -> CommandOutput {
+pub(super) async fn run(
+    &CheckArgs { part, fix }: &CheckArgs,
+    config_path: Option<&Path>,
+    env: &Environment,
+) -> CommandOutput {
     provider::check_setup(part, fix, config_path, env).await
 }

@@ -19,9 +19,9 @@ use super::Cli;
 use crate::config::{locate_config, registry};
 use crate::environment::Environment;
 use crate::forest::keyring::Keyring;
-use crate::provider::local::{layout, open_registry};
 use crate::provider::forest_members;
-use crate::store::RegistryClient;
+use crate::provider::local::{layout, open_registry};
+use crate::registry_client::RegistryClient;
 
 /// Arguments of `morpheus completions`.
 #[derive(Debug, Args)]
@@ -52,7 +52,8 @@ pub fn registration_script(shell: Shell) -> String {
 pub fn handle_request(env: &Environment, args: &[OsString]) -> Option<ExitCode> {
     env.get(COMPLETION_VARIABLE)?;
     let working_dir = std::env::current_dir().ok();
-    let completion = CompleteEnv::with_factory(|| with_completers(Cli::command(), env, args)).var(COMPLETION_VARIABLE);
+    let completion =
+        CompleteEnv::with_factory(|| with_completers(Cli::command(), env, args)).var(COMPLETION_VARIABLE);
     match completion.try_complete(args.iter().cloned(), working_dir.as_deref()) {
         Ok(completed) => completed.then_some(ExitCode::SUCCESS),
         Err(err) => {
@@ -89,9 +90,14 @@ fn completer(id: &str, env: Environment, args: Vec<OsString>) -> Option<ArgValue
         })),
         // Offers the users whose keys are on this machine, so that completion never reads the forest's secrets.
         "user" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {
-            let keyrings =
-                args.iter().filter_map(|typed| Keyring::for_forest(&typed.to_str()?.parse().ok()?, &env).ok());
-            matching_candidates(prefix, &args, keyrings.flat_map(|keyring| keyring.users()).map(|user| user.to_string()))
+            let keyrings = args
+                .iter()
+                .filter_map(|typed| Keyring::for_forest(&typed.to_str()?.parse().ok()?, &env).ok());
+            matching_candidates(
+                prefix,
+                &args,
+                keyrings.flat_map(|keyring| keyring.users()).map(|user| user.to_string()),
+            )
         })),
         _ => None,
     }

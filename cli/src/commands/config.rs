@@ -12,10 +12,10 @@ use forest_core::yaml::raw::YamlNode;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 
-use crate::config::{self, CliConfig, CONFIG_KEYS, earlier, edit, locate_config, is_secret};
+use crate::atomic_file;
+use crate::config::{self, CONFIG_KEYS, CliConfig, edit, is_secret, legacy, locate_config};
 use crate::environment::Environment;
-use crate::failure::CliError;
-use crate::files;
+use crate::error::CliError;
 use crate::ui::table::render_table;
 use crate::ui::{CommandOutput, print_stderr};
 
@@ -49,7 +49,11 @@ pub enum ConfigCommand {
     List,
 }
 
-pub(super) fn run(args: &ConfigCommand, config_path: Option<&Path>, env: &Environment) -> Result<CommandOutput, CliError> {
+pub(super) fn run(
+    args: &ConfigCommand,
+    config_path: Option<&Path>,
+    env: &Environment,
+) -> Result<CommandOutput, CliError> {
     let path = active_config_path(config_path, env)?;
     match args {
         ConfigCommand::Path => Ok(CommandOutput::new(json!({"path": path}), path.display().to_string())),
@@ -66,7 +70,8 @@ fn active_config_path(config_path: Option<&Path>, env: &Environment) -> Result<P
 fn get(path: &Path, key: &str) -> Result<CommandOutput, CliError> {
     require_known_key(key)?;
     let Some(entry) = config::display_value(&parse_yaml(path, &config::read_config_file(path)?)?, key) else {
-        let message = format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
+        let message =
+            format!("{}: {key} is not set; set it with `morpheus config set {key}`", path.display());
         return Err(CliError::new(Reason::ConfigInvalid, message));
     };
     Ok(CommandOutput::new(json!({"key": key, "value": entry.text, "secret": is_secret(key)}), entry.text))
@@ -103,13 +108,15 @@ fn set(path: &Path, key: &str, value: Option<&str>, env: &Environment) -> Result
     let old_text = config::read_config_file(path)?;
     CliConfig::parse(&old_text, path, env)?;
     let Some(new_text) = edit::set(&old_text, key, input.expose()) else {
-        let message =
-            format!("failed to set {key} in {}: the file's YAML layout cannot be edited automatically; edit it \
-                 by hand", path.display());
+        let message = format!(
+            "failed to set {key} in {}: the file's YAML layout cannot be edited automatically; edit it \
+                 by hand",
+            path.display()
+        );
         return Err(CliError::new(Reason::ConfigInvalid, message));
     };
     CliConfig::parse(&new_text, path, env)?;
-    files::replace(&absolute_path(path)?, &new_text)?;
+    atomic_file::replace(&absolute_path(path)?, &new_text)?;
     Ok(CommandOutput::new(json!({"path": path, "key": key}), format!("set {key} in {}", path.display())))
 }
 
@@ -118,14 +125,19 @@ fn require_known_key(key: &str) -> Result<(), CliError> {
     if names.iter().any(|name| name == key) {
         return Ok(());
     }
-    let suggestion = closest_match(key, names.iter().map(String::as_str)).map(|suggestion| format!(" (did you mean `{suggestion}`?)"));
-    let message =
-        format!("unknown configuration key `{}`{}; known keys: {}", key.escape_default(), suggestion.unwrap_or_default(), names.join(", "));
+    let suggestion = closest_match(key, names.iter().map(String::as_str))
+        .map(|suggestion| format!(" (did you mean `{suggestion}`?)"));
+    let message = format!(
+        "unknown configuration key `{}`{}; known keys: {}",
+        key.escape_default(),
+        suggestion.unwrap_or_default(),
+        names.join(", ")
+    );
     Err(CliError::new(Reason::Usage, message))
 }
 
 fn parse_yaml(path: &Path, text: &str) -> Result<YamlNode, CliError> {
-    earlier::parse_config(text).map_err(|problem| ConfigError::invalid(path, problem).into())
+    legacy::parse_config(text).map_err(|problem| ConfigError::invalid(path, problem).into())
 }
 
 pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, CliError> {
@@ -142,7 +154,8 @@ pub(super) fn prompt_for_value(key: &str, prompt: &str) -> Result<Secret, CliErr
     if let Some(original) = &saved_termios {
         let mut without_echo = original.clone();
         without_echo.local_modes -= LocalModes::ECHO;
-        tcsetattr(stdin(), OptionalActions::Flush, &without_echo).map_err(|err| stdin_error(key, &err.into()))?;
+        tcsetattr(stdin(), OptionalActions::Flush, &without_echo)
+            .map_err(|err| stdin_error(key, &err.into()))?;
     }
     let mut line = String::new();
     let result = stdin().lock().read_line(&mut line);

@@ -18,15 +18,15 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 use tokio::time::Instant;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::hosts::TrustedHost;
 use crate::forest::keyring::Keyring;
 use crate::forest::probe::{NodeProbe, ProbeTarget};
 use crate::forest::provider::{LocatedForest, Provider};
 use crate::forest::record::ForestRecord;
 use crate::forest::report::client_urls;
-use crate::plain;
 use crate::provider::{CommandContext, ForestCommand};
+use crate::sanitize;
 use crate::ui::{CommandOutput, Ui};
 
 const CLIENT_PORT: u16 = 4222;
@@ -76,7 +76,9 @@ impl ForestCommand for ConnectArgs {
         };
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port.unwrap_or(CLIENT_PORT)));
         let host = forest.host(&target.node)?;
-        let Some(tunnel) = provider.tunnel_command(&forest.record, host, &format!("{address}:127.0.0.1:4222"))? else {
+        let Some(tunnel) =
+            provider.tunnel_command(&forest.record, host, &format!("{address}:127.0.0.1:4222"))?
+        else {
             if self.port.is_some() {
                 let message = format!(
                     "--port does not apply to forest {}: it runs on this machine, so clients connect \
@@ -103,13 +105,19 @@ impl ForestCommand for ConnectArgs {
 impl ConnectArgs {
     /// Writes a `nats` CLI context for each user whose key is on this machine. Without any key, only a forest whose
     /// client port is directly reachable gets a context.
-    async fn write_contexts<P: Provider>(&self, forest: &LocatedForest<'_, P>, keyring: &Keyring) -> Result<CommandOutput, CliError> {
+    async fn write_contexts<P: Provider>(
+        &self,
+        forest: &LocatedForest<'_, P>,
+        keyring: &Keyring,
+    ) -> Result<CommandOutput, CliError> {
         let name = &self.forest;
         let contexts = if keyring.users().is_empty() {
             let urls = client_urls(&forest.provider.http().probe_all(&forest.nodes.targets).await);
             if urls.is_empty() {
-                let message = format!("this machine has no user key for forest {name}; create one with `morpheus user add \
-                     {name} NAME`");
+                let message = format!(
+                    "this machine has no user key for forest {name}; create one with `morpheus user add \
+                     {name} NAME`"
+                );
                 return Err(CliError::new(Reason::NotSupported, message));
             }
             keyring.write_local_context(&urls.join(","))?.into_iter().collect()
@@ -130,27 +138,41 @@ impl ConnectArgs {
 
     /// Returns the first node whose health is not `fail`, or else the first whose agent responds.
     fn select_node<'a>(&self, probes: &'a [NodeProbe]) -> Result<&'a NodeProbe, CliError> {
-        let is_healthy =
-            |probe: &&NodeProbe| probe.health.as_ref().is_ok_and(|health| health.report.status != HealthStatus::Fail);
-        let selected = probes.iter().find(is_healthy).or_else(|| probes.iter().find(|probe| probe.health.is_ok()));
+        let is_healthy = |probe: &&NodeProbe| {
+            probe.health.as_ref().is_ok_and(|health| health.report.status != HealthStatus::Fail)
+        };
+        let selected =
+            probes.iter().find(is_healthy).or_else(|| probes.iter().find(|probe| probe.health.is_ok()));
         selected.ok_or_else(|| {
-            let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
+            let message =
+                format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
             CliError::new(Reason::AgentUnreachable, message)
         })
     }
 
     /// Reports the client address of a node that is reachable without a tunnel.
-    async fn connect_directly<P: Provider>(&self, provider: &P, target: &ProbeTarget) -> Result<CommandOutput, CliError> {
+    async fn connect_directly<P: Provider>(
+        &self,
+        provider: &P,
+        target: &ProbeTarget,
+    ) -> Result<CommandOutput, CliError> {
         let probes = provider.http().probe_all(std::slice::from_ref(target)).await;
         let address = probes.first().and_then(NodeProbe::client_address).ok_or_else(|| {
-            let message =
-                format!("the NATS server of {} is unreachable; run `morpheus status {}`", target.node, self.forest);
+            let message = format!(
+                "the NATS server of {} is unreachable; run `morpheus status {}`",
+                target.node, self.forest
+            );
             CliError::new(Reason::AgentUnreachable, message)
         })?;
         Ok(self.build_output(target, address, None))
     }
 
-    fn build_output(&self, target: &ProbeTarget, address: SocketAddr, command: Option<&[String]>) -> CommandOutput {
+    fn build_output(
+        &self,
+        target: &ProbeTarget,
+        address: SocketAddr,
+        command: Option<&[String]>,
+    ) -> CommandOutput {
         let url = format!("nats://{address}");
         let json = json!({
             "forest_id": self.forest,
@@ -158,7 +180,10 @@ impl ConnectArgs {
             "client_url": url,
             "command": command,
         });
-        let text = format!("{} accepts clients at {url}\ntry:      nats --server {url} pub hello world", target.node);
+        let text = format!(
+            "{} accepts clients at {url}\ntry:      nats --server {url} pub hello world",
+            target.node
+        );
         CommandOutput::new(json, text)
     }
 }
@@ -167,10 +192,7 @@ impl ConnectArgs {
 fn command_argv(command: &Command) -> Vec<String> {
     let command = command.as_std();
     let binary = Path::new(command.get_program()).file_name().unwrap_or_default();
-    std::iter::once(binary)
-        .chain(command.get_args())
-        .map(|arg| arg.to_string_lossy().into_owned())
-        .collect()
+    std::iter::once(binary).chain(command.get_args()).map(|arg| arg.to_string_lossy().into_owned()).collect()
 }
 
 /// Opens the tunnel and keeps it open until ssh exits or the operator interrupts the command.
@@ -182,7 +204,8 @@ async fn run_tunnel(
     ui: &Ui,
 ) -> Result<(), CliError> {
     let tunnel_error = |cause: &str| {
-        let message = format!("SSH tunnel to root@{} failed: {cause}; {}", host.ip(), Reason::SshFailed.remedy());
+        let message =
+            format!("SSH tunnel to root@{} failed: {cause}; {}", host.ip(), Reason::SshFailed.remedy());
         CliError::new(Reason::SshFailed, message)
     };
     command.stdout(Stdio::null()).stderr(Stdio::piped());
@@ -214,7 +237,7 @@ async fn run_tunnel(
                 }
                 .unwrap_or_default();
                 let exit_status = exit.map_or_else(|err| err.to_string(), |status| status.to_string());
-                return Err(tunnel_error(&format!("ssh exited ({exit_status}) {}", plain::line(stderr_tail.trim()))));
+                return Err(tunnel_error(&format!("ssh exited ({exit_status}) {}", sanitize::line(stderr_tail.trim()))));
             }
             () = &mut interrupted => return Ok(()),
             () = tokio::time::sleep(POLL_INTERVAL), if !announced => {}
@@ -248,6 +271,9 @@ mod tests {
         writer.write_all(b"Connection closed").await.unwrap();
         drop(writer);
         let stderr_tail = stderr_tail.await.unwrap();
-        assert!(stderr_tail.len() == MAX_STDERR_TAIL_BYTES && stderr_tail.ends_with("failed\nConnection closed"), "{stderr_tail}");
+        assert!(
+            stderr_tail.len() == MAX_STDERR_TAIL_BYTES && stderr_tail.ends_with("failed\nConnection closed"),
+            "{stderr_tail}"
+        );
     }
 }

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use forest_core::id::ForestId;
-use forest_core::masks::Redactor;
 use forest_core::reason::Reason;
+use forest_core::redact::Redactor;
 use forest_core::registry::Registry;
 use forest_core::time::rfc3339;
 use futures::future::join_all;
@@ -16,11 +16,11 @@ use jiff::{SignedDuration, Timestamp};
 use serde_json::{Value, json};
 
 use super::status::targets_from_entries;
-use crate::failure::CliError;
-use crate::forest::examination::{DoctorFinding, ForestSnapshot};
+use crate::error::CliError;
+use crate::forest::doctor::{DoctorFinding, ForestSnapshot};
 use crate::forest::logs::LogLine;
-use crate::forest::probe::{ProbeClient, NodeProbe, ProbeTarget};
-use crate::forest::provider::{LocatedForest, Provider, LogQuery};
+use crate::forest::probe::{NodeProbe, ProbeClient, ProbeTarget};
+use crate::forest::provider::{LocatedForest, LogQuery, Provider};
 use crate::forest::record::{self, ForestRecord};
 use crate::provider::{CommandContext, ForestCommand};
 use crate::ui::{CommandOutput, pluralize};
@@ -55,7 +55,8 @@ impl ForestCommand for DoctorArgs {
         let forest = LocatedForest::locate(provider, &registry, record).await;
         if forest.record.status == record::ForestStatus::Removing {
             let name = &forest.record.id;
-            let message = format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
+            let message =
+                format!("forest {name} is partly torn down; run `morpheus teardown {name}` to finish");
             return Err(CliError::new(Reason::NotHealthy, message));
         }
         let probes = provider.http().probe_all(&forest.nodes.targets).await;
@@ -75,8 +76,10 @@ impl ForestCommand for DoctorArgs {
             // The forest was never bootstrapped, so there are no secrets to redact.
             Err(err) if err.reason == Reason::SecretsMissing => {}
             Err(err) => {
-                let message =
-                    format!("cannot write a support bundle, because the secrets to redact could not be read: {}", err.message);
+                let message = format!(
+                    "cannot write a support bundle, because the secrets to redact could not be read: {}",
+                    err.message
+                );
                 return Err(CliError::new(err.reason, message));
             }
         }
@@ -95,7 +98,14 @@ impl ForestCommand for DoctorArgs {
         let http = ProbeClient::new()?;
         let probes = http.probe_all(&targets).await;
         let (forest, now) = (forest.as_str(), Timestamp::now());
-        let snapshot = ForestSnapshot { forest, probes: &probes, absent: &[], orphans: &orphans, provider_error: None, now };
+        let snapshot = ForestSnapshot {
+            forest,
+            probes: &probes,
+            absent: &[],
+            orphans: &orphans,
+            provider_error: None,
+            now,
+        };
         let findings = snapshot.findings();
         if let Some(path) = &self.bundle {
             self.write_bundle(path, &findings, &probes, &http, Vec::new(), &Redactor::default()).await?;
@@ -113,7 +123,8 @@ async fn collect_logs<P: Provider>(provider: &P, forest: &LocatedForest<'_, P>) 
         lines.push(line.to_json());
         Ok(true)
     };
-    if let Err(err) = provider.stream_logs(forest, nodes, LogQuery { from, follow: false, tail: None }, &mut on_line).await
+    if let Err(err) =
+        provider.stream_logs(forest, nodes, LogQuery { from, follow: false, tail: None }, &mut on_line).await
     {
         lines.push(json!({"error": err.message}));
     }

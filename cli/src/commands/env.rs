@@ -6,8 +6,8 @@ use clap::Args;
 use forest_core::registry::Registry;
 use serde_json::json;
 
-use crate::failure::CliError;
-use crate::forest::gifts::read_variables;
+use crate::error::CliError;
+use crate::forest::launch_options::read_variables;
 use crate::forest::provider::Provider;
 use crate::forest::record::ForestRecord;
 use crate::provider::{CommandContext, ForestCommand};
@@ -50,6 +50,9 @@ impl ForestCommand for EnvArgs {
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
         let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         let text = format!("engine environment variables of {forest}: {listing}{advice}");
-        Ok(CommandOutput::new(json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}), text))
+        Ok(CommandOutput::new(
+            json!({"forest_id": forest.as_str(), "variables": names, "changed": changed}),
+            text,
+        ))
     }
 }

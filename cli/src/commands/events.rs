@@ -9,13 +9,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::status::targets_from_entries;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::logs::parse_since;
 use crate::forest::probe::{NodeEvent, ProbeClient, ProbeTarget};
 use crate::forest::provider::{LocatedForest, Provider};
 use crate::forest::record::ForestRecord;
-use crate::plain;
 use crate::provider::{CommandContext, ForestCommand};
+use crate::sanitize;
 use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus events`.
@@ -75,7 +75,8 @@ impl EventsArgs {
         let text = if text.is_empty() { "no recent events".to_owned() } else { text };
         let events: Vec<_> = entries.into_iter().map(|(node, event)| event_json(node, event)).collect();
         let problem = (unreachable.len() == targets.len()).then(|| {
-            let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
+            let message =
+                format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
             CliError::new(Reason::AgentUnreachable, message)
         });
         let unreachable: Vec<_> = unreachable.iter().map(|(node, _)| node).collect();
@@ -85,7 +86,10 @@ impl EventsArgs {
 }
 
 /// Sorts events by time. Drops those that are older than `since` or have no valid timestamp.
-pub(super) fn sort_and_filter_events(events: Vec<(&str, NodeEvent)>, since: Option<Timestamp>) -> Vec<(&str, NodeEvent)> {
+pub(super) fn sort_and_filter_events(
+    events: Vec<(&str, NodeEvent)>,
+    since: Option<Timestamp>,
+) -> Vec<(&str, NodeEvent)> {
     let dated = events.into_iter().filter_map(|(node, event)| Some((event.time.parse().ok()?, node, event)));
     let mut dated: Vec<(Timestamp, &str, NodeEvent)> =
         dated.filter(|(time, ..)| since.is_none_or(|since| *time >= since)).collect();
@@ -103,7 +107,7 @@ pub(super) fn format_event(node: &str, event: &NodeEvent) -> String {
     let NodeEvent { time, step, status, reason, message } = event;
     let reason = reason.as_ref().map(|reason| format!(" ({reason})")).unwrap_or_default();
     let message = if message.is_empty() { String::new() } else { format!(": {message}") };
-    plain::line(&format!("{time}  {node}  {step} {status}{reason}{message}"))
+    sanitize::line(&format!("{time}  {node}  {step} {status}{reason}{message}"))
 }
 
 #[cfg(test)]
@@ -121,7 +125,10 @@ mod tests {
         ];
         let nodes = |since: Option<&str>| {
             let since = since.map(|since| since.parse().unwrap());
-            sort_and_filter_events(events.clone(), since).into_iter().map(|(node, _)| node).collect::<String>()
+            sort_and_filter_events(events.clone(), since)
+                .into_iter()
+                .map(|(node, _)| node)
+                .collect::<String>()
         };
         assert_eq!(nodes(None), "aba");
         assert_eq!(nodes(Some("2026-11-22T20:16:57Z")), "ba");

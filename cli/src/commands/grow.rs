@@ -6,16 +6,16 @@ use forest_core::registry::Registry;
 use forest_core::time;
 use jiff::Timestamp;
 
-use super::status::{targets_from_entries, status_label};
+use super::status::{status_label, targets_from_entries};
 use crate::args::{self, TimeoutArg};
 use crate::config::EngineKind;
 use crate::environment::Environment;
-use crate::failure::CliError;
-use crate::forest::gifts::LaunchInputs;
-use crate::forest::outside::refresh_client_contexts;
-use crate::forest::planting::{ProvisionOutcome, NodeProvisioner};
+use crate::error::CliError;
+use crate::forest::ingress::refresh_client_contexts;
+use crate::forest::launch_options::LaunchInputs;
 use crate::forest::probe::ProbeClient;
 use crate::forest::provider::{LocatedForest, Provider, update_record};
+use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
 use crate::forest::record::{self, ForestRecord, RecordWriter};
 use crate::forest::report::{self, GrowReport, cooldown_remaining, should_add_node};
 use crate::forest::server_download::ServerDownloader;
@@ -136,14 +136,18 @@ impl<P: Provider> NodeOperation<'_, P> {
         outcomes: &[ProvisionOutcome],
         problem: Option<CliError>,
     ) -> CommandOutput {
-        report.added = outcomes.iter().flat_map(ProvisionOutcome::ready_nodes).map(ToString::to_string).collect();
+        report.added =
+            outcomes.iter().flat_map(ProvisionOutcome::ready_nodes).map(ToString::to_string).collect();
         report.error = problem.as_ref().map(CliError::to_json);
         if !report.added.is_empty() {
             refresh_client_contexts(self.provider, self.forest, self.env, self.ui).await;
         }
         let mut text = render_report(&report);
         if let Some(unreachable) = report.nodes.iter().find(|node| !node.reachable) {
-            text.push_str(&format!("\nnext: {}", report::unreachable_node_remedy(self.forest.as_str(), &unreachable.node_id)));
+            text.push_str(&format!(
+                "\nnext: {}",
+                report::unreachable_node_remedy(self.forest.as_str(), &unreachable.node_id)
+            ));
         }
         let current_cost = if outcomes.is_empty() { None } else { self.provider.cost().await };
         if let Some(line) = current_cost.and_then(|cost| cost.summary()) {
@@ -200,7 +204,9 @@ impl<P: Provider> NodeOperation<'_, P> {
     ) -> ProvisionOutcome {
         let launch_inputs = &LaunchInputs::default();
         let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
-        NodeProvisioner { provider: self.provider, prepared, launch_inputs, timeout }.run(recorded, &mut progress).await
+        NodeProvisioner { provider: self.provider, prepared, launch_inputs, timeout }
+            .run(recorded, &mut progress)
+            .await
     }
 
     /// Runs the provider's preflight checks for the given number of additional nodes, and prints its notes.
@@ -212,8 +218,10 @@ impl<P: Provider> NodeOperation<'_, P> {
     ) -> Result<P::Preflight, CliError> {
         let binaries = self.binaries;
         let downloader = ServerDownloader { ui: self.ui, env: self.env, dry_run: false };
-        let prepared =
-            self.provider.prepare(registry, self.forest, Some(record), additional_nodes, binaries, downloader).await?;
+        let prepared = self
+            .provider
+            .prepare(registry, self.forest, Some(record), additional_nodes, binaries, downloader)
+            .await?;
         for note in self.provider.notes(&prepared) {
             self.ui.print_info(&format!("note: {note}"));
         }
@@ -249,7 +257,11 @@ impl<P: Provider> NodeOperation<'_, P> {
 
     /// Returns a progress display that suggests the command `resume` after an interruption.
     pub(super) fn progress(&self, resume: String) -> ProgressReporter {
-        self.ui.progress().with_resume_hint(ResumeHint { notice: P::interrupt_notice(self.forest), resume_command: resume, undo_command: None })
+        self.ui.progress().with_resume_hint(ResumeHint {
+            notice: P::interrupt_notice(self.forest),
+            resume_command: resume,
+            undo_command: None,
+        })
     }
 }
 
@@ -272,7 +284,11 @@ fn decide_auto_grow<P: record::RecordedBinaries>(
     now: Timestamp,
 ) -> (bool, String) {
     let max = args.max_nodes;
-    match (report.cpu_high, should_add_node(report, max), cooldown_remaining(record.grown_at, args.cooldown, now)) {
+    match (
+        report.cpu_high,
+        should_add_node(report, max),
+        cooldown_remaining(record.grown_at, args.cooldown, now),
+    ) {
         (false, ..) => (false, "not adding a node: the CPU load is not above the threshold".to_owned()),
         _ if is_single_node_only(record) => {
             (false, "not adding a node: only one NimsForest node can run on this machine".to_owned())
@@ -315,7 +331,10 @@ fn render_report(report: &GrowReport) -> String {
         text.push_str(&format!("\n- {reason}"));
     }
     if report.cpu_high {
-        text.push_str(&format!("\nthe load is high; add a node with `morpheus grow {} --nodes 1`", report.forest_id));
+        text.push_str(&format!(
+            "\nthe load is high; add a node with `morpheus grow {} --nodes 1`",
+            report.forest_id
+        ));
     }
     text
 }
@@ -327,7 +346,7 @@ mod tests {
 
     use super::*;
     use crate::commands::{Cli, Command};
-    use crate::forest::shelf::Binaries;
+    use crate::forest::artifacts::Binaries;
 
     fn parse_args(line: &str) -> GrowArgs {
         let command_line = format!("morpheus grow grove {line}");
@@ -344,8 +363,9 @@ mod tests {
         let mut record: ForestRecord<Option<Binaries>> = serde_json::from_value(stored).unwrap();
         let mut report = report::grow_report("grove", &[], 80.0);
         let now: Timestamp = "2026-11-22T20:16:55Z".parse().unwrap();
-        let decide =
-            |report: &GrowReport, record: &ForestRecord<_>, line: &str| decide_auto_grow(report, record, &parse_args(line), now);
+        let decide = |report: &GrowReport, record: &ForestRecord<_>, line: &str| {
+            decide_auto_grow(report, record, &parse_args(line), now)
+        };
         assert!(!decide(&report, &record, "--auto").0);
         (report.cpu_high, report.total_nodes) = (true, 3);
         assert!(decide(&report, &record, "--auto").0);

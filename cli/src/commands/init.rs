@@ -8,9 +8,9 @@ use forest_core::secret::Secret;
 use serde_json::json;
 
 use super::config::{absolute_path, prompt_for_value};
-use crate::config::{self, CliConfig, edit, locate_config, load_machine_config, load_api_token};
-use crate::failure::CliError;
-use crate::files;
+use crate::atomic_file;
+use crate::config::{self, CliConfig, edit, load_api_token, load_machine_config, locate_config};
+use crate::error::CliError;
 use crate::provider::{CommandContext, ProvisionedShare};
 use crate::ui::CommandOutput;
 
@@ -68,9 +68,9 @@ fn write_template(cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
 
 fn write_config(path: &Path, text: &str) -> Result<(), CliError> {
     if let Some(dir) = path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        files::create_private_dir(dir)?;
+        atomic_file::create_private_dir(dir)?;
     }
-    files::replace(&absolute_path(path)?, text)
+    atomic_file::replace(&absolute_path(path)?, text)
 }
 
 impl InitArgs {
@@ -91,7 +91,9 @@ impl InitArgs {
             Some(token) => token,
             None => prompt_for_value("secrets.hetzner_api_token", TOKEN_PROMPT)?,
         };
-        let default_location = if exists { load_machine_config(&path, cx.env)? } else { config::MachineConfig::default() }.location;
+        let default_location =
+            if exists { load_machine_config(&path, cx.env)? } else { config::MachineConfig::default() }
+                .location;
         let location = self.location.clone().unwrap_or(default_location);
         let saved_password = config::registry::password(&original, cx.env);
         // Save the token and the password first, so that an interrupted run can resume with them.
@@ -100,8 +102,15 @@ impl InitArgs {
                 [("secrets.hetzner_api_token", token.expose()), ("registry.password", password.expose())];
             write_config(&path, &with_values(&original, &path, &values)?)
         };
-        let share =
-            crate::provider::provision_share(&token, &location, self.storage_box.as_deref(), saved_password, cx, save_draft).await?;
+        let share = crate::provider::provision_share(
+            &token,
+            &location,
+            self.storage_box.as_deref(),
+            saved_password,
+            cx,
+            save_draft,
+        )
+        .await?;
         let ProvisionedShare { url, username, password, name } = share;
         let values = [
             ("machine.provider", "hetzner"),
@@ -124,7 +133,7 @@ impl InitArgs {
 }
 
 fn is_key_set(text: &str, key: &str) -> bool {
-    config::earlier::parse_config(text).is_ok_and(|root| config::display_value(&root, key).is_some())
+    config::legacy::parse_config(text).is_ok_and(|root| config::display_value(&root, key).is_some())
 }
 
 /// Returns the configuration text with these values set and everything else unchanged.

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::report::ForestListing;
 use crate::provider::{self, CommandContext};
 use crate::ui::CommandOutput;
@@ -26,7 +26,9 @@ pub(super) fn run(cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
     let text = match forests.is_empty() {
         true if problem.is_some() => String::new(),
         true => "no forests yet; create one with `morpheus plant local`".to_owned(),
-        false => render_table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows),
+        false => {
+            render_table(&["forest", "provider", "location", "size", "nodes", "status", "created"], rows)
+        }
     };
     let mut output = json!({"forests": super::to_json(&forests)});
     if let Some(problem) = &problem {

@@ -6,12 +6,12 @@ use forest_core::registry::Registry;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::logs::{LogLine, parse_since};
-use crate::forest::provider::{LocatedForest, Provider, LogQuery};
+use crate::forest::provider::{LocatedForest, LogQuery, Provider};
 use crate::forest::record::ForestRecord;
-use crate::plain;
 use crate::provider::{CommandContext, ForestCommand};
+use crate::sanitize;
 use crate::ui::CommandOutput;
 
 /// Arguments of `morpheus logs`.
@@ -59,7 +59,7 @@ impl ForestCommand for LogsArgs {
         };
         let mut on_line = |line: LogLine| {
             let LogLine { node, source, text, .. } = &line;
-            cx.ui.print_stream_item(&line.to_json(), &format!("{node} {source} | {}", plain::line(text)))
+            cx.ui.print_stream_item(&line.to_json(), &format!("{node} {source} | {}", sanitize::line(text)))
         };
         let query = LogQuery { from, follow: self.follow, tail: self.tail };
         provider.stream_logs(&forest, nodes, query, &mut on_line).await?;

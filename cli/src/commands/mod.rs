@@ -20,8 +20,8 @@ mod shrink;
 mod status;
 mod teardown;
 mod upgrade;
+mod use_forest;
 mod user;
-mod usual;
 mod watch;
 
 use std::path::Path;
@@ -33,7 +33,7 @@ use serde_json::{Value, json};
 
 use crate::args::GlobalArgs;
 use crate::environment::Environment;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::provider::{CommandContext, run_on_forest};
 use crate::ui::{CommandOutput, Ui};
 
@@ -77,7 +77,7 @@ pub enum Command {
     #[command(after_help = "Examples:\n  morpheus list\n  morpheus list --json")]
     List,
     /// Show or set the default forest for commands that do not name one
-    Use(usual::UseArgs),
+    Use(use_forest::UseArgs),
     /// Show the health of a forest
     Status(status::StatusArgs),
     /// Show a live dashboard of a forest's nodes, load and events
@@ -109,7 +109,7 @@ pub enum Command {
     Completions(completions::CompletionsArgs),
 }
 
-pub(crate) use usual::default_forest;
+pub(crate) use use_forest::default_forest;
 
 /// Runs the command.
 ///
@@ -135,7 +135,7 @@ pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<CommandOutput, 
         Command::Shrink(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Teardown(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::List => list::run(cx),
-        Command::Use(args) => usual::run(&args, cx),
+        Command::Use(args) => use_forest::run(&args, cx),
         Command::Status(args) => args.run_or_watch(cx).await,
         Command::Watch(args) => run_on_forest(&args.forest, &args, cx).await,
         Command::Open(args) => run_on_forest(&args.forest, &args, cx).await,
@@ -160,9 +160,10 @@ pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<CommandOutput, 
 /// here, because the commands that need it report it.
 fn ignored_sections_warning(config_path: Option<&Path>, env: &Environment) -> Option<String> {
     let path = crate::config::locate_config(config_path, env).path?;
-    let sections = crate::config::earlier::ignored_sections(&crate::config::read_config_file(&path).ok()?);
+    let sections = crate::config::legacy::ignored_sections(&crate::config::read_config_file(&path).ok()?);
     let (path, sections) = (path.display(), sections.join(", "));
-    (!sections.is_empty()).then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
+    (!sections.is_empty())
+        .then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
 }
 
 fn version_output() -> CommandOutput {

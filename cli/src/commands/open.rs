@@ -10,7 +10,7 @@ use forest_core::registry::Registry;
 use serde_json::json;
 
 use super::status::targets_from_entries;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::probe::{ProbeClient, ProbeTarget};
 use crate::forest::provider::{LocatedForest, Provider};
 use crate::forest::record::ForestRecord;
@@ -53,11 +53,19 @@ impl ForestCommand for OpenArgs {
 
 impl OpenArgs {
     /// Returns the page URL of the first node that responds, and opens it in a browser if requested.
-    async fn show_status_page(&self, http: &ProbeClient, targets: &[ProbeTarget], launch_browser: bool) -> Result<CommandOutput, CliError> {
+    async fn show_status_page(
+        &self,
+        http: &ProbeClient,
+        targets: &[ProbeTarget],
+        launch_browser: bool,
+    ) -> Result<CommandOutput, CliError> {
         let probes = http.probe_all(targets).await;
         let target =
             probes.iter().find(|probe| probe.health.is_ok()).map(|probe| &probe.target).ok_or_else(|| {
-                let message = format!("all nodes of forest {0} are unreachable; run `morpheus status {0}`", self.forest);
+                let message = format!(
+                    "all nodes of forest {0} are unreachable; run `morpheus status {0}`",
+                    self.forest
+                );
                 CliError::new(Reason::AgentUnreachable, message)
             })?;
         let url = format!("http://{}/", SocketAddr::new(target.ip, target.health_port));

@@ -9,17 +9,17 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::args::{self, MonitoringAccess, TimeoutArg};
-use crate::config::{CliConfig, EngineKind, ProviderKind as ProviderKind, locate_config};
-use crate::failure::CliError;
-use crate::forest::gifts::LaunchInputs;
-use crate::forest::planting::{ProvisionOutcome, NodeProvisioner};
+use crate::config::{CliConfig, EngineKind, ProviderKind, locate_config};
+use crate::error::CliError;
+use crate::forest::launch_options::LaunchInputs;
 use crate::forest::probe::ProbeTarget;
 use crate::forest::provider::{Provider, update_record};
+use crate::forest::provision::{NodeProvisioner, ProvisionOutcome};
 use crate::forest::record::{self, ForestRecord, PlantRequest, RecordWriter};
 use crate::forest::report::{ActionReport, NodeAction, client_urls};
 use crate::forest::server_download::ServerDownloader;
-use crate::names;
-use crate::provider::{self, PlantCommand, CommandContext};
+use crate::name_generator;
+use crate::provider::{self, CommandContext, PlantCommand};
 use crate::ui::CommandOutput;
 use crate::ui::interrupt::ResumeHint;
 
@@ -123,16 +123,25 @@ pub(super) async fn run(args: &PlantArgs, cx: &CommandContext<'_>) -> Result<Com
     let node_count = match u8::try_from(binaries.machines.len()).unwrap_or(u8::MAX) {
         0 => node_count(size, args.nodes)?,
         _ if target != Some(ProviderKind::Ssh) => {
-            return Err(CliError::new(Reason::Usage, "machines can be listed only with `morpheus plant ssh`"));
+            return Err(CliError::new(
+                Reason::Usage,
+                "machines can be listed only with `morpheus plant ssh`",
+            ));
         }
-        _ if size.or(args.nodes).is_some() => return Err(CliError::new(Reason::Usage, SIZE_WITH_MACHINES_MESSAGE)),
+        _ if size.or(args.nodes).is_some() => {
+            return Err(CliError::new(Reason::Usage, SIZE_WITH_MACHINES_MESSAGE));
+        }
         machines => machines,
     };
-    let target = target.or(config.provider).ok_or_else(|| CliError::new(Reason::Usage, MISSING_TARGET_MESSAGE))?;
-    provider::run_with_provider(target, config.engine, &PlantOperation { args, binaries, node_count }, cx).await
+    let target =
+        target.or(config.provider).ok_or_else(|| CliError::new(Reason::Usage, MISSING_TARGET_MESSAGE))?;
+    provider::run_with_provider(target, config.engine, &PlantOperation { args, binaries, node_count }, cx)
+        .await
 }
 
-fn parse_target_and_size(positionals: &[PlantPositional]) -> Result<(Option<ProviderKind>, Option<u8>), CliError> {
+fn parse_target_and_size(
+    positionals: &[PlantPositional],
+) -> Result<(Option<ProviderKind>, Option<u8>), CliError> {
     let (mut target, mut size) = (None, None);
     for positional in positionals {
         let is_duplicate = match positional {
@@ -145,7 +154,8 @@ fn parse_target_and_size(positionals: &[PlantPositional]) -> Result<(Option<Prov
             PlantPositional::Large => size.replace(5).is_some(),
         };
         if is_duplicate {
-            let message = "specify at most one target (cloud, local, ssh) and one size (small, medium, large)";
+            let message =
+                "specify at most one target (cloud, local, ssh) and one size (small, medium, large)";
             return Err(CliError::new(Reason::Usage, message));
         }
     }
@@ -154,9 +164,7 @@ fn parse_target_and_size(positionals: &[PlantPositional]) -> Result<(Option<Prov
 
 fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
     match (size, nodes) {
-        (Some(_), Some(_)) => {
-            Err(CliError::new(Reason::Usage, "specify either a size or --nodes, not both"))
-        }
+        (Some(_), Some(_)) => Err(CliError::new(Reason::Usage, "specify either a size or --nodes, not both")),
         (size, nodes) => Ok(size.or(nodes).unwrap_or(1)),
     }
 }
@@ -184,11 +192,13 @@ impl PlantCommand for PlantOperation<'_> {
         let launch_inputs = LaunchInputs::read(&args.launch_options, cx.env)?;
         let request = |registry: &Registry| {
             let request = provider.plant_request(registry, &forest, &prepared)?;
-            let (monitoring, launch_options) = (args.monitoring.unwrap_or_default(), launch_inputs.launch_options.clone());
+            let (monitoring, launch_options) =
+                (args.monitoring.unwrap_or_default(), launch_inputs.launch_options.clone());
             Ok::<_, CliError>(PlantRequest { count: self.node_count, monitoring, launch_options, ..request })
         };
         // Compute the record without storing it, so that a name conflict is found before anything costs money.
-        let (_, record, nodes) = record::plant(&registry, &forest, &request(&registry)?, &RecordWriter::current())?;
+        let (_, record, nodes) =
+            record::plant(&registry, &forest, &request(&registry)?, &RecordWriter::current())?;
         self.validate_options(&record, &launch_inputs)?;
         provider.check_available(&record, &nodes).await?;
         if args.dry_run {
@@ -199,15 +209,22 @@ impl PlantCommand for PlantOperation<'_> {
         }
         let _lock = provider.lock(&forest, true)?;
         let mut progress = cx.ui.progress();
-        let resume_args = format!("--nodes {} --name {forest}{}", self.node_count, args.launch_options.to_command_line());
-        let resume_command = P::resume_command(progress.resume_command(&[("--name", forest.as_str())]), &resume_args);
+        let resume_args =
+            format!("--nodes {} --name {forest}{}", self.node_count, args.launch_options.to_command_line());
+        let resume_command =
+            P::resume_command(progress.resume_command(&[("--name", forest.as_str())]), &resume_args);
         let undo_command = Some(format!("morpheus teardown {forest}"));
-        progress.set_resume_hint(ResumeHint { notice: P::interrupt_notice(&forest), resume_command: resume_command.clone(), undo_command });
+        progress.set_resume_hint(ResumeHint {
+            notice: P::interrupt_notice(&forest),
+            resume_command: resume_command.clone(),
+            undo_command,
+        });
         let recorded = update_record(provider, |registry| {
             record::plant(registry, &forest, &request(registry)?, &RecordWriter::current())
         })?;
         let timeout = args.timeout.unwrap_or(P::PROVISION_TIMEOUT);
-        let provisioner = NodeProvisioner { provider, prepared: &prepared, launch_inputs: &launch_inputs, timeout };
+        let provisioner =
+            NodeProvisioner { provider, prepared: &prepared, launch_inputs: &launch_inputs, timeout };
         let outcome = provisioner.run(recorded, &mut progress).await;
         Ok(build_output(provider, &forest, &outcome, &resume_command).await)
     }
@@ -215,12 +232,14 @@ impl PlantCommand for PlantOperation<'_> {
 
 impl PlantOperation<'_> {
     fn choose_name(&self, registry: &Registry, taken_names: &[String]) -> Result<ForestId, CliError> {
-        let is_taken_elsewhere = |name: &ForestId| taken_names.iter().any(|taken_names| taken_names == name.as_str());
+        let is_taken_elsewhere =
+            |name: &ForestId| taken_names.iter().any(|taken_names| taken_names == name.as_str());
         let Some(name) = &self.args.name else {
             let existing = registry.forest_names();
-            let is_taken =
-                |name: &ForestId| is_taken_elsewhere(name) || existing.iter().any(|existing| existing == name.as_str());
-            return Ok(names::generate_unused(rand::random(), is_taken));
+            let is_taken = |name: &ForestId| {
+                is_taken_elsewhere(name) || existing.iter().any(|existing| existing == name.as_str())
+            };
+            return Ok(name_generator::generate_unused(rand::random(), is_taken));
         };
         if is_taken_elsewhere(name) {
             let message = format!("a local forest named {name} already exists; choose another --name");
@@ -231,14 +250,17 @@ impl PlantOperation<'_> {
 
     /// Rejects options that do not apply to this kind of forest, or that contradict the interrupted plant being
     /// resumed.
-    fn validate_options<P: record::RecordedBinaries>(&self, record: &ForestRecord<P>, launch_inputs: &LaunchInputs) -> Result<(), CliError> {
+    fn validate_options<P: record::RecordedBinaries>(
+        &self,
+        record: &ForestRecord<P>,
+        launch_inputs: &LaunchInputs,
+    ) -> Result<(), CliError> {
         let message = if record.binaries.engine_kind() == Some(EngineKind::NatsServer)
             && !launch_inputs.contents.is_empty()
         {
             "--file applies only to NimsForest; nats-server reads no additional files".to_owned()
         } else if self.args.monitoring.is_some() && record.network.is_some() {
-            "--monitoring applies only to remote machines; local nodes listen on loopback"
-                .to_owned()
+            "--monitoring applies only to remote machines; local nodes listen on loopback".to_owned()
         } else if self.args.monitoring.is_some_and(|requested| requested != record.monitoring) {
             format!(
                 "the unfinished plant of forest {} used a different --monitoring value; resume without \
@@ -275,11 +297,20 @@ fn dry_run_output<P: Provider>(
 }
 
 /// Builds the output of the command. `resume_command` is the command that resumes an unfinished plant.
-async fn build_output<P: Provider>(provider: &P, forest: &ForestId, outcome: &ProvisionOutcome, resume_command: &str) -> CommandOutput {
+async fn build_output<P: Provider>(
+    provider: &P,
+    forest: &ForestId,
+    outcome: &ProvisionOutcome,
+    resume_command: &str,
+) -> CommandOutput {
     let nodes = outcome.nodes.iter().map(|node| NodeAction {
         node_id: node.to_string(),
         ip: outcome.addresses.get(node).map(ToString::to_string).unwrap_or_default(),
-        status: outcome.wait_outcomes.get(node).map_or("planned", |wait_outcome| wait_outcome.status_label()).to_owned(),
+        status: outcome
+            .wait_outcomes
+            .get(node)
+            .map_or("planned", |wait_outcome| wait_outcome.status_label())
+            .to_owned(),
     });
     let problem = outcome.to_error(resume_command);
     let report = ActionReport::new(forest, "plant", nodes.collect(), problem.as_ref());
@@ -287,7 +318,8 @@ async fn build_output<P: Provider>(provider: &P, forest: &ForestId, outcome: &Pr
     if problem.is_none() {
         // Only local nodes accept clients directly. Remote nodes need a tunnel.
         let local = outcome.addresses.iter().filter(|(_, ip)| ip.is_loopback());
-        let local: Vec<ProbeTarget> = local.map(|(node, ip)| ProbeTarget::with_default_ports(node.clone(), *ip)).collect();
+        let local: Vec<ProbeTarget> =
+            local.map(|(node, ip)| ProbeTarget::with_default_ports(node.clone(), *ip)).collect();
         let client_hint = match format_client_hint(&client_urls(&provider.http().probe_all(&local).await)) {
             client_hint if client_hint.is_empty() => {
                 format!("\n\nclients:  morpheus connect {forest}\nhealth:   morpheus status {forest}")
@@ -316,12 +348,21 @@ mod tests {
 
     #[test]
     fn target_and_size_may_each_be_given_only_once() {
-        assert_eq!(parse_target_and_size(&[PlantPositional::Local, PlantPositional::Large]).unwrap(), (Some(ProviderKind::Local), Some(5)));
+        assert_eq!(
+            parse_target_and_size(&[PlantPositional::Local, PlantPositional::Large]).unwrap(),
+            (Some(ProviderKind::Local), Some(5))
+        );
         assert_eq!(parse_target_and_size(&[PlantPositional::Medium]).unwrap(), (None, Some(3)));
-        for conflicting in [[PlantPositional::Local, PlantPositional::Cloud], [PlantPositional::Small, PlantPositional::Large]] {
+        for conflicting in [
+            [PlantPositional::Local, PlantPositional::Cloud],
+            [PlantPositional::Small, PlantPositional::Large],
+        ] {
             assert_eq!(parse_target_and_size(&conflicting).unwrap_err().reason, Reason::Usage);
         }
-        assert_eq!((node_count(None, None), node_count(None, Some(7)), node_count(Some(3), None)), (Ok(1), Ok(7), Ok(3)));
+        assert_eq!(
+            (node_count(None, None), node_count(None, Some(7)), node_count(Some(3), None)),
+            (Ok(1), Ok(7), Ok(3))
+        );
         assert_eq!(node_count(Some(3), Some(3)).unwrap_err().reason, Reason::Usage);
     }
 }

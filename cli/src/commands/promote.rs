@@ -6,7 +6,7 @@ use forest_core::registry::Registry;
 use serde_json::json;
 
 use crate::args::TimeoutArg;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::provider::{LocatedForest, Provider};
 use crate::forest::record::ForestRecord;
 use crate::forest::report::{ActionReport, NodeAction};
@@ -38,14 +38,17 @@ impl ForestCommand for PromoteArgs {
         let forest = LocatedForest::locate(provider, &registry, record).await;
         let (target, mut progress) = (forest.target(&self.node)?, cx.ui.progress());
         let node = &target.node;
-        let unreachable_error = |cause: String| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
+        let unreachable_error =
+            |cause: String| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
         provider.http().health(&target).await.map_err(unreachable_error)?;
         let wait_arg = format!("{}s", self.timeout.unwrap_or(P::RESTART_TIMEOUT).as_secs());
         let output = forest.exec(node, &["promote", "--wait", &wait_arg], node, &mut progress).await?;
         // The duration is absent if NimsForest was already running on the node.
         let duration_secs = output["seconds"].as_f64();
         let text = match duration_secs {
-            Some(duration_secs) => format!("NimsForest now runs on {node}; the switchover took {duration_secs:.1} s"),
+            Some(duration_secs) => {
+                format!("NimsForest now runs on {node}; the switchover took {duration_secs:.1} s")
+            }
             None => format!("NimsForest already runs on {node}"),
         };
         let (node_id, ip, status) = (node.to_string(), target.ip.to_string(), "pass".to_owned());

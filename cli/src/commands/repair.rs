@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use super::grow::{DEFAULT_CPU_THRESHOLD, NodeOperation, parse_percent};
 use crate::args::{self, TimeoutArg};
-use crate::failure::CliError;
-use crate::forest::planting::ProvisionOutcome;
+use crate::error::CliError;
 use crate::forest::provider::{Provider, update_record};
+use crate::forest::provision::ProvisionOutcome;
 use crate::forest::record::{self, ForestRecord, RecordWriter};
 use crate::forest::report::{GrowReport, NodeLoad};
 use crate::provider::{CommandContext, ForestCommand};
@@ -73,7 +73,9 @@ impl ForestCommand for RepairArgs {
 }
 
 /// Repairs drift, and recreates or restarts the nodes that are missing. Returns `None` if none is missing.
-async fn restore_missing_nodes<P: Provider>(operation: &NodeOperation<'_, P>) -> Result<Option<ProvisionOutcome>, CliError> {
+async fn restore_missing_nodes<P: Provider>(
+    operation: &NodeOperation<'_, P>,
+) -> Result<Option<ProvisionOutcome>, CliError> {
     let provider = operation.provider;
     let forest = operation.forest;
     let _lock = provider.lock(forest, false)?;
@@ -84,8 +86,9 @@ async fn restore_missing_nodes<P: Provider>(operation: &NodeOperation<'_, P>) ->
     let (registry, record) = operation.read_record()?;
     let prepared = operation.prepare(&registry, &record, 0).await?;
     let progress = operation.progress(resume_command(forest));
-    let recorded =
-        update_record(provider, |registry| record::mark_for_recreation(registry, forest, &missing, &RecordWriter::current()))?;
+    let recorded = update_record(provider, |registry| {
+        record::mark_for_recreation(registry, forest, &missing, &RecordWriter::current())
+    })?;
     Ok(Some(operation.provision(recorded, &prepared, progress).await))
 }
 

@@ -5,9 +5,9 @@ use forest_core::id::ForestId;
 use forest_core::registry::Registry;
 
 use crate::args::TimeoutArg;
-use crate::failure::CliError;
+use crate::error::CliError;
+use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::keyring::Keyring;
-use crate::forest::outside::refresh_client_contexts;
 use crate::forest::probe::ProbeTarget;
 use crate::forest::provider::{LocatedForest, Provider};
 use crate::forest::record::ForestRecord;
@@ -47,7 +47,8 @@ impl ForestCommand for RotateSecretsArgs {
         let id = &record.id;
         let _lock = provider.lock(id, false)?;
         let registry = provider.read()?;
-        let forest = LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, id)?).await;
+        let forest =
+            LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, id)?).await;
         let probed_nodes = forest.all_targets()?;
         if self.share {
             return rotate_share_accounts(&forest, cx).await;
@@ -61,11 +62,15 @@ impl ForestCommand for RotateSecretsArgs {
         };
         let (registry_client, http, rotate_ca) = (provider.registry_client(), provider.http(), self.ca);
         // A resumed rotation that includes a new CA still replaces the CA, even without `--ca`.
-        let current_rotation = registry_client.read_secrets(id)?.record().and_then(|cluster_record| cluster_record.rotation.clone());
+        let current_rotation = registry_client
+            .read_secrets(id)?
+            .record()
+            .and_then(|cluster_record| cluster_record.rotation.clone());
         let replaces_ca = rotate_ca || current_rotation.is_some_and(|rotation| rotation.ca.is_some());
         let rotator = SecretRotator { forest: id, registry_client, http, targets: &targets, rotate_ca };
         let mut progress = cx.ui.progress().with_resume_hint(ResumeHint {
-            notice: "the cluster keeps working, and its nodes accept both the old and the new passwords".to_owned(),
+            notice: "the cluster keeps working, and its nodes accept both the old and the new passwords"
+                .to_owned(),
             resume_command: format!("morpheus rotate-secrets {id}{}", if replaces_ca { " --ca" } else { "" }),
             undo_command: None,
         });
@@ -87,7 +92,10 @@ impl ForestCommand for RotateSecretsArgs {
     }
 }
 
-async fn rotate_share_accounts<P: Provider>(forest: &LocatedForest<'_, P>, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+async fn rotate_share_accounts<P: Provider>(
+    forest: &LocatedForest<'_, P>,
+    cx: &CommandContext<'_>,
+) -> Result<CommandOutput, CliError> {
     let id = &forest.record.id;
     let mut progress = cx.ui.progress().with_resume_hint(ResumeHint {
         notice: "every node can still mount the share, with either its old or its new account".to_owned(),
@@ -114,7 +122,11 @@ fn node_result(target: &ProbeTarget, succeeded: bool) -> NodeAction {
 }
 
 /// Adds the self-registered nodes to the known ones, because they use the same secrets.
-fn add_self_registered_nodes(registry: &Registry, forest: &ForestId, mut known: Vec<ProbeTarget>) -> Vec<ProbeTarget> {
+fn add_self_registered_nodes(
+    registry: &Registry,
+    forest: &ForestId,
+    mut known: Vec<ProbeTarget>,
+) -> Vec<ProbeTarget> {
     for target in registry.entries(forest).iter().filter_map(ProbeTarget::from_entry) {
         let is_known = known.iter().any(|known| known.node == target.node);
         if !is_known && registry.tombstone(forest, &target.node).is_none() {

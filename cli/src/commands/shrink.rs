@@ -5,8 +5,8 @@ use std::time::Duration;
 use clap::Args;
 use forest_core::registry::Registry;
 
-use crate::failure::CliError;
-use crate::forest::outside::refresh_client_contexts;
+use crate::error::CliError;
+use crate::forest::ingress::refresh_client_contexts;
 use crate::forest::probe::ProbeTarget;
 use crate::forest::provider::{LocatedForest, Provider};
 use crate::forest::record::ForestRecord;
@@ -43,10 +43,14 @@ impl ForestCommand for ShrinkArgs {
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let (id, force) = (record.id.clone(), self.force);
-        let forest = LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, &id)?).await;
+        let forest =
+            LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, &id)?).await;
         let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;
         let loss_warning = if force { ", and data that has no other replica will be lost" } else { "" };
-        let prompt = format!("{} will be permanently removed from forest {id}{loss_warning}", format_node_list(&leaving_nodes));
+        let prompt = format!(
+            "{} will be permanently removed from forest {id}{loss_warning}",
+            format_node_list(&leaving_nodes)
+        );
         cx.ui.confirm(&prompt, id.as_str())?;
         let _lock = provider.lock(&id, false)?;
         let mut progress = cx.ui.progress().with_resume_hint(resume_hint(&id, &self.nodes, force));
@@ -55,15 +59,22 @@ impl ForestCommand for ShrinkArgs {
         if problem.is_none() && !force {
             // The remaining nodes normally recover within moments. If they do not, `status` shows the reason.
             let is_remaining = |target: &&ProbeTarget| !leaving_nodes.contains(&target.node);
-            let remaining: Vec<ProbeTarget> = forest.nodes.targets.iter().filter(is_remaining).cloned().collect();
-            let _ = forest.health_waiter(RECOVERY_TIMEOUT).wait_until_healthy(&id, &remaining, &mut progress).await;
+            let remaining: Vec<ProbeTarget> =
+                forest.nodes.targets.iter().filter(is_remaining).cloned().collect();
+            let _ = forest
+                .health_waiter(RECOVERY_TIMEOUT)
+                .wait_until_healthy(&id, &remaining, &mut progress)
+                .await;
         }
         refresh_client_contexts(provider, &id, cx.env, cx.ui).await;
         let mut report =
             ActionReport::new(&id, "shrink", node_actions(&outcome.outcomes, "removed"), problem.as_ref());
         let mut text = report.render_table();
         if !outcome.lost_streams.is_empty() {
-            text.push_str(&format!("\nstreams lost or left without a leader: {}", outcome.lost_streams.join(", ")));
+            text.push_str(&format!(
+                "\nstreams lost or left without a leader: {}",
+                outcome.lost_streams.join(", ")
+            ));
         }
         report.lost = outcome.lost_streams;
         let report = report.with_cost(provider.cost().await, &mut text);

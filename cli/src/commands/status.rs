@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use clap::Args;
-use forest_core::health::{HealthNote, NimsforestRole, HealthStatus as HealthStatus};
+use forest_core::health::{HealthNote, HealthStatus, NimsforestRole};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
@@ -15,14 +15,14 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::plant::format_client_hint;
-use crate::failure::CliError;
-use crate::forest::diagnosis::describe_root_cause;
-use crate::forest::probe::{ProbeClient, NodeProbe, ProbeTarget};
+use crate::error::CliError;
+use crate::forest::probe::{NodeProbe, ProbeClient, ProbeTarget};
 use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::readiness::describe_root_cause;
 use crate::forest::record::{self, ForestRecord};
 use crate::forest::report::{self, OrphanedResource, StatusReport};
-use crate::plain;
 use crate::provider::{CommandContext, ForestCommand, run_on_forest};
+use crate::sanitize;
 use crate::ui::CommandOutput;
 use crate::ui::table::{or_dash, render_table};
 
@@ -106,13 +106,22 @@ impl ForestCommand for StatusArgs {
         let probes = ProbeClient::new()?.probe_all(&targets).await;
         let report = report::status_report(forest.as_str(), provider.unwrap_or("unknown"), &probes, orphans);
         let client_hint = format_client_hint(&report.client_urls);
-        Ok(render_status(&report, &probes, &client_hint, "investigate the unhealthy nodes listed above", cx.ui.is_wide()))
+        Ok(render_status(
+            &report,
+            &probes,
+            &client_hint,
+            "investigate the unhealthy nodes listed above",
+            cx.ui.is_wide(),
+        ))
     }
 }
 
 /// Returns the probe targets of a forest from its registry entries alone. Entries with an invalid ID or address are
 /// returned as orphans.
-pub(super) fn targets_from_entries(registry: &Registry, forest: &ForestId) -> (Vec<ProbeTarget>, Vec<OrphanedResource>) {
+pub(super) fn targets_from_entries(
+    registry: &Registry,
+    forest: &ForestId,
+) -> (Vec<ProbeTarget>, Vec<OrphanedResource>) {
     let entries = registry.entries(forest);
     let invalid = entries.iter().filter(|entry| ProbeTarget::from_entry(entry).is_none());
     let invalid = invalid.map(|entry| OrphanedResource { kind: "entry", id: entry.id.clone() });
@@ -123,13 +132,19 @@ pub(super) fn targets_from_entries(registry: &Registry, forest: &ForestId) -> (V
 ///
 /// `client_hint` explains how clients connect, `advice` is the advice for an unhealthy forest, and `wide` adds the detailed
 /// tables.
-fn render_status(report: &StatusReport, probes: &[NodeProbe], client_hint: &str, advice: &str, wide: bool) -> CommandOutput {
+fn render_status(
+    report: &StatusReport,
+    probes: &[NodeProbe],
+    client_hint: &str,
+    advice: &str,
+    wide: bool,
+) -> CommandOutput {
     let name = &report.forest_id;
     let has_roles = probes.iter().any(|probe| probe.role() != NimsforestRole::None);
     let rows = report.nodes.iter().map(|node| {
         let probe = probes.iter().find(|probe| probe.target.node.as_str() == node.node_id);
-        let (status, detail) =
-            probe.map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), node_health_summary);
+        let (status, detail) = probe
+            .map_or_else(|| ("unreachable", node.error.clone().unwrap_or_default()), node_health_summary);
         let mut row = vec![node.node_id.clone(), node.ip.clone(), status.to_owned(), detail];
         if has_roles {
             row.insert(2, or_dash(probe.map(|probe| probe.role().as_str().to_owned())));
@@ -146,7 +161,7 @@ fn render_status(report: &StatusReport, probes: &[NodeProbe], client_hint: &str,
         text.push_str(&format!("\n\n{}\n", wide::render_tables(probes)));
     }
     for orphan in &report.orphans {
-        text.push_str(&format!("\norphaned: {} {}", orphan.kind, plain::line(&orphan.id)));
+        text.push_str(&format!("\norphaned: {} {}", orphan.kind, sanitize::line(&orphan.id)));
     }
     if let Some(encryption) = encryption_summary(probes) {
         text.push_str(&format!("\n{encryption}"));
@@ -171,7 +186,7 @@ fn encryption_summary(probes: &[NodeProbe]) -> Option<String> {
     let days = expires_at.duration_since(Timestamp::now()).as_hours() / 24;
     Some(format!(
         "routes encrypted: CA {}, all certificates valid for at least {days} days",
-        plain::line(&earliest.ca_fingerprint)
+        sanitize::line(&earliest.ca_fingerprint)
     ))
 }
 
@@ -180,7 +195,7 @@ fn collect_notes(probes: &[NodeProbe]) -> BTreeSet<String> {
     let reports = probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
     let describe = |note: &HealthNote| {
         let remedy = note.reason.known().map(|reason| format!("; {}", reason.remedy()));
-        plain::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
+        sanitize::line(&format!("{}{}", note.output, remedy.unwrap_or_default()))
     };
     reports.flat_map(|report| &report.notes).map(describe).collect()
 }

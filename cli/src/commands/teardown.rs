@@ -6,12 +6,12 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::environment::Environment;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::keyring::Keyring;
-use crate::forest::provider::{Provider, DestroyOptions};
+use crate::forest::provider::{DestroyOptions, Provider};
 use crate::forest::record::ForestRecord;
 use crate::forest::report::{ActionReport, node_actions};
-use crate::forest::teardown::{NodeOutcome, teardown, known_nodes};
+use crate::forest::teardown::{NodeOutcome, known_nodes, teardown};
 use crate::provider::{CommandContext, ForestCommand};
 use crate::ui::interrupt::ResumeHint;
 use crate::ui::{CommandOutput, format_node_list};
@@ -44,7 +44,9 @@ impl ForestCommand for TeardownArgs {
         let nodes = format_node_list(&record.members);
         let prompt = match P::TEARDOWN_KEEPS_DATA && !self.data {
             true => {
-                format!("forest {name} will be permanently removed; the data of {nodes} stays on the machines")
+                format!(
+                    "forest {name} will be permanently removed; the data of {nodes} stays on the machines"
+                )
             }
             false => format!("forest {name} and the data of {nodes} will be permanently deleted"),
         };

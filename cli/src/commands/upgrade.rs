@@ -7,12 +7,12 @@ use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
 use crate::args::TimeoutArg;
-use crate::failure::CliError;
-use crate::forest::engines::{self, UpgradeComparison, UpgradeBaseline, VersionChange};
-use crate::forest::provider::{UpgradePaths, LocatedForest, Provider, RestartOptions};
+use crate::error::CliError;
+use crate::forest::provider::{LocatedForest, Provider, RestartOptions, UpgradePaths};
 use crate::forest::record::ForestRecord;
 use crate::forest::report::{ActionReport, node_actions};
 use crate::forest::teardown::NodeOutcome;
+use crate::forest::upgrade_check::{self, UpgradeBaseline, UpgradeComparison, VersionChange};
 use crate::provider::{CommandContext, ForestCommand};
 use crate::ui::table::{or_dash, render_table};
 use crate::ui::{CommandOutput, pluralize};
@@ -51,21 +51,25 @@ impl ForestCommand for UpgradeArgs {
         let _lock = provider.lock(&id, false)?;
         let registry = provider.read()?;
         let record = ForestRecord::require_live(&registry, &id)?;
-        let paths = UpgradePaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
+        let paths =
+            UpgradePaths { agent: self.agent_binary.as_deref(), engine: self.engine_binary.as_deref() };
         let new_binaries = provider.inspect_upgrade(&record, paths).await?;
         let mut forest = LocatedForest::locate(provider, &registry, record).await;
         let targets = forest.all_targets()?.to_vec();
         let baseline = match &self.engine_binary {
             Some(engine) => {
                 let baseline = UpgradeBaseline::capture(provider.http(), &targets, &registry, &id).await;
-                if let Some(new_version) = engines::query_binary_version(engine).await {
+                if let Some(new_version) = upgrade_check::query_binary_version(engine).await {
                     baseline.check_target_version(new_version, self.downgrade)?;
                 }
                 Some(baseline)
             }
             None => None,
         };
-        let restart = RestartOptions { timeout: self.timeout.unwrap_or(P::RESTART_TIMEOUT), allow_downgrade: self.downgrade };
+        let restart = RestartOptions {
+            timeout: self.timeout.unwrap_or(P::RESTART_TIMEOUT),
+            allow_downgrade: self.downgrade,
+        };
         let mut progress = cx.ui.progress().with_resume_hint(cx.ui.upgrade_resume_hint());
         let outcomes = forest.upgrade(&new_binaries, restart, &mut progress).await?;
         // Compare server versions and stream contents only if every node came back.
@@ -81,7 +85,12 @@ impl ForestCommand for UpgradeArgs {
 
 impl UpgradeArgs {
     /// Builds the output of the command.
-    fn build_output<P: Provider>(&self, forest: &LocatedForest<'_, P>, outcomes: &[NodeOutcome], comparison: &UpgradeComparison) -> CommandOutput {
+    fn build_output<P: Provider>(
+        &self,
+        forest: &LocatedForest<'_, P>,
+        outcomes: &[NodeOutcome],
+        comparison: &UpgradeComparison,
+    ) -> CommandOutput {
         let remaining = pluralize(forest.record.members.len().saturating_sub(outcomes.len()), "node");
         let problem = outcomes.iter().find_map(|(node, _, result)| {
             let error = result.as_ref().err()?;
@@ -103,7 +112,8 @@ impl UpgradeArgs {
             Some(CliError::new(error.reason, message))
         });
         let problem = problem.or_else(|| comparison.data_loss_error());
-        let report = ActionReport::new(&forest.record.id, "upgrade", node_actions(outcomes, "pass"), problem.as_ref());
+        let report =
+            ActionReport::new(&forest.record.id, "upgrade", node_actions(outcomes, "pass"), problem.as_ref());
         let mut json = super::to_json(&report);
         json["engines"] = comparison.changes.iter().map(VersionChange::to_json).collect();
         json["stream_losses"] = comparison.stream_losses.clone().into();

@@ -9,12 +9,12 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
-use forest_core::authority::NO_CA_REMEDY;
+use forest_core::ca::NO_CA_REMEDY;
+use forest_core::cluster_record::{ClusterDocument, ExternalUser as UserEntry, PublicNkey, UserName};
 use forest_core::health::{CheckName, HealthReport};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
-use forest_core::secrets::{PublicNkey, ClusterDocument, ExternalUser as UserEntry, UserName};
 use futures::future::join_all;
 use ipnet::IpNet;
 use serde_json::json;
@@ -22,10 +22,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use self::permissions::PermissionFlags;
-use crate::failure::CliError;
-use crate::forest::diagnosis::describe_worst_check;
+use crate::error::CliError;
 use crate::forest::keyring::Keyring;
 use crate::forest::provider::{LocatedForest, Provider};
+use crate::forest::readiness::describe_worst_check;
 use crate::forest::record::ForestRecord;
 use crate::provider::{CommandContext, ForestCommand};
 use crate::ui::CommandOutput;
@@ -112,7 +112,9 @@ fn parse_network(text: &str) -> Result<ClientNetwork, String> {
         return Ok(None);
     }
     let network = text.parse().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map(Some).map_err(|_| "expected a network such as 192.0.2.0/24, an IP address, or `any`".to_owned())
+    network
+        .map(Some)
+        .map_err(|_| "expected a network such as 192.0.2.0/24, an IP address, or `any`".to_owned())
 }
 
 impl UserCommand {
@@ -137,8 +139,12 @@ impl ForestCommand for UserCommand {
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         match self {
-            Self::List { .. } => Ok(list_users(&record.id, &provider.registry_client().read_secrets(&record.id)?)),
-            Self::Show { user, .. } => show_user(&record.id, &provider.registry_client().read_secrets(&record.id)?, user),
+            Self::List { .. } => {
+                Ok(list_users(&record.id, &provider.registry_client().read_secrets(&record.id)?))
+            }
+            Self::Show { user, .. } => {
+                show_user(&record.id, &provider.registry_client().read_secrets(&record.id)?, user)
+            }
             Self::Add(add) => {
                 let _lock = provider.lock(&record.id, false)?;
                 let forest = locate_forest(provider, &registry, &record.id).await?;
@@ -147,7 +153,8 @@ impl ForestCommand for UserCommand {
             Self::Remove { user, .. } => {
                 let _lock = provider.lock(&record.id, false)?;
                 let forest = locate_forest(provider, &registry, &record.id).await?;
-                remove_user(&forest, &Keyring::for_forest(&record.id, cx.env)?, user, &mut cx.ui.progress()).await
+                remove_user(&forest, &Keyring::for_forest(&record.id, cx.env)?, user, &mut cx.ui.progress())
+                    .await
             }
             Self::From { networks, .. } => {
                 let networks = allowed_networks(networks)?;
@@ -171,7 +178,11 @@ async fn locate_forest<'a, P: Provider>(
 /// Returns the user called `name`, or `None` if the forest has no entry for it.
 ///
 /// An invalid entry is an error. Treating it as absent would let `user add` replace a limited user with an unrestricted one.
-fn find_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -> Result<Option<UserEntry>, CliError> {
+fn find_user(
+    forest: &ForestId,
+    secrets: &ClusterDocument,
+    name: &UserName,
+) -> Result<Option<UserEntry>, CliError> {
     let user = secrets.clients().users.into_iter().find(|user| user.name == *name);
     if user.is_none() && secrets.has_user_entry(name) {
         let message = format!(
@@ -300,7 +311,10 @@ fn missing_seed_error(forest: &ForestId, user: &UserEntry) -> CliError {
 }
 
 /// Checks that the forest can accept external clients: every reachable node runs nats-server, and there is a CA.
-async fn require_ingress_support<P: Provider>(forest: &LocatedForest<'_, P>, secrets: &ClusterDocument) -> Result<(), CliError> {
+async fn require_ingress_support<P: Provider>(
+    forest: &LocatedForest<'_, P>,
+    secrets: &ClusterDocument,
+) -> Result<(), CliError> {
     let id = &forest.record.id;
     let refuse =
         |message: String| Err(CliError::new(Reason::NotSupported, format!("{message}; nothing was changed")));
@@ -378,7 +392,8 @@ async fn wait_for_user_reload<P: Provider>(
             return Some(CliError::new(Reason::AgentUnreachable, message));
         }
         if started_at.elapsed() > USER_RELOAD_TIMEOUT {
-            let message = format!("timed out waiting for all nodes to reload their users: {}", pending.join("; "));
+            let message =
+                format!("timed out waiting for all nodes to reload their users: {}", pending.join("; "));
             return Some(CliError::new(Reason::NotHealthy, message));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -425,15 +440,22 @@ fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, Cl
     Ok(sources.iter().map(|source| source.map(|network| network.to_string())).collect())
 }
 
-async fn set_allowed_networks<P: Provider>(forest: &LocatedForest<'_, P>, networks: Option<Vec<String>>) -> Result<CommandOutput, CliError> {
+async fn set_allowed_networks<P: Provider>(
+    forest: &LocatedForest<'_, P>,
+    networks: Option<Vec<String>>,
+) -> Result<CommandOutput, CliError> {
     let (id, store) = (&forest.record.id, forest.provider.registry_client());
     store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
-    let allowed_from = networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
-    let mut text =
-        format!("clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds");
-    let has_no_firewall = |report: &HealthReport| report.checks[CheckName::FirewallRules].observed_value.is_null();
+    let allowed_from =
+        networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
+    let mut text = format!(
+        "clients of {id} may connect from {allowed_from}; the nodes update their firewalls within seconds"
+    );
+    let has_no_firewall =
+        |report: &HealthReport| report.checks[CheckName::FirewallRules].observed_value.is_null();
     let reports = forest.health_reports().await.into_iter().flatten();
-    let without_firewall: Vec<String> = reports.filter(has_no_firewall).map(|report| report.node_id).collect();
+    let without_firewall: Vec<String> =
+        reports.filter(has_no_firewall).map(|report| report.node_id).collect();
     if !without_firewall.is_empty() {
         text.push_str(&format!(
             "\nnote:     forest-agent manages no firewall on {}, so clients can connect there from any \
@@ -441,11 +463,18 @@ async fn set_allowed_networks<P: Provider>(forest: &LocatedForest<'_, P>, networ
             without_firewall.join(", ")
         ));
     }
-    Ok(CommandOutput::new(json!({"forest_id": id.as_str(), "from": networks, "no_firewall": without_firewall}), text))
+    Ok(CommandOutput::new(
+        json!({"forest_id": id.as_str(), "from": networks, "no_firewall": without_firewall}),
+        text,
+    ))
 }
 
 /// Returns the user called `name`, or an error that lists the forest's users.
-fn require_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -> Result<UserEntry, CliError> {
+fn require_user(
+    forest: &ForestId,
+    secrets: &ClusterDocument,
+    name: &UserName,
+) -> Result<UserEntry, CliError> {
     find_user(forest, secrets, name)?.ok_or_else(|| {
         let names: Vec<String> = secrets.clients().users.iter().map(|user| user.name.to_string()).collect();
         CliError::not_found(Reason::UserUnknown, name.as_str(), &names)
@@ -453,7 +482,11 @@ fn require_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -
 }
 
 /// Runs `user show`. The JSON is described in docs/schemas/user-show.json.
-fn show_user(forest: &ForestId, secrets: &ClusterDocument, name: &UserName) -> Result<CommandOutput, CliError> {
+fn show_user(
+    forest: &ForestId,
+    secrets: &ClusterDocument,
+    name: &UserName,
+) -> Result<CommandOutput, CliError> {
     let user = require_user(forest, secrets, name)?;
     let allowed_from = secrets.clients().from;
     let warnings = permissions::warnings(&user.permissions);
@@ -498,8 +531,14 @@ fn list_users(forest: &ForestId, secrets: &ClusterDocument) -> CommandOutput {
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
-    let allowed_from = clients.from.as_ref().map_or_else(|| "any address".to_owned(), |allowed_from| allowed_from.join(", "));
-    let text = format!("{}\nclients may connect from {allowed_from}{invalid_note}", render_table(&["user", "permissions"], rows));
+    let allowed_from = clients
+        .from
+        .as_ref()
+        .map_or_else(|| "any address".to_owned(), |allowed_from| allowed_from.join(", "));
+    let text = format!(
+        "{}\nclients may connect from {allowed_from}{invalid_note}",
+        render_table(&["user", "permissions"], rows)
+    );
     CommandOutput::new(json, text)
 }
 

@@ -1,9 +1,9 @@
 //! `morpheus watch`: a live dashboard of a forest. Without a terminal it prints one line per change.
 
-mod board;
-mod errands;
 mod feed;
 mod lines;
+mod state;
+mod tasks;
 mod view;
 
 use clap::Args;
@@ -14,16 +14,16 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::status::targets_from_entries;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{ProbeClient, ProbeTarget};
-use crate::forest::provider::{LocatedForest, Provider, LogQuery};
+use crate::forest::provider::{LocatedForest, LogQuery, Provider};
 use crate::forest::record::ForestRecord;
 use crate::forest::report::AbsentNode;
-use crate::plain;
 use crate::provider::{CommandContext, ForestCommand};
+use crate::sanitize;
 use crate::ui::{CommandOutput, Ui};
-use errands::BackgroundResult;
+use tasks::BackgroundResult;
 
 /// Arguments of `morpheus watch`.
 #[derive(Debug, Args)]
@@ -50,7 +50,11 @@ trait WatchSource {
     async fn nodes(&self) -> Option<WatchedNodes>;
 
     /// Sends the log lines of a node to `sender` until the receiver is dropped.
-    async fn follow_logs(&self, node: NodeId, sender: mpsc::UnboundedSender<BackgroundResult>) -> Result<(), CliError>;
+    async fn follow_logs(
+        &self,
+        node: NodeId,
+        sender: mpsc::UnboundedSender<BackgroundResult>,
+    ) -> Result<(), CliError>;
 }
 
 struct ManagedForestSource<'a, P> {
@@ -76,11 +80,15 @@ impl<P: Provider> WatchSource for ManagedForestSource<'_, P> {
         Some(WatchedNodes { targets: nodes.targets, absent: nodes.absent })
     }
 
-    async fn follow_logs(&self, node: NodeId, sender: mpsc::UnboundedSender<BackgroundResult>) -> Result<(), CliError> {
+    async fn follow_logs(
+        &self,
+        node: NodeId,
+        sender: mpsc::UnboundedSender<BackgroundResult>,
+    ) -> Result<(), CliError> {
         let Some(forest) = self.locate().await else { return Ok(()) };
         let query = LogQuery { from: None, follow: true, tail: None };
         let mut on_line = |line: LogLine| {
-            let text = format!("{} | {}", line.source, plain::line(&line.text));
+            let text = format!("{} | {}", line.source, sanitize::line(&line.text));
             Ok(sender.send(BackgroundResult::LogLine(line.node, text)).is_ok())
         };
         self.provider.stream_logs(&forest, vec![node], query, &mut on_line).await
@@ -102,10 +110,15 @@ impl WatchSource for UnmanagedForestSource {
         Some(self.nodes.clone())
     }
 
-    async fn follow_logs(&self, node: NodeId, _: mpsc::UnboundedSender<BackgroundResult>) -> Result<(), CliError> {
-        let message =
-            format!("cannot show the logs of {node} because morpheus did not plant it; run `journalctl -u \
-                 forest-agent` on its machine");
+    async fn follow_logs(
+        &self,
+        node: NodeId,
+        _: mpsc::UnboundedSender<BackgroundResult>,
+    ) -> Result<(), CliError> {
+        let message = format!(
+            "cannot show the logs of {node} because morpheus did not plant it; run `journalctl -u \
+                 forest-agent` on its machine"
+        );
         Err(CliError::new(Reason::NotSupported, message))
     }
 }
@@ -131,15 +144,21 @@ impl ForestCommand for WatchArgs {
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let nodes = WatchedNodes { targets: targets_from_entries(registry, forest).0, absent: Vec::new() };
-        self.watch(&UnmanagedForestSource { http: ProbeClient::new()?, nodes: nodes.clone() }, nodes, cx.ui).await
+        self.watch(&UnmanagedForestSource { http: ProbeClient::new()?, nodes: nodes.clone() }, nodes, cx.ui)
+            .await
     }
 }
 
 impl WatchArgs {
-    async fn watch(&self, source: &impl WatchSource, nodes: WatchedNodes, ui: &Ui) -> Result<CommandOutput, CliError> {
+    async fn watch(
+        &self,
+        source: &impl WatchSource,
+        nodes: WatchedNodes,
+        ui: &Ui,
+    ) -> Result<CommandOutput, CliError> {
         let interrupted = ui.interrupt_signal()?;
         match ui.open_full_screen()? {
-            Some(terminal) => errands::run(source, &self.forest, nodes, terminal, interrupted).await?,
+            Some(terminal) => tasks::run(source, &self.forest, nodes, terminal, interrupted).await?,
             None => lines::print_changes(source, nodes, ui, interrupted).await?,
         }
         Ok(CommandOutput::new(Value::Null, ""))

@@ -3,7 +3,7 @@
 //! The text is edited line by line, and the result is parsed again to verify the edit. A file in a style that this
 //! module does not understand is therefore rejected rather than corrupted.
 
-use forest_core::yaml::raw::{self, YamlValue, YamlNode};
+use forest_core::yaml::raw::{self, YamlNode, YamlValue};
 
 /// Returns the text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
@@ -12,7 +12,8 @@ pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
         Some((line, column)) => replace_scalar(text, line, column, value)?,
         None => insert_key(text, root.as_ref(), name, value)?,
     };
-    let is_verified = raw::parse(&edited).is_ok_and(|root| lookup(&root, name).is_some_and(|node| has_text(node, value)));
+    let is_verified =
+        raw::parse(&edited).is_ok_and(|root| lookup(&root, name).is_some_and(|node| has_text(node, value)));
     is_verified.then_some(edited)
 }
 

@@ -17,7 +17,10 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
     while let Some((before, remainder)) = rest.split_once("${") {
         let name = remainder.split_once('}').filter(|(name, _)| is_variable_name(name));
         let Some((name, after)) = name else {
-            return Err(("`${` is not followed by a valid variable name and `}`".to_owned(), "use the form ${NAME}".to_owned()));
+            return Err((
+                "`${` is not followed by a valid variable name and `}`".to_owned(),
+                "use the form ${NAME}".to_owned(),
+            ));
         };
         if !is_reserved(name) {
             return Err(disallowed_variable_problem(name));
@@ -39,7 +42,10 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
 /// Returns the problem and the remedy for the first disallowed variable in a value, if there is one.
 pub fn find_disallowed_variable(text: &str) -> Option<(String, String)> {
     let names = text.split("${").skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name));
-    names.filter(|name| is_variable_name(name)).find(|name| !is_reserved(name)).map(disallowed_variable_problem)
+    names
+        .filter(|name| is_variable_name(name))
+        .find(|name| !is_reserved(name))
+        .map(disallowed_variable_problem)
 }
 
 fn disallowed_variable_problem(name: &str) -> (String, String) {
@@ -75,8 +81,11 @@ mod tests {
             ("AWS_SECRET", "s3cret"),
         ]);
         assert_eq!(expand("x${MORPHEUS_A}y${MORPHEUS_A}", &env), Ok("x1y1".to_owned()));
-        assert_eq!(expand("${HCLOUD_TOKEN}", &env), Ok("${MORPHEUS_A}".to_owned()),
-            "expansion must not be recursive");
+        assert_eq!(
+            expand("${HCLOUD_TOKEN}", &env),
+            Ok("${MORPHEUS_A}".to_owned()),
+            "expansion must not be recursive"
+        );
         assert_eq!(expand("$A $ {A}", &env), Ok("$A $ {A}".to_owned()));
         assert!(expand("${MORPHEUS_C}", &env).unwrap_err().0.contains("MORPHEUS_C is not set"));
         assert!(expand("${A", &env).is_err() && expand("${}", &env).is_err());

@@ -11,7 +11,7 @@ use forest_core::yaml::{self, ConfigError};
 use rustix::process::geteuid;
 
 use crate::environment::Environment;
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// Path of the system-wide configuration file.
 const SYSTEM_CONFIG_PATH: &str = "/etc/morpheus/config.yaml";
@@ -30,11 +30,17 @@ pub struct ConfigSearch {
 
 /// Locates the configuration file: `explicit_path` (from `--config`), then `$MORPHEUS_CONFIG`, then the default paths.
 pub fn locate_config(explicit_path: Option<&Path>, env: &Environment) -> ConfigSearch {
-    let explicit_path = explicit_path.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
+    let explicit_path =
+        explicit_path.map(Path::to_owned).or_else(|| env.get("MORPHEUS_CONFIG").map(PathBuf::from));
     if let Some(path) = explicit_path {
-        return ConfigSearch { path: Some(path.clone()), searched: vec![path.clone()], path_for_new_file: path };
+        return ConfigSearch {
+            path: Some(path.clone()),
+            searched: vec![path.clone()],
+            path_for_new_file: path,
+        };
     }
-    let xdg = env.xdg_dir("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("morpheus").join(CONFIG_FILE_NAME));
+    let xdg =
+        env.xdg_dir("XDG_CONFIG_HOME", ".config").map(|dir| dir.join("morpheus").join(CONFIG_FILE_NAME));
     let home = env.get("HOME").map(|home| Path::new(home).join(".morpheus").join(CONFIG_FILE_NAME));
     let searched: Vec<PathBuf> =
         [home, xdg.clone(), Some(PathBuf::from(SYSTEM_CONFIG_PATH))].into_iter().flatten().collect();
@@ -72,7 +78,9 @@ impl ConfigSearch {
 /// # Errors
 /// Returns a [`ConfigError`] if the file cannot be read or another user could have written it.
 pub fn read_config_file(path: &Path) -> Result<String, ConfigError> {
-    yaml::load_checked(path, |meta: &Metadata| check_owner_and_mode(meta.uid(), meta.mode(), geteuid().as_raw()))
+    yaml::load_checked(path, |meta: &Metadata| {
+        check_owner_and_mode(meta.uid(), meta.mode(), geteuid().as_raw())
+    })
 }
 
 /// Checks that the user `current_uid` can trust a file with this owner and mode. An error holds the problem and the
@@ -97,12 +105,19 @@ mod tests {
     #[test]
     fn config_must_be_owned_by_the_user_or_root_and_not_writable_by_others() {
         for (owner, mode, current_uid) in [(1000, 0o100_600, 1000), (0, 0o100_644, 1000), (0, 0o100_600, 0)] {
-            assert_eq!(check_owner_and_mode(owner, mode, current_uid), Ok(()), "{owner} {mode:o} {current_uid}");
+            assert_eq!(
+                check_owner_and_mode(owner, mode, current_uid),
+                Ok(()),
+                "{owner} {mode:o} {current_uid}"
+            );
         }
         for (owner, mode, current_uid) in
             [(1001, 0o100_600, 1000), (1000, 0o100_600, 0), (1000, 0o100_660, 1000), (0, 0o100_602, 1000)]
         {
-            assert!(check_owner_and_mode(owner, mode, current_uid).is_err(), "{owner} {mode:o} {current_uid}");
+            assert!(
+                check_owner_and_mode(owner, mode, current_uid).is_err(),
+                "{owner} {mode:o} {current_uid}"
+            );
         }
     }
 }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
 
-use super::{CONFIG_KEYS, earlier, expand, read_config_file};
+use super::{CONFIG_KEYS, expand, legacy, read_config_file};
 use crate::environment::Environment;
 
 /// Settings for new cloud servers and for SSH access to them.
@@ -50,15 +50,23 @@ pub fn load_api_token(path: &Path, env: &Environment) -> Result<Option<Secret>, 
     with_root_table(path, |root| configured_token(root, env))
 }
 
-fn with_root_table<T>(path: &Path, read: impl Fn(&ConfigTable<'_>) -> Result<T, ConfigProblem>) -> Result<T, ConfigError> {
+fn with_root_table<T>(
+    path: &Path,
+    read: impl Fn(&ConfigTable<'_>) -> Result<T, ConfigProblem>,
+) -> Result<T, ConfigError> {
     let text = read_config_file(path)?;
-    let result = earlier::parse_config(&text).and_then(|node| read(&ConfigTable::root(&node, &CONFIG_KEYS)?));
+    let result = legacy::parse_config(&text).and_then(|node| read(&ConfigTable::root(&node, &CONFIG_KEYS)?));
     result.map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-fn parse_machine_section(machine: &ConfigTable<'_>, env: &Environment) -> Result<MachineConfig, ConfigProblem> {
+fn parse_machine_section(
+    machine: &ConfigTable<'_>,
+    env: &Environment,
+) -> Result<MachineConfig, ConfigProblem> {
     let (hetzner, ssh) = (machine.section("hetzner")?, machine.section("ssh")?);
-    let text = |table: &ConfigTable<'_>, key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
+    let text = |table: &ConfigTable<'_>, key| {
+        table.get(key).map(|field| expand::expand_field(&field, env)).transpose()
+    };
     let defaults = MachineConfig::default();
     let mut fallback_types = Vec::new();
     if let Some(field) = hetzner.get("server_type_fallback") {
@@ -106,7 +114,10 @@ mod tests {
         let (machine, token) =
             read(&Environment::from([("MORPHEUS_TYPE", "cx23"), ("HETZNER_API_TOKEN", "t0")])).unwrap();
         assert_eq!((machine.server_type.as_deref(), machine.location.as_str()), (Some("cx23"), "hel1"));
-        assert_eq!((machine.fallback_types.len(), machine.image.as_str(), machine.ipv4), (2, "debian-12", false));
+        assert_eq!(
+            (machine.fallback_types.len(), machine.image.as_str(), machine.ipv4),
+            (2, "debian-12", false)
+        );
         assert_eq!(token.unwrap().expose(), "t0");
         let err = read(&Environment::from([("MORPHEUS_TYPE", "cx23")])).unwrap_err().to_string();
         assert!(

@@ -3,29 +3,29 @@
 //! `${NAME}` refers to an environment variable intended for morpheus. It is expanded only when the value is used, so an
 //! unset variable does not fail a command that does not need it.
 
-pub mod earlier;
 pub mod edit;
 mod expand;
 mod find;
+mod keys;
+pub mod legacy;
 mod machine;
 pub mod registry;
 mod show;
-mod vocabulary;
 
 use std::path::{Path, PathBuf};
 
-use forest_core::program::ParseSha256Error;
+use forest_core::binary::ParseSha256Error;
 use forest_core::yaml::raw::YamlNode;
 use forest_core::yaml::{ConfigError, ConfigField, ConfigProblem, ConfigTable};
 use url::Url;
 
 pub use expand::find_disallowed_variable;
 pub use find::{locate_config, read_config_file};
-pub use forest_core::program::{DownloadSource, EngineKind};
-pub use machine::{MachineConfig, load_machine_config, load_api_token};
+pub use forest_core::binary::{DownloadSource, EngineKind};
+pub use keys::{CONFIG_KEYS, is_secret};
+pub use machine::{MachineConfig, load_api_token, load_machine_config};
 pub use registry::RegistryConfig;
 pub use show::{display_value, display_values};
-pub use vocabulary::{CONFIG_KEYS, is_secret};
 
 use crate::environment::Environment;
 
@@ -79,7 +79,7 @@ impl CliConfig {
     /// # Errors
     /// Returns a [`ConfigError`] with the line and column of the problem.
     pub fn parse(text: &str, path: &Path, env: &Environment) -> Result<Self, ConfigError> {
-        earlier::parse_config(text)
+        legacy::parse_config(text)
             .and_then(|node| parse_root(&node, env))
             .map_err(|problem| ConfigError::invalid(path, problem))
     }
@@ -98,7 +98,9 @@ fn parse_root(node: &YamlNode, env: &Environment) -> Result<CliConfig, ConfigPro
     let provider = machine.get("provider").map(|field| parse_provider(&field, env)).transpose()?;
     let engine = parse_engine(&root.section("engine")?, env)?;
     let machines = match root.get("machines") {
-        Some(field) => field.list()?.iter().map(|item| expand::expand_field(item, env)).collect::<Result<_, _>>()?,
+        Some(field) => {
+            field.list()?.iter().map(|item| expand::expand_field(item, env)).collect::<Result<_, _>>()?
+        }
         None => Vec::new(),
     };
     Ok(CliConfig { provider, machines, engine })
@@ -124,7 +126,11 @@ fn require_strings(table: &ConfigTable<'_>, keys: &[&'static str]) -> Result<(),
     keys.iter().filter_map(|key| table.get(key)).try_for_each(|field| field.text().map(drop))
 }
 
-fn require_one_of<'a>(field: &ConfigField<'_>, allowed: &[&'a str], text: &str) -> Result<&'a str, ConfigProblem> {
+fn require_one_of<'a>(
+    field: &ConfigField<'_>,
+    allowed: &[&'a str],
+    text: &str,
+) -> Result<&'a str, ConfigProblem> {
     allowed.iter().copied().find(|allowed| *allowed == text).ok_or_else(|| {
         field.problem(format!("unknown value `{text}`"), format!("use {}", allowed.join(" or ")))
     })
@@ -143,11 +149,19 @@ fn parse_engine(table: &ConfigTable<'_>, env: &Environment) -> Result<EngineConf
     let text = |key| table.get(key).map(|field| expand::expand_field(&field, env)).transpose();
     let kind = match table.get("kind") {
         None => None,
-        Some(field) => EngineKind::from_name(require_one_of(&field, &EngineKind::NAMES, &expand::expand_field(&field, env)?)?),
+        Some(field) => EngineKind::from_name(require_one_of(
+            &field,
+            &EngineKind::NAMES,
+            &expand::expand_field(&field, env)?,
+        )?),
     };
     let binary = text("binary")?.map(PathBuf::from);
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
-        return Err(table.problem("engine.binary", "is not an absolute path", "use a path that starts with /"));
+        return Err(table.problem(
+            "engine.binary",
+            "is not an absolute path",
+            "use a path that starts with /",
+        ));
     }
     let download = match (text("download_url")?, text("sha256")?) {
         (None, None) => None,
@@ -160,8 +174,11 @@ fn parse_engine(table: &ConfigTable<'_>, env: &Environment) -> Result<EngineConf
             ));
         }
         (None, Some(_)) => {
-            return Err(table.problem("engine.download_url", "missing",
-                "set it to the URL of the engine binary"));
+            return Err(table.problem(
+                "engine.download_url",
+                "missing",
+                "set it to the URL of the engine binary",
+            ));
         }
     };
     Ok(EngineConfig { kind, binary, download })

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use forest_core::secret::Secret;
 use forest_core::yaml::{ConfigError, ConfigProblem, ConfigTable};
 
-use super::{CONFIG_KEYS, earlier, expand, require_one_of};
+use super::{CONFIG_KEYS, expand, legacy, require_one_of};
 use crate::environment::Environment;
 use crate::webdav::{WebDavCredentials, WebDavLocation};
 
@@ -30,7 +30,7 @@ pub fn load(path: &Path, env: &Environment) -> Result<Option<RegistryConfig>, Co
 }
 
 pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryConfig>, ConfigProblem> {
-    let node = earlier::parse_config(text)?;
+    let node = legacy::parse_config(text)?;
     let root = ConfigTable::root(&node, &CONFIG_KEYS)?;
     let table = root.section("registry")?;
     let Some(field) = table.get("type") else {
@@ -45,7 +45,7 @@ pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryConf
 
 /// Returns the registry password in `text`, if there is one, even if the rest of the section is incomplete.
 pub fn password(text: &str, env: &Environment) -> Option<Secret> {
-    let node = earlier::parse_config(text).ok()?;
+    let node = legacy::parse_config(text).ok()?;
     let table = ConfigTable::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
     table.get("password").and_then(|field| expand::expand_field(&field, env).ok()).map(Secret::from)
 }
@@ -62,16 +62,22 @@ pub struct SmbShare {
 
 /// Returns the access details of the Storage Box: the registry's WebDAV location, its credentials, and the SMB share
 /// for the nodes. Returns `None` if the registry is not on a Storage Box.
-pub fn load_storage_box(path: &Path, env: &Environment) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigError> {
+pub fn load_storage_box(
+    path: &Path,
+    env: &Environment,
+) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigError> {
     let text = super::read_config_file(path)?;
     parse_storage_box(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
 }
 
-pub(super) fn parse_storage_box(text: &str, env: &Environment) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigProblem> {
+pub(super) fn parse_storage_box(
+    text: &str,
+    env: &Environment,
+) -> Result<Option<(WebDavLocation, WebDavCredentials, SmbShare)>, ConfigProblem> {
     let Some(RegistryConfig::Storagebox(location, credentials)) = parse(text, env)? else {
         return Ok(None);
     };
-    let node = earlier::parse_config(text)?;
+    let node = legacy::parse_config(text)?;
     let table = ConfigTable::root(&node, &CONFIG_KEYS)?.section("registry")?;
     let host = table.get("storagebox_host").map(|field| expand::expand_field(&field, env)).transpose()?;
     let host = host.unwrap_or_else(|| location.host().to_owned());
@@ -91,7 +97,10 @@ pub fn smb_source(host: &str, username: &str, dir_segments: &[String]) -> String
     format!("//{host}/{share}{subpath}")
 }
 
-fn parse_directory_registry(table: &ConfigTable<'_>, env: &Environment) -> Result<Option<RegistryConfig>, ConfigProblem> {
+fn parse_directory_registry(
+    table: &ConfigTable<'_>,
+    env: &Environment,
+) -> Result<Option<RegistryConfig>, ConfigProblem> {
     let Some(field) = table.get("path") else {
         return Ok(None);
     };
@@ -103,7 +112,10 @@ fn parse_directory_registry(table: &ConfigTable<'_>, env: &Environment) -> Resul
     Ok(Some(RegistryConfig::Directory(path)))
 }
 
-fn parse_webdav_registry(table: &ConfigTable<'_>, env: &Environment) -> Result<RegistryConfig, ConfigProblem> {
+fn parse_webdav_registry(
+    table: &ConfigTable<'_>,
+    env: &Environment,
+) -> Result<RegistryConfig, ConfigProblem> {
     let text = |key, example| {
         let field = table.require(key, example)?;
         Ok((expand::expand_field(&field, env)?, field))

@@ -1,6 +1,6 @@
 //! Looks up configuration values for display. Values appear as written, with secrets masked.
 
-use forest_core::yaml::raw::{YamlValue, YamlNode};
+use forest_core::yaml::raw::{YamlNode, YamlValue};
 
 use super::expand::is_reference;
 use super::{CONFIG_KEYS, is_secret};

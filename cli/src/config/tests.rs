@@ -6,7 +6,11 @@ use proptest::prelude::*;
 use super::*;
 
 fn parse(text: &str) -> Result<CliConfig, ConfigError> {
-    CliConfig::parse(text, Path::new("config.yaml"), &Environment::from([("MORPHEUS_BIN", "/opt/nats-server")]))
+    CliConfig::parse(
+        text,
+        Path::new("config.yaml"),
+        &Environment::from([("MORPHEUS_BIN", "/opt/nats-server")]),
+    )
 }
 
 fn error_message(text: &str) -> String {
@@ -34,10 +38,7 @@ fn errors_name_key_line_and_column_but_no_secret() {
     let password = "registry:\n  password: hunter2\n";
     for (lines, part) in [
         ("machin: {}", ":3:1: machin: unknown key; did you mean `machine`?"),
-        (
-            "machine: { provider: aws }",
-            ":3:22: machine.provider: unknown value `aws`; use hetzner or local",
-        ),
+        ("machine: { provider: aws }", ":3:22: machine.provider: unknown value `aws`; use hetzner or local"),
         ("engine: { binary: nats }", "engine.binary: is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),
         ("engine: { download_url: \"https://x/y\" }", "engine.sha256: missing"),
@@ -122,7 +123,7 @@ proptest! {
         if let Some(text) = edit::set(TEMPLATE, &name, &value) {
             let root = raw::parse(&text).unwrap();
             if !is_secret(&name) {
-                prop_assert_eq!(super::display_value(&root, &name).unwrap().text, value);
+                prop_assert_eq!(display_value(&root, &name).unwrap().text, value);
             }
         }
     }

@@ -2,34 +2,43 @@
 
 use std::time::Duration;
 
-use forest_core::program::{Sha256, redact_url};
+use forest_core::binary::{Sha256, redact_url};
 use forest_core::reason::Reason;
 
 use crate::config::DownloadSource;
 use crate::download;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
 
 /// Timeout for connecting and for each read.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the contents of the binary after verifying them against the configured SHA-256.
-pub(crate) async fn download_verified(name: &str, source: &DownloadSource, progress: &mut ProgressReporter) -> Result<Vec<u8>, CliError> {
+pub(crate) async fn download_verified(
+    name: &str,
+    source: &DownloadSource,
+    progress: &mut ProgressReporter,
+) -> Result<Vec<u8>, CliError> {
     let display_url = redact_url(&source.url);
     let download_error = |cause: &str| {
-        let message =
-            format!("failed to download {name} from {display_url}: {cause}; {}", Reason::DownloadFailed.remedy());
+        let message = format!(
+            "failed to download {name} from {display_url}: {cause}; {}",
+            Reason::DownloadFailed.remedy()
+        );
         CliError::new(Reason::DownloadFailed, message)
     };
     let bytes = match source.url.scheme() {
         "file" => {
-            let path = source.url.to_file_path().map_err(|()| download_error("the URL is not a local file path"))?;
+            let path =
+                source.url.to_file_path().map_err(|()| download_error("the URL is not a local file path"))?;
             std::fs::read(path).map_err(|err| download_error(&err.to_string()))?
         }
         _ => {
             let label = format!("downloading {name}");
-            let body =
-                download::get(&source.url, NETWORK_TIMEOUT, |received, total| progress.set_transfer_progress(&label, received, total)).await;
+            let body = download::get(&source.url, NETWORK_TIMEOUT, |received, total| {
+                progress.set_transfer_progress(&label, received, total)
+            })
+            .await;
             body.map_err(|err| download_error(&err.to_string()))?
         }
     };

@@ -5,15 +5,15 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use forest_core::cluster_record::{PublicNkey, UserName};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::secrets::{PublicNkey, UserName};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 
+use crate::atomic_file;
 use crate::environment::Environment;
-use crate::failure::CliError;
-use crate::files;
+use crate::error::CliError;
 
 /// The name prefix of temporary files.
 const TEMP_FILE_PREFIX: &str = ".new.";
@@ -80,8 +80,10 @@ impl Keyring {
             Err(err) => return Err(CliError::local_io("read", &path, &err)),
         };
         let key = KeyPair::from_seed(text.trim()).map_err(|_| {
-            let message =
-                format!("{} does not contain a valid nkey seed; delete it and run this command again", path.display());
+            let message = format!(
+                "{} does not contain a valid nkey seed; delete it and run this command again",
+                path.display()
+            );
             CliError::new(Reason::LocalState, message)
         })?;
         public_key_of(&key).map(Some)
@@ -91,21 +93,21 @@ impl Keyring {
     pub(crate) fn generate_key(&self, name: &UserName) -> Result<PublicNkey, CliError> {
         let key = KeyPair::new_user();
         let seed = key.seed().map_err(|err| CliError::new(Reason::LocalState, err.to_string()))?;
-        files::create_private_dir(&self.dir)?;
+        atomic_file::create_private_dir(&self.dir)?;
         // Delete the temporary files of interrupted runs, because they may contain seeds.
         for entry in fs::read_dir(&self.dir).into_iter().flatten().flatten() {
             if entry.file_name().to_string_lossy().starts_with(TEMP_FILE_PREFIX) {
                 remove_file_if_exists(&entry.path())?;
             }
         }
-        files::replace(&self.seed_path(name), &format!("{seed}\n"))?;
+        atomic_file::replace(&self.seed_path(name), &format!("{seed}\n"))?;
         public_key_of(&key)
     }
 
     /// Writes the CA certificates with which clients verify the forest's servers.
     pub(crate) fn write_ca(&self, ca_pem: &str) -> Result<(), CliError> {
-        files::create_private_dir(&self.dir)?;
-        files::replace(&self.ca_path(), ca_pem)
+        atomic_file::create_private_dir(&self.dir)?;
+        atomic_file::replace(&self.ca_path(), ca_pem)
     }
 
     /// Writes a user's context with these servers, and returns its name. Returns `None` without writing if the operator
@@ -137,8 +139,8 @@ impl Keyring {
         if path.exists() && !has_description(&path, text["description"].as_str().unwrap_or_default()) {
             return Ok(None);
         }
-        files::create_private_dir(&self.contexts_dir)?;
-        files::replace(&path, &format!("{text:#}\n"))?;
+        atomic_file::create_private_dir(&self.contexts_dir)?;
+        atomic_file::replace(&path, &format!("{text:#}\n"))?;
         Ok(Some(context))
     }
 
@@ -146,8 +148,11 @@ impl Keyring {
     pub(crate) fn delete_user(&self, name: &UserName) -> Result<(), CliError> {
         let context = Some(self.context_path(&self.context_name(name)))
             .filter(|path| has_description(path, &self.description(Some(name))));
-        [Some(self.seed_path(name)), context].into_iter().flatten().try_for_each(|path| remove_file_if_exists(&path))?;
-        if self.users().is_empty() { files::remove_dir_if_exists(&self.dir) } else { Ok(()) }
+        [Some(self.seed_path(name)), context]
+            .into_iter()
+            .flatten()
+            .try_for_each(|path| remove_file_if_exists(&path))?;
+        if self.users().is_empty() { atomic_file::remove_dir_if_exists(&self.dir) } else { Ok(()) }
     }
 
     /// Deletes the seeds and contexts of all users, and the context for local clients.
@@ -181,7 +186,9 @@ fn remove_file_if_exists(path: &Path) -> Result<(), CliError> {
 }
 
 fn public_key_of(key: &KeyPair) -> Result<PublicNkey, CliError> {
-    key.public_key().parse().map_err(|err| CliError::new(Reason::LocalState, format!("invalid user key: {err}")))
+    key.public_key()
+        .parse()
+        .map_err(|err| CliError::new(Reason::LocalState, format!("invalid user key: {err}")))
 }
 
 fn has_description(context: &Path, description: &str) -> bool {
@@ -208,7 +215,10 @@ mod tests {
         assert_eq!(fs::metadata(keyring.seed_path(&app)).unwrap().permissions().mode() & 0o777, 0o600);
         keyring.generate_key(&shop).unwrap();
         keyring.write_ca("PEM").unwrap();
-        assert_eq!(keyring.write_user_context(&app, "_INBOX", "tls://192.0.2.1:4224").unwrap().as_deref(), Some("grove.app"));
+        assert_eq!(
+            keyring.write_user_context(&app, "_INBOX", "tls://192.0.2.1:4224").unwrap().as_deref(),
+            Some("grove.app")
+        );
         let context = home.path().join("nats/context/grove.app.json");
         let text: Value = serde_json::from_slice(&fs::read(&context).unwrap()).unwrap();
         assert_eq!(

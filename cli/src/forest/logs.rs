@@ -84,7 +84,10 @@ mod tests {
         assert_eq!(parse_timestamp("2026-11-22T20:16:55.123456Z  INFO started"), expected);
         let local =
             "2026-11-22T20:16:55.123456".parse::<DateTime>().unwrap().to_zoned(TimeZone::system()).unwrap();
-        assert_eq!(parse_timestamp("[12] 2026/11/22 20:16:55.123456 [INF] Starting"), Some(local.timestamp()));
+        assert_eq!(
+            parse_timestamp("[12] 2026/11/22 20:16:55.123456 [INF] Starting"),
+            Some(local.timestamp())
+        );
         assert_eq!(parse_timestamp("  at 3:1"), None);
         assert_eq!(parse_timestamp("[INF] x y"), None);
     }
@@ -106,7 +109,8 @@ mod tests {
             text: text.to_owned(),
         };
         let all = [line("a", "1"), line("b", "2"), line("a", "3"), line("a", "4")];
-        let texts = |limit| keep_newest(all.to_vec(), limit).into_iter().map(|line| line.text).collect::<String>();
+        let texts =
+            |limit| keep_newest(all.to_vec(), limit).into_iter().map(|line| line.text).collect::<String>();
         assert_eq!(
             (texts(None), texts(Some(2)), texts(Some(0))),
             ("1234".into(), "234".into(), String::new())

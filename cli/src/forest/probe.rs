@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use forest_core::error::root_cause_message;
-use forest_core::health::{HealthReport, EngineLoad, NimsforestRole};
+use forest_core::health::{EngineLoad, HealthReport, NimsforestRole};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::registry::NodeEntry;
@@ -16,8 +16,8 @@ use reqwest::{Certificate, Client, ClientBuilder, Response};
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::failure::{CliError, format_error_chain};
-use crate::forest::inventory::JszResponse;
+use crate::error::{CliError, format_error_chain};
+use crate::forest::stream_stats::JszResponse;
 
 /// The client port of planted nodes.
 const CLIENT_PORT: u16 = 4222;
@@ -172,7 +172,8 @@ impl NodeEventStream {
                     return Some(event);
                 }
             }
-            let chunk = tokio::time::timeout(EVENT_STREAM_IDLE_TIMEOUT, self.response.chunk()).await.ok()?.ok()??;
+            let chunk =
+                tokio::time::timeout(EVENT_STREAM_IDLE_TIMEOUT, self.response.chunk()).await.ok()?.ok()??;
             self.buffer.extend_from_slice(&chunk);
             if self.buffer.len() > MAX_BODY_BYTES {
                 return None;
@@ -197,9 +198,12 @@ impl ProbeClient {
     pub fn new() -> Result<Self, CliError> {
         // This client is for plain HTTP, so skip loading the system's certificates.
         let client = client_builder().tls_certs_only([]).build();
-        client
-            .map(|plain_client| Self { plain_client, tls_clients: Arc::default() })
-            .map_err(|err| CliError::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", format_error_chain(&err))))
+        client.map(|plain_client| Self { plain_client, tls_clients: Arc::default() }).map_err(|err| {
+            CliError::new(
+                Reason::NotSupported,
+                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
+            )
+        })
     }
 
     /// Chooses the HTTP client and the URL for a request to a port of a node.
@@ -216,10 +220,15 @@ impl ProbeClient {
         if let Some((_, client)) = tls_clients.iter().find(|(key, _)| *key == cache_key) {
             return Ok(ProbeRequest { client: client.clone(), url, display_url });
         }
-        let tls_error = |err: reqwest::Error| format!("failed to create a TLS client for {display_url}: {}", root_cause_message(&err));
+        let tls_error = |err: reqwest::Error| {
+            format!("failed to create a TLS client for {display_url}: {}", root_cause_message(&err))
+        };
         let roots = Certificate::from_pem_bundle(ca_pem.as_bytes()).map_err(tls_error)?;
-        let client =
-            client_builder().tls_certs_only(roots).resolve(target.node.as_str(), address).build().map_err(tls_error)?;
+        let client = client_builder()
+            .tls_certs_only(roots)
+            .resolve(target.node.as_str(), address)
+            .build()
+            .map_err(tls_error)?;
         tls_clients.push((cache_key, client.clone()));
         Ok(ProbeRequest { client, url, display_url })
     }
@@ -255,8 +264,8 @@ impl ProbeClient {
         let url = &request.display_url;
         // A 503 response also contains a report.
         let body: Value = request.fetch_json().await?;
-        let report =
-            HealthReport::deserialize(&body).map_err(|err| format!("{url} returned an invalid health report: {err}"))?;
+        let report = HealthReport::deserialize(&body)
+            .map_err(|err| format!("{url} returned an invalid health report: {err}"))?;
         if report.node_id != target.node.as_str() {
             return Err(format!("{url} belongs to a different node, {}", report.node_id.escape_default()));
         }
@@ -272,7 +281,8 @@ impl ProbeClient {
     /// # Errors
     /// Returns a message with the URL if the request fails.
     pub async fn events(&self, target: &ProbeTarget) -> Result<Vec<NodeEvent>, String> {
-        let response: EventsResponse = self.prepare_request(target, target.health_port, "events")?.fetch_json().await?;
+        let response: EventsResponse =
+            self.prepare_request(target, target.health_port, "events")?.fetch_json().await?;
         Ok(response.events)
     }
 
@@ -281,11 +291,15 @@ impl ProbeClient {
     /// # Errors
     /// Returns a message with the URL if the request fails.
     pub async fn subscribe_events(&self, target: &ProbeTarget) -> Result<NodeEventStream, String> {
-        let ProbeRequest { client, url, display_url } = self.prepare_request(target, target.health_port, "events?follow")?;
+        let ProbeRequest { client, url, display_url } =
+            self.prepare_request(target, target.health_port, "events?follow")?;
         let request = client.get(&url).timeout(EVENT_STREAM_TIMEOUT).send();
         let response = tokio::time::timeout(REQUEST_TIMEOUT, request).await;
-        let response = response.map_err(|_| format!("request to {display_url} timed out after {} s", REQUEST_TIMEOUT.as_secs()))?;
-        let response = response.map_err(|err| format!("request to {display_url} failed: {}", root_cause_message(&err)))?;
+        let response = response.map_err(|_| {
+            format!("request to {display_url} timed out after {} s", REQUEST_TIMEOUT.as_secs())
+        })?;
+        let response = response
+            .map_err(|err| format!("request to {display_url} failed: {}", root_cause_message(&err)))?;
         Ok(NodeEventStream { response, buffer: Vec::new() })
     }
 
@@ -349,7 +363,9 @@ impl ProbeRequest {
     async fn fetch_body(&self) -> Result<Vec<u8>, reqwest::Error> {
         let started_at = Instant::now();
         let result = self.client.get(&self.url).send().await;
-        let outcome = result.as_ref().map_or_else(|err| root_cause_message(err), |response| response.status().to_string());
+        let outcome = result
+            .as_ref()
+            .map_or_else(|err| root_cause_message(err), |response| response.status().to_string());
         tracing::debug!("GET {}: {outcome} in {} ms", self.display_url, started_at.elapsed().as_millis());
         let (mut response, mut body) = (result?, Vec::new());
         while body.len() <= MAX_BODY_BYTES

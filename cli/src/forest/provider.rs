@@ -16,21 +16,21 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::agent;
-use super::bill::MonthlyCost;
-use super::gifts::LaunchInputs;
+use super::agent_exec;
+use super::artifacts::Artifact;
+use super::cost::MonthlyCost;
 use super::hosts::{TrustedHost, TrustedHosts};
+use super::launch_options::LaunchInputs;
 use super::logs::LogLine;
 use super::probe::{ProbeClient, ProbeTarget};
-use super::ready::{AwaitedNode, HealthWaiter};
-use super::record::{ForestRecordChange, ForestRecord, RecordedBinaries, PlantRequest, node_number};
+use super::record::{ForestRecord, ForestRecordChange, PlantRequest, RecordedBinaries, node_number};
 use super::report::{AbsentNode, OrphanedResource};
 use super::server_download::ServerDownloader;
-use super::shelf::Artifact;
 use super::teardown::NodeOutcome;
+use super::wait::{AwaitedNode, HealthWaiter};
 use crate::args;
-use crate::failure::CliError;
-use crate::store::RegistryClient;
+use crate::error::CliError;
+use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
@@ -78,7 +78,12 @@ pub fn update_record<P>(
         applied = Some((record, nodes));
         Ok(next)
     })?;
-    applied.ok_or_else(|| CliError::new(Reason::RegistryWrite, "internal error: the registry update finished without applying the change"))
+    applied.ok_or_else(|| {
+        CliError::new(
+            Reason::RegistryWrite,
+            "internal error: the registry update finished without applying the change",
+        )
+    })
 }
 
 /// The selection of log lines to show.
@@ -194,7 +199,11 @@ pub(crate) trait Provider: RegistryAccess {
     ) -> Result<PlantRequest<Self::Binaries>, CliError>;
 
     /// Checks that the names and ports of these nodes are available.
-    async fn check_available(&self, record: &ForestRecord<Self::Binaries>, nodes: &[NodeId]) -> Result<(), CliError>;
+    async fn check_available(
+        &self,
+        record: &ForestRecord<Self::Binaries>,
+        nodes: &[NodeId],
+    ) -> Result<(), CliError>;
 
     /// Describes everything that [`Self::provision`] would do, as JSON and as text.
     fn preview(
@@ -222,7 +231,11 @@ pub(crate) trait Provider: RegistryAccess {
     ) -> Result<Vec<NodeId>, CliError>;
 
     /// Destroys the machine of a node that has left the forest.
-    async fn destroy_node(&self, record: &ForestRecord<Self::Binaries>, node: &NodeId) -> Result<(), CliError>;
+    async fn destroy_node(
+        &self,
+        record: &ForestRecord<Self::Binaries>,
+        node: &NodeId,
+    ) -> Result<(), CliError>;
 
     /// Destroys all machines of a forest, and returns the result for each node.
     async fn destroy_all(
@@ -245,7 +258,11 @@ pub(crate) trait Provider: RegistryAccess {
     ) -> Result<String, CliError>;
 
     /// Inspects and validates the binaries for an upgrade.
-    async fn inspect_upgrade(&self, record: &ForestRecord<Self::Binaries>, paths: UpgradePaths<'_>) -> Result<Self::UpgradeBinaries, CliError>;
+    async fn inspect_upgrade(
+        &self,
+        record: &ForestRecord<Self::Binaries>,
+        paths: UpgradePaths<'_>,
+    ) -> Result<Self::UpgradeBinaries, CliError>;
 
     /// Makes the new binaries available to the nodes, and returns what the registry should record.
     ///
@@ -293,7 +310,10 @@ pub(crate) trait Provider: RegistryAccess {
     where
         Self: Sized,
     {
-        let message = format!("morpheus does not manage the share accounts of forest {}, so it cannot rotate them", forest.record.id);
+        let message = format!(
+            "morpheus does not manage the share accounts of forest {}, so it cannot rotate them",
+            forest.record.id
+        );
         Err(CliError::new(Reason::NotSupported, message))
     }
 }
@@ -331,7 +351,12 @@ pub(crate) struct LocatedNodes {
 
 /// Sets the forest's CA on the non-loopback targets that serve HTTPS, because their traffic could be intercepted. If
 /// the CA cannot be read, they are probed unencrypted.
-fn attach_ca_to_targets(store: &RegistryClient, registry: &Registry, forest: &ForestId, targets: &mut [ProbeTarget]) {
+fn attach_ca_to_targets(
+    store: &RegistryClient,
+    registry: &Registry,
+    forest: &ForestId,
+    targets: &mut [ProbeTarget],
+) {
     let entries = registry.entries(forest);
     let serves_https = |target: &ProbeTarget| {
         !target.ip.is_loopback()
@@ -359,7 +384,11 @@ pub(crate) struct LocatedForest<'a, P: Provider> {
 
 impl<'a, P: Provider> LocatedForest<'a, P> {
     /// Locates the nodes of a forest.
-    pub(crate) async fn locate(provider: &'a P, registry: &Registry, record: ForestRecord<P::Binaries>) -> Self {
+    pub(crate) async fn locate(
+        provider: &'a P,
+        registry: &Registry,
+        record: ForestRecord<P::Binaries>,
+    ) -> Self {
         let mut nodes = provider.locate(registry, &record).await;
         attach_ca_to_targets(provider.registry_client(), registry, &record.id, &mut nodes.targets);
         Self { provider, record, nodes }
@@ -429,7 +458,7 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
         progress: &mut ProgressReporter,
     ) -> Result<Value, CliError> {
         let command = self.provider.agent_command(&self.record, node, self.host(node)?, args)?;
-        agent::run(command, args, None, progress_node.as_str(), progress).await
+        agent_exec::run(command, args, None, progress_node.as_str(), progress).await
     }
 
     /// Runs an agent command on `node` with a secret on its standard input, and returns its JSON result.
@@ -444,6 +473,6 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
         progress: &mut ProgressReporter,
     ) -> Result<Value, CliError> {
         let command = self.provider.agent_command(&self.record, node, self.host(node)?, args)?;
-        agent::run(command, args, Some(input), node.as_str(), progress).await
+        agent_exec::run(command, args, Some(input), node.as_str(), progress).await
     }
 }

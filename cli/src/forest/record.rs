@@ -25,15 +25,17 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-use super::gifts::LaunchOptions;
-use super::network::LoopbackNetwork;
-use super::shelf::{Artifact, is_safe_file_name};
+use super::artifacts::{Artifact, is_safe_file_name};
+use super::launch_options::LaunchOptions;
+use super::loopback::LoopbackNetwork;
 use crate::args::{MonitoringAccess, nth_node_id};
 use crate::config::EngineKind;
-use crate::failure::CliError;
+use crate::error::CliError;
 
 pub use change::{
-    ForestRecordChange, PlantRequest, set_binaries_for_new_nodes, mark_removing, clear_entries, tombstone_and_remove_entries, set_launch_options, set_binaries, grow, plant, mark_for_recreation, mark_ready, remove_member,
+    ForestRecordChange, PlantRequest, clear_entries, grow, mark_for_recreation, mark_ready, mark_removing,
+    plant, remove_member, set_binaries, set_binaries_for_new_nodes, set_launch_options,
+    tombstone_and_remove_entries,
 };
 
 /// Age after which a pending node counts as abandoned. No command works on a node for longer.
@@ -257,8 +259,7 @@ impl<P: RecordedBinaries> ForestRecord<P> {
                         || "node names (they would be too long)".to_owned(),
                         |network| format!("addresses in its network {network}"),
                     );
-                    let message =
-                        format!("forest {} has run out of {resource}; plant a new forest", self.id);
+                    let message = format!("forest {} has run out of {resource}; plant a new forest", self.id);
                     CliError::new(Reason::NotSupported, message)
                 })?;
             self.next_node += 1;

@@ -7,12 +7,12 @@ use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::bill::MonthlyCost;
-use super::diagnosis::describe_root_cause;
+use super::cost::MonthlyCost;
 use super::probe::NodeProbe;
+use super::readiness::describe_root_cause;
 use super::record::node_number;
 use super::teardown::NodeOutcome;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::table::render_table;
 
 /// One forest in the output of `list`.
@@ -195,7 +195,12 @@ pub fn agent_statuses(probes: &[NodeProbe]) -> Vec<Option<HealthStatus>> {
 }
 
 /// Builds the `status` report from probe results.
-pub fn status_report(forest: &str, provider: &str, probes: &[NodeProbe], orphans: Vec<OrphanedResource>) -> StatusReport {
+pub fn status_report(
+    forest: &str,
+    provider: &str,
+    probes: &[NodeProbe],
+    orphans: Vec<OrphanedResource>,
+) -> StatusReport {
     let node = |probe: &NodeProbe| NodeStatus {
         node_id: probe.target.node.to_string(),
         ip: probe.target.ip.to_string(),
@@ -267,7 +272,10 @@ impl GrowReport {
         let comparison = if self.cpu_high { "above" } else { "not above" };
         let mut reasons = vec![match self.nodes.iter().any(|node| node.cpu_percent.is_some()) {
             true => {
-                format!("the average CPU load of {} % is {comparison} the threshold of {} %", self.avg_cpu_percent, self.threshold)
+                format!(
+                    "the average CPU load of {} % is {comparison} the threshold of {} %",
+                    self.avg_cpu_percent, self.threshold
+                )
             }
             false => "the load is unknown because no NATS server is reachable".to_owned(),
         }];
@@ -384,7 +392,11 @@ mod tests {
 
     #[test]
     fn averages_include_only_engines_that_respond() {
-        let report = grow_report("grove", &[fake_probe(1, Some(90.0)), fake_probe(2, Some(80.0)), fake_probe(3, None)], 80.0);
+        let report = grow_report(
+            "grove",
+            &[fake_probe(1, Some(90.0)), fake_probe(2, Some(80.0)), fake_probe(3, None)],
+            80.0,
+        );
         assert_eq!((report.total_nodes, report.reachable_nodes, report.total_connections), (3, 0, 6));
         assert_eq!((report.avg_cpu_percent, report.avg_mem_mb, report.cpu_high), (85.0, 1.5, true));
         assert!(should_add_node(&report, 4) && !should_add_node(&report, 3));

@@ -6,18 +6,18 @@
 
 use std::time::{Duration, Instant};
 
-use forest_core::authority::{CertificateAuthority, NO_CA_REMEDY};
+use forest_core::ca::{CertificateAuthority, NO_CA_REMEDY};
+use forest_core::cluster_record::{ClusterDocument, ClusterRecord, RotationProgress};
 use forest_core::health::{CheckName, HealthReport, HealthStatus};
 use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
-use forest_core::secrets::{RotationProgress, ClusterRecord, ClusterDocument};
 use futures::future::join_all;
 use jiff::Timestamp;
 
-use super::diagnosis::{describe_worst_check, undiscovered_peer_count};
 use super::probe::{ProbeClient, ProbeTarget};
-use crate::failure::CliError;
-use crate::store::RegistryClient;
+use super::readiness::{describe_worst_check, undiscovered_peer_count};
+use crate::error::CliError;
+use crate::registry_client::RegistryClient;
 use crate::ui::progress;
 
 /// Maximum wait for transient health problems, such as those right after a plant or grow, before a rotation is refused.
@@ -58,7 +58,9 @@ fn next_action(record: &ClusterRecord, node_health: &[NodeHealth], has_started: 
     // An unreachable node makes the others unhealthy, so report only the unreachable ones.
     let any_unreachable = node_health.iter().any(|node_health| node_health.health.is_err());
     let lagging = node_health.iter().filter(|node_health| !any_unreachable || node_health.health.is_err());
-    let lagging: Vec<_> = lagging.filter_map(|node_health| Some((node_health.node.clone(), lag_cause(node_health, progress)?))).collect();
+    let lagging: Vec<_> = lagging
+        .filter_map(|node_health| Some((node_health.node.clone(), lag_cause(node_health, progress)?)))
+        .collect();
     if lagging.is_empty() { RotationAction::Advance(progress) } else { RotationAction::Wait(lagging) }
 }
 
@@ -68,7 +70,9 @@ fn lag_cause(node_health: &NodeHealth, progress: RotationProgress) -> Option<Str
     match &node_health.health {
         Err(cause) => Some(cause.clone()),
         Ok(report) if report.rotation == Some(progress) && is_fully_connected(report) => None,
-        Ok(report) if report.status == HealthStatus::Pass => Some(format!("has not reached rotation stage {stage} yet")),
+        Ok(report) if report.status == HealthStatus::Pass => {
+            Some(format!("has not reached rotation stage {stage} yet"))
+        }
         Ok(report) => Some(describe_worst_check(report)),
     }
 }
@@ -76,14 +80,16 @@ fn lag_cause(node_health: &NodeHealth, progress: RotationProgress) -> Option<Str
 /// Returns whether the node's server is up, has all its routes, and sees every meta group member as current.
 fn is_fully_connected(report: &HealthReport) -> bool {
     let required_checks = [CheckName::PeersReachable, CheckName::NatsJetstream];
-    report.status != HealthStatus::Fail && required_checks.iter().all(|name| report.checks[*name].status == HealthStatus::Pass)
+    report.status != HealthStatus::Fail
+        && required_checks.iter().all(|name| report.checks[*name].status == HealthStatus::Pass)
 }
 
 /// Returns why a rotation cannot start, naming the first node that prevents it. Unreachable nodes come first, because
 /// they make the others unhealthy.
 fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProgress) -> Option<CliError> {
     let refuse = |reason, cause: String| CliError::new(reason, format!("{cause}{UNCHANGED_SUFFIX}"));
-    let unreachable = nodes.iter().find_map(|node_health| Some((&node_health.node, node_health.health.as_ref().err()?)));
+    let unreachable =
+        nodes.iter().find_map(|node_health| Some((&node_health.node, node_health.health.as_ref().err()?)));
     if let Some((node, cause)) = unreachable {
         let message = format!(
             "cannot start the rotation because {node} is unreachable ({cause}); restore it with `morpheus \
@@ -91,7 +97,8 @@ fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProg
         );
         return Some(refuse(Reason::AgentUnreachable, message));
     }
-    let reports = nodes.iter().filter_map(|node_health| Some((node_health, node_health.health.as_ref().ok()?)));
+    let reports =
+        nodes.iter().filter_map(|node_health| Some((node_health, node_health.health.as_ref().ok()?)));
     let blocker_of = |(node_health, report): (&NodeHealth, &HealthReport)| {
         let node = &node_health.node;
         if report.engine.kind != "nats-server" {
@@ -156,9 +163,13 @@ impl SecretRotator<'_> {
                     return Ok((targets, Ok(())));
                 }
                 RotationAction::Begin => {
-                    if let Some(blocker) = start_blocker(self.forest, &node_health, record.rotation_progress()) {
+                    if let Some(blocker) =
+                        start_blocker(self.forest, &node_health, record.rotation_progress())
+                    {
                         // Wait for nodes that are still settling, but fail immediately for unreachable ones.
-                        if blocker.reason != Reason::NotHealthy || Instant::now() >= deadline.min(health_deadline) {
+                        if blocker.reason != Reason::NotHealthy
+                            || Instant::now() >= deadline.min(health_deadline)
+                        {
                             return Err(blocker);
                         }
                         let cause = blocker.message.trim_end_matches(UNCHANGED_SUFFIX);
@@ -170,7 +181,8 @@ impl SecretRotator<'_> {
                     has_started = true;
                 }
                 RotationAction::Advance(from) => {
-                    self.registry_client.update_secrets(self.forest, |secrets| Ok(secrets.advance_rotation(from)))?;
+                    self.registry_client
+                        .update_secrets(self.forest, |secrets| Ok(secrets.advance_rotation(from)))?;
                     secrets = self.registry_client.read_secrets(self.forest)?;
                 }
                 RotationAction::Wait(lagging) => {
@@ -183,7 +195,8 @@ impl SecretRotator<'_> {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     probe_count += 1;
                     if probe_count % PROBES_PER_READ == 0 {
-                        (secrets, targets) = (self.registry_client.read_secrets(self.forest)?, (self.targets)()?);
+                        (secrets, targets) =
+                            (self.registry_client.read_secrets(self.forest)?, (self.targets)()?);
                     }
                 }
             }
@@ -192,8 +205,10 @@ impl SecretRotator<'_> {
 
     fn require_record(&self, secrets: &ClusterDocument) -> Result<ClusterRecord, CliError> {
         secrets.record().cloned().ok_or_else(|| {
-            let message =
-                format!("forest {} is not bootstrapped yet; wait until its first node is healthy", self.forest);
+            let message = format!(
+                "forest {} is not bootstrapped yet; wait until its first node is healthy",
+                self.forest
+            );
             CliError::new(Reason::SecretsMissing, message)
         })
     }
@@ -231,7 +246,8 @@ impl SecretRotator<'_> {
             let new_ca = new_ca.map_err(|err| CliError::new(Reason::SecretsMissing, err.to_string()))?;
             let started = secrets.begin_rotation(new_ca.as_ref(), now);
             let blocker = record.leaving.map(|leaving| format!("{} is leaving the forest", leaving.node));
-            let blocker = blocker.or(record.join_slots.first().map(|slot| format!("{} is joining the forest", slot.node)));
+            let blocker = blocker
+                .or(record.join_slots.first().map(|slot| format!("{} is joining the forest", slot.node)));
             started.map(Some).ok_or_else(|| {
                 let detail = blocker.unwrap_or_else(|| "another operation is in progress".to_owned());
                 CliError::new(

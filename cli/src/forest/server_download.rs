@@ -7,11 +7,11 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 use url::Url;
 
+use crate::atomic_file;
 use crate::elf;
 use crate::environment::Environment;
-use crate::failure::{CliError, format_error_chain};
-use crate::files;
-use crate::forest::engines;
+use crate::error::{CliError, format_error_chain};
+use crate::forest::upgrade_check;
 use crate::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, ReleaseError};
 use crate::ui::Ui;
 
@@ -51,7 +51,8 @@ impl ServerDownloader<'_> {
         architecture: &str,
         not_found: CliError,
     ) -> Result<ObtainedServer, CliError> {
-        let Some(cache) = self.env.xdg_dir("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("morpheus")) else {
+        let Some(cache) = self.env.xdg_dir("XDG_CACHE_HOME", ".cache").map(|cache| cache.join("morpheus"))
+        else {
             return Err(not_found);
         };
         let path = cache.join(format!("nats-server-{version}-{architecture}"));
@@ -65,7 +66,9 @@ impl ServerDownloader<'_> {
             .map_err(|err| download_failure(&err, &not_found))?;
         let url = release.url();
         if self.dry_run {
-            self.ui.print_info(&format!("note: {not_found}. Without --dry-run, morpheus offers to download {url}"));
+            self.ui.print_info(&format!(
+                "note: {not_found}. Without --dry-run, morpheus offers to download {url}"
+            ));
             return Ok(ObtainedServer::Planned(url.clone()));
         }
         if !self.ui.ask_unless_assume_yes(&format!("{not_found}.\nDownload {url} to {}?", cache.display())) {
@@ -75,13 +78,17 @@ impl ServerDownloader<'_> {
 
         let label = format!("downloading nats-server {version}");
         let mut progress = self.ui.progress();
-        let result =
-            release.download(NETWORK_TIMEOUT, |received, total| progress.set_transfer_progress(&label, received, total)).await;
+        let result = release
+            .download(NETWORK_TIMEOUT, |received, total| {
+                progress.set_transfer_progress(&label, received, total)
+            })
+            .await;
         progress.finish(&label, if result.is_ok() { "checksum verified" } else { "failed" });
         let binary = result.map_err(|err| download_failure(&err, &not_found))?;
-        files::create_private_dir(&cache)?;
+        atomic_file::create_private_dir(&cache)?;
         // The check may execute the binary, so it needs a file, but not yet under the name that later runs look for.
-        let staging = tempfile::tempdir_in(&cache).map_err(|err| CliError::local_io("write", &cache, &err))?;
+        let staging =
+            tempfile::tempdir_in(&cache).map_err(|err| CliError::local_io("write", &cache, &err))?;
         let staged = staging.path().join("nats-server");
         nats_release::write_executable(&staged, &binary)
             .map_err(|err| CliError::local_io("write", &staged, &err))?;
@@ -101,18 +108,18 @@ impl ServerDownloader<'_> {
 /// A binary that does not run on this machine may still run on the nodes, so it is judged by its contents.
 async fn require_usable(path: &Path, source: &str, architecture: &str) -> Result<(), CliError> {
     if architecture == std::env::consts::ARCH
-        && let Some(version) = engines::query_binary_version(path).await
+        && let Some(version) = upgrade_check::query_binary_version(path).await
     {
         return Ok(version.require_supported(source)?);
     }
     let contents = std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?;
-    let matches_architecture =
-        elf::parse_requirements(&contents).is_ok_and(|requirements| requirements.architecture.name() == architecture);
+    let matches_architecture = elf::parse_requirements(&contents)
+        .is_ok_and(|requirements| requirements.architecture.name() == architecture);
     if !matches_architecture || !elf::is_complete(&contents) {
         let message = format!("{source} is truncated or is not a nats-server for Linux on {architecture}");
         return Err(CliError::new(Reason::DownloadFailed, message));
     }
-    engines::require_supported_contents(source, &contents)
+    upgrade_check::require_supported_contents(source, &contents)
 }
 
 fn download_failure(err: &ReleaseError, not_found: &CliError) -> CliError {

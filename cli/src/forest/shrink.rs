@@ -11,12 +11,12 @@ use forest_core::reason::Reason;
 use forest_core::registry::remove_node;
 use jiff::Timestamp;
 
-use super::agent;
+use super::agent_exec;
 use super::hosts::TrustedHost;
 use super::provider::{LocatedForest, Provider};
 use super::record::{self, removed_nodes};
 use super::teardown::NodeOutcome;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::interrupt::ResumeHint;
 use crate::ui::progress::ProgressReporter;
 
@@ -55,7 +55,12 @@ impl<P: Provider> LocatedForest<'_, P> {
 
     /// Removes these nodes one at a time, and stops at the first failure. `force` accepts data loss and abandons dead
     /// nodes.
-    pub(crate) async fn shrink(&self, leaving_nodes: &[NodeId], force: bool, progress: &mut ProgressReporter) -> ShrinkOutcome {
+    pub(crate) async fn shrink(
+        &self,
+        leaving_nodes: &[NodeId],
+        force: bool,
+        progress: &mut ProgressReporter,
+    ) -> ShrinkOutcome {
         let mut outcome = ShrinkOutcome::default();
         for node in leaving_nodes {
             let result = self.remove_node(node, force, progress, &mut outcome.lost_streams).await;
@@ -112,7 +117,9 @@ impl<P: Provider> LocatedForest<'_, P> {
         let args: &[&str] = if force { &["leave", "--force"] } else { &["leave"] };
         let has_machine = self.host(node).is_ok();
         let unreachable_error = match self.exec(node, args, node, progress).await {
-            Ok(output) if force || agent::is_evacuated(&output) => return Ok(agent::lost_streams(&output)),
+            Ok(output) if force || agent_exec::is_evacuated(&output) => {
+                return Ok(agent_exec::lost_streams(&output));
+            }
             Ok(_) => {
                 let message = format!(
                     "{node} is marked as removed in the registry, which any node can write, but its agent \
@@ -151,10 +158,13 @@ impl<P: Provider> LocatedForest<'_, P> {
                 Err(error) if [Reason::SshFailed, Reason::AgentUnreachable].contains(&error.reason) => {
                     last_error = error;
                 }
-                result => return result.map(|output| agent::lost_streams(&output)),
+                result => return result.map(|output| agent_exec::lost_streams(&output)),
             }
         }
-        let message = format!("no other node of forest {} is reachable to run the peer-remove: {}", self.record.id, last_error.message);
+        let message = format!(
+            "no other node of forest {} is reachable to run the peer-remove: {}",
+            self.record.id, last_error.message
+        );
         Err(CliError::new(last_error.reason, message))
     }
 }
@@ -172,9 +182,10 @@ fn select_nodes(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Resu
         }
     }
     if leaving_nodes.len() == members.len() {
-        let message =
-            format!("cannot remove every node of forest {forest}; to destroy it, run `morpheus teardown \
-                 {forest}`");
+        let message = format!(
+            "cannot remove every node of forest {forest}; to destroy it, run `morpheus teardown \
+                 {forest}`"
+        );
         return Err(CliError::new(Reason::LeaveLastNode, message));
     }
     Ok(leaving_nodes)

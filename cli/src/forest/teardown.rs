@@ -9,7 +9,7 @@ use jiff::Timestamp;
 
 use super::provider::RegistryAccess;
 use super::record::{self, ForestRecord, RecordedBinaries};
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// A node, its address, and the result of the operation on it.
 pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
@@ -31,7 +31,8 @@ pub async fn teardown<P: RecordedBinaries>(
         CliError::new(Reason::ForestUnknown, message)
     };
     let record = ForestRecord::<P>::find(&access.read()?, forest).ok_or_else(not_found)?;
-    let marked = access.update(&mut |registry| Ok(record::mark_removing::<P>(registry, forest, Timestamp::now())));
+    let marked =
+        access.update(&mut |registry| Ok(record::mark_removing::<P>(registry, forest, Timestamp::now())));
     // Machines cost money, so destroy them even if the share is too full to record the teardown.
     let is_full = marked.as_ref().is_err_and(|error| error.reason == Reason::RegistryFull);
     if !is_full {
@@ -56,7 +57,10 @@ pub async fn teardown<P: RecordedBinaries>(
 }
 
 /// Returns every node that is a member or has a registry entry, with its address or an empty string.
-pub fn known_nodes<P: RecordedBinaries>(registry: &Registry, record: &ForestRecord<P>) -> Vec<(NodeId, String)> {
+pub fn known_nodes<P: RecordedBinaries>(
+    registry: &Registry,
+    record: &ForestRecord<P>,
+) -> Vec<(NodeId, String)> {
     let entries = registry.entries(&record.id);
     let address = |node: &NodeId| match record.address(node) {
         Some(ip) => ip.to_string(),

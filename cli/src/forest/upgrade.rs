@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
+use forest_core::binary::DownloadSource;
 use forest_core::id::NodeId;
-use forest_core::program::DownloadSource;
 use forest_core::reason::Reason;
 use jiff::Timestamp;
 
@@ -15,7 +15,7 @@ use super::probe::ProbeTarget;
 use super::provider::{LocatedForest, Provider, RestartOptions};
 use super::record;
 use super::teardown::NodeOutcome;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
 
 /// Maximum wait for a killed server to come back before it counts as down.
@@ -38,26 +38,41 @@ impl<P: Provider> LocatedForest<'_, P> {
             // Start only from a healthy forest. An existing fault would be blamed on the new binary, and a second node
             // down could cost the quorum.
             None => {
-                self.health_waiter(restart.timeout).wait_until_healthy(&self.record.id, &targets, progress).await?;
+                self.health_waiter(restart.timeout)
+                    .wait_until_healthy(&self.record.id, &targets, progress)
+                    .await?;
                 Vec::new()
             }
-            Some(_) => self.health_waiter(restart.timeout.min(SERVER_RECOVERY_TIMEOUT)).wait_until_serving(&targets).await,
+            Some(_) => {
+                self.health_waiter(restart.timeout.min(SERVER_RECOVERY_TIMEOUT))
+                    .wait_until_serving(&targets)
+                    .await
+            }
         };
-        let (upgrade_order, previous) = (UpgradeOrder { interrupted_at, down_nodes }, self.record.artifacts());
+        let (upgrade_order, previous) =
+            (UpgradeOrder { interrupted_at, down_nodes }, self.record.artifacts());
         let order = upgrade_order.sort(&targets, |target| &target.node);
         let nodes_to_check = upgrade_order.nodes_to_check(order.iter().map(|target| &target.node));
-        self.record.binaries = self.provider.upload(self, &nodes_to_check, new_binaries, restart, progress).await?;
+        self.record.binaries =
+            self.provider.upload(self, &nodes_to_check, new_binaries, restart, progress).await?;
         let mut outcomes = Vec::new();
         for target in order {
             self.provider.update(&mut |registry| {
                 let (record, node) = (&self.record, Some(&target.node));
                 Ok(record::set_binaries(registry, &record.id, &record.binaries, node, Timestamp::now()))
             })?;
-            let result = match self.provider.upgrade_node(self, &target.node, new_binaries, restart, progress).await {
-                Ok(()) if upgrade_order.is_down(&target.node) => self.wait_for_server(target, restart.timeout).await,
-                Ok(()) => self.health_waiter(restart.timeout).wait_until_healthy(&self.record.id, &targets, progress).await,
-                err => err,
-            };
+            let result =
+                match self.provider.upgrade_node(self, &target.node, new_binaries, restart, progress).await {
+                    Ok(()) if upgrade_order.is_down(&target.node) => {
+                        self.wait_for_server(target, restart.timeout).await
+                    }
+                    Ok(()) => {
+                        self.health_waiter(restart.timeout)
+                            .wait_until_healthy(&self.record.id, &targets, progress)
+                            .await
+                    }
+                    err => err,
+                };
             progress.finish(target.node.as_str(), if result.is_ok() { "upgraded" } else { "unhealthy" });
             let failed = result.is_err();
             outcomes.push((target.node.clone(), target.ip.to_string(), result));
@@ -90,9 +105,7 @@ impl<P: Provider> LocatedForest<'_, P> {
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).chain(["--dry-run"]).collect();
         match self.exec(node, &arguments, node, progress).await {
             Ok(_) => Ok(()),
-            Err(error) => {
-                Err(CliError::new(error.reason, format!("{}; nothing was changed", error.message)))
-            }
+            Err(error) => Err(CliError::new(error.reason, format!("{}; nothing was changed", error.message))),
         }
     }
 
@@ -183,7 +196,10 @@ mod tests {
         let order = |interrupted_at: Option<usize>, down_nodes: &[usize]| {
             let upgrade_order = UpgradeOrder {
                 interrupted_at: interrupted_at.map(|index| ids[index].clone()),
-                down_nodes: down_nodes.iter().map(|index| (ids[*index].clone(), "unreachable".to_owned())).collect(),
+                down_nodes: down_nodes
+                    .iter()
+                    .map(|index| (ids[*index].clone(), "unreachable".to_owned()))
+                    .collect(),
             };
             upgrade_order.sort(&ids, |id| id).into_iter().map(ToString::to_string).collect::<Vec<_>>()
         };
@@ -198,6 +214,9 @@ mod tests {
         let ids: [NodeId; 3] = ["n-1", "n-2", "n-3"].map(|id| id.parse().unwrap());
         assert_eq!(UpgradeOrder::default().nodes_to_check(ids.iter()), [&ids[0], &ids[1], &ids[2]]);
         let down_nodes = ids[..2].iter().map(|id| (id.clone(), "down".to_owned())).collect();
-        assert_eq!(UpgradeOrder { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()), [&ids[0], &ids[2]]);
+        assert_eq!(
+            UpgradeOrder { interrupted_at: None, down_nodes }.nodes_to_check(ids.iter()),
+            [&ids[0], &ids[2]]
+        );
     }
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 
 use crate::config::locate_config;
 use crate::environment::Environment;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::table::render_table;
 use crate::ui::{CommandOutput, pluralize};
 
@@ -49,12 +49,21 @@ impl<'a> SetupChecks<'a> {
         Self { results: Vec::new(), config_path, env }
     }
 
-    pub(super) fn record(&mut self, part: &'static str, name: &'static str, result: Result<String, CliError>) {
+    pub(super) fn record(
+        &mut self,
+        part: &'static str,
+        name: &'static str,
+        result: Result<String, CliError>,
+    ) {
         self.results.push(match result {
             Ok(detail) => SetupCheckResult { part, name, status: "pass", detail, reason: None },
-            Err(err) => {
-                SetupCheckResult { part, name, status: "fail", detail: err.message, reason: Some(err.reason.code()) }
-            }
+            Err(err) => SetupCheckResult {
+                part,
+                name,
+                status: "fail",
+                detail: err.message,
+                reason: Some(err.reason.code()),
+            },
         });
     }
 
@@ -75,7 +84,9 @@ impl<'a> SetupChecks<'a> {
             self.warn(
                 "config",
                 "permissions",
-                format!("{path} is accessible to other users; if it contains a secret, run: chmod 600 {path}"),
+                format!(
+                    "{path} is accessible to other users; if it contains a secret, run: chmod 600 {path}"
+                ),
             );
         }
     }
@@ -99,7 +110,12 @@ impl<'a> SetupChecks<'a> {
             )
         });
         let rows = self.results.iter().map(|result| {
-            vec![result.part.to_owned(), result.name.to_owned(), result.status.to_owned(), result.detail.clone()]
+            vec![
+                result.part.to_owned(),
+                result.name.to_owned(),
+                result.status.to_owned(),
+                result.detail.clone(),
+            ]
         });
         let text = render_table(&["part", "check", "status", ""], rows);
         CommandOutput::new(json!({"status": status, "checks": self.results}), text).with_error(problem)

@@ -17,17 +17,17 @@ use serde_json::Value;
 
 use crate::config::{self, EngineConfig, locate_config, registry};
 use crate::environment::Environment;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::provider::Provider;
 use crate::forest::record::ForestRecord;
 use crate::forest::report::ForestListing;
-use crate::store::RegistryClient;
+use crate::registry_client::RegistryClient;
 use crate::ui::{CommandOutput, Ui};
-use checks::{SetupChecks, CheckArea};
+use checks::{CheckArea, SetupChecks};
 use hetzner::accounts::{ShareAccount, SubaccountManager};
 use hetzner::api::storage::StorageBoxClient;
-use hetzner::api::{ApiCredentials, HetznerClient, access};
-use hetzner::site::HetznerProvider;
+use hetzner::api::{ApiCredentials, HetznerClient, credentials};
+use hetzner::context::HetznerProvider;
 use hetzner::storage_box::{self, DesiredStorageBox};
 use local::LocalProvider;
 use ssh::SshProvider;
@@ -85,27 +85,45 @@ pub(crate) async fn provision_share(
     cx: &CommandContext<'_>,
     save_password: impl Fn(&Secret) -> Result<(), CliError>,
 ) -> Result<ProvisionedShare, CliError> {
-    let (timing, desired_box) = (access::timing_from_env(cx.env)?, DesiredStorageBox { existing_name: box_name, location });
-    let currency = HetznerClient::new(ApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?.currency().await?;
-    let storage = StorageBoxClient::new(ApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
-    let password = saved_password.filter(storage_box::is_generated_password).unwrap_or_else(storage_box::generate_password);
-    let ready_box = storage_box::ensure_storage_box(&storage, &currency, desired_box, cx.ui, || save_password(&password)).await?;
+    let (timing, desired_box) =
+        (credentials::timing_from_env(cx.env)?, DesiredStorageBox { existing_name: box_name, location });
+    let currency = HetznerClient::new(ApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
+        .currency()
+        .await?;
+    let storage =
+        StorageBoxClient::new(ApiCredentials::for_storage_api(cx.env, Some(token.clone()))?, timing)?;
+    let password = saved_password
+        .filter(storage_box::is_generated_password)
+        .unwrap_or_else(storage_box::generate_password);
+    let ready_box =
+        storage_box::ensure_storage_box(&storage, &currency, desired_box, cx.ui, || save_password(&password))
+            .await?;
     save_password(&password)?;
     let name = ready_box.name.clone();
     let ShareAccount { share, location: registry_location, .. } =
-        SubaccountManager::new(storage, ready_box, SHARE_HOME_DIR.to_owned()).ensure_cli_account(&password).await?;
+        SubaccountManager::new(storage, ready_box, SHARE_HOME_DIR.to_owned())
+            .ensure_cli_account(&password)
+            .await?;
     let url = registry_location.url(registry_location.file()).to_string();
     Ok(ProvisionedShare { name, url, username: share.username, password })
 }
 
 /// Checks the operator's setup for the configured provider.
-pub(crate) async fn check_setup(selected_area: Option<CheckArea>, fix: bool, config_path: Option<&Path>, env: &Environment) -> CommandOutput {
+pub(crate) async fn check_setup(
+    selected_area: Option<CheckArea>,
+    fix: bool,
+    config_path: Option<&Path>,
+    env: &Environment,
+) -> CommandOutput {
     let mut checks = SetupChecks::new(config_path, env);
     let is_selected = |area| selected_area.is_none_or(|selected_area| selected_area == area);
-    let config = locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
+    let config =
+        locate_config(config_path, env).path.and_then(|path| config::CliConfig::load(&path, env).ok());
     let engine = config.as_ref().map(|config| &config.engine).filter(|engine| engine.download.is_none());
-    if let Some(binary) = engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(CheckArea::Config)) {
-        let supported = crate::forest::engines::require_supported_file(binary);
+    if let Some(binary) =
+        engine.and_then(|engine| engine.binary.as_deref()).filter(|_| is_selected(CheckArea::Config))
+    {
+        let supported = crate::forest::upgrade_check::require_supported_file(binary);
         checks.record("config", "engine.binary", supported.map(|()| binary.display().to_string()));
     }
     match config.and_then(|config| config.provider) {
@@ -150,7 +168,11 @@ pub(crate) fn unmanaged_forest_error(forest: &ForestId) -> CliError {
 ///
 /// # Errors
 /// Returns the command's error, or a [`CliError`] that lists the known forests if none has that name.
-pub(crate) async fn run_on_forest(name: &str, command: &impl ForestCommand, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
+pub(crate) async fn run_on_forest(
+    name: &str,
+    command: &impl ForestCommand,
+    cx: &CommandContext<'_>,
+) -> Result<CommandOutput, CliError> {
     let (mut known_names, id) = (Vec::new(), name.parse::<ForestId>().ok());
     if let Some(local) = open_local_provider(cx.env)? {
         let registry = local.store.read()?;
@@ -166,7 +188,9 @@ pub(crate) async fn run_on_forest(name: &str, command: &impl ForestCommand, cx: 
                 return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await;
             }
             return match hetzner::record::find_plan(&registry, &id) {
-                Some(plan) => command.run(&HetznerProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await,
+                Some(plan) => {
+                    command.run(&HetznerProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await
+                }
                 None => command.run_on_unmanaged(&registry, &id, cx).await,
             };
         }
@@ -198,7 +222,9 @@ pub(crate) async fn run_with_provider(
     cx: &CommandContext<'_>,
 ) -> Result<CommandOutput, CliError> {
     match provider_kind {
-        config::ProviderKind::Local => command.run(&LocalProvider::open(cx.env)?.with_engine(engine), &[], cx).await,
+        config::ProviderKind::Local => {
+            command.run(&LocalProvider::open(cx.env)?.with_engine(engine), &[], cx).await
+        }
         config::ProviderKind::Hetzner => {
             let provider = HetznerProvider::open(cx.config_path, cx.env)?;
             provider.api()?;
@@ -216,18 +242,18 @@ pub(crate) async fn run_with_provider(
 /// # Errors
 /// Returns a [`CliError`] if the local registry cannot be read, or if local forests are unsupported and the configured
 /// registry cannot be read.
-pub(crate) fn list_forests(cx: &CommandContext<'_>) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
+pub(crate) fn list_forests(
+    cx: &CommandContext<'_>,
+) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
     let local = open_local_provider(cx.env)?;
     let mut forests = match &local {
         Some(local) => summarize_forests(&local.store.read()?),
         None => Vec::new(),
     };
     for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
-        forest.running = forest
-            .forest_id
-            .parse()
-            .ok()
-            .map(|id| local.nodes_with_directory(&id).iter().filter(|node| local.is_agent_running(&id, node)).count());
+        forest.running = forest.forest_id.parse().ok().map(|id| {
+            local.nodes_with_directory(&id).iter().filter(|node| local.is_agent_running(&id, node)).count()
+        });
     }
     match open_configured_registry(cx).and_then(|store| store.map(|store| store.read()).transpose()) {
         Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
@@ -269,7 +295,8 @@ pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<N
 pub(crate) fn sole_local_forest(env: &Environment) -> Option<String> {
     // Opening the local provider creates an HTTP client, which needs the TLS provider.
     crate::install_tls();
-    let configured_registry = locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
+    let configured_registry =
+        locate_config(None, env).path.filter(|path| path.exists()).map(|path| registry::load(&path, env));
     let mut names = local_forest_names(env).ok()?;
     (matches!(configured_registry, None | Some(Ok(None))) && names.len() == 1).then(|| names.remove(0))
 }

@@ -59,12 +59,11 @@ mod tests {
 
     #[test]
     fn only_standalone_status_words_are_coloured() {
-        let table =
-            "grove: pass\nnode          status       reason\ngrove-node-1  unreachable  its peers pass all checks";
+        let table = "grove: pass\nnode          status       reason\ngrove-node-1  unreachable  its peers pass all checks";
         let coloured = colourize_statuses(table);
         assert!(coloured.starts_with("grove: \u{1b}[32mpass\u{1b}[0m\n"), "{coloured:?}");
         assert!(coloured.contains("  \u{1b}[31munreachable\u{1b}[0m  "), "{coloured:?}");
         assert_eq!(coloured.matches('\u{1b}').count(), 4, "{coloured:?}");
-        assert_eq!(crate::plain::text(&coloured), table);
+        assert_eq!(crate::sanitize::text(&coloured), table);
     }
 }

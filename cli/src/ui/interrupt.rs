@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::plain;
-use crate::shell::quote;
+use crate::sanitize;
+use crate::shell_quote::quote;
 
 /// Maximum wait for a running registry update, because an aborted update would block the next writer.
 const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -101,7 +101,7 @@ fn quote_if_needed(arg: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:,@%+".contains(c);
     match !arg.is_empty() && arg.chars().all(is_plain) {
         true => arg.to_owned(),
-        false => plain::line(&quote(arg)),
+        false => sanitize::line(&quote(arg)),
     }
 }
 
@@ -136,14 +136,18 @@ mod tests {
 
     #[test]
     fn resume_command_adds_the_generated_name_unless_one_was_given() {
-        let state_for = |args: &[&str]| InterruptState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
+        let state_for =
+            |args: &[&str]| InterruptState::new(args.iter().map(|arg| (*arg).to_owned()).collect());
         let plant = state_for(&["/usr/bin/morpheus", "plant", "local", "--engine-binary", "/a b/nats"]);
         assert_eq!(
             plant.resume_command(&[("--name", "grove")]),
             "morpheus plant local --engine-binary '/a b/nats' --name grove"
         );
         for args_with_name in [&["m", "plant", "--name", "elm"][..], &["m", "plant", "--name=elm"]] {
-            assert_eq!(state_for(args_with_name).resume_command(&[("--name", "grove")]), format!("morpheus {}", args_with_name[1..].join(" ")));
+            assert_eq!(
+                state_for(args_with_name).resume_command(&[("--name", "grove")]),
+                format!("morpheus {}", args_with_name[1..].join(" "))
+            );
         }
     }
 
@@ -152,7 +156,11 @@ mod tests {
         let state = InterruptState::default();
         assert_eq!(state.message().as_deref(), Some(""));
         let (notice, resume_command) = ("grove keeps running".to_owned(), "morpheus a".to_owned());
-        state.clone().set_resume_hint(ResumeHint { notice, resume_command, undo_command: Some("morpheus b".to_owned()) });
+        state.clone().set_resume_hint(ResumeHint {
+            notice,
+            resume_command,
+            undo_command: Some("morpheus b".to_owned()),
+        });
         let message = state.message().unwrap();
         assert_eq!(message, "interrupted: grove keeps running\nto resume: morpheus a\nto undo:   morpheus b");
         state.mark_handled_by_command();

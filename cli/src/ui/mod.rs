@@ -17,12 +17,12 @@ use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr
 use serde_json::{Value, json};
 use tokio::signal::unix::{SignalKind, signal};
 
-use crate::args::{OutputFormat, GlobalArgs};
+use crate::args::{GlobalArgs, OutputFormat};
 use crate::environment::Environment;
-use crate::failure::{ExitKind, CliError};
-use crate::plain;
+use crate::error::{CliError, ExitKind};
+use crate::sanitize;
 use forest_core::reason::Reason;
-use interrupt::{ResumeHint, InterruptState};
+use interrupt::{InterruptState, ResumeHint};
 use progress::{ProgressReporter, SharedSpinners};
 
 /// The escape sequence that clears the terminal and moves the cursor to the top left.
@@ -124,8 +124,8 @@ impl Ui {
     /// Serializes a value as YAML if that was requested, and otherwise as indented JSON.
     fn serialize(&self, value: &Value) -> String {
         match self.format {
-            OutputFormat::Yaml => plain::text(&yaml::to_yaml(value)).into_owned(),
-            _ => plain::json(&format!("{value:#}")).into_owned(),
+            OutputFormat::Yaml => sanitize::text(&yaml::to_yaml(value)).into_owned(),
+            _ => sanitize::json(&format!("{value:#}")).into_owned(),
         }
     }
 
@@ -133,7 +133,7 @@ impl Ui {
     fn serialize_stream_item(&self, value: &Value) -> String {
         match self.format {
             OutputFormat::Yaml => format!("---\n{}", self.serialize(value)),
-            _ => plain::json(&value.to_string()).into_owned(),
+            _ => sanitize::json(&value.to_string()).into_owned(),
         }
     }
 
@@ -141,7 +141,11 @@ impl Ui {
     /// machine-readable output.
     pub fn progress(&self) -> ProgressReporter {
         let spinners = (self.stderr_is_terminal && !self.verbose).then(|| self.spinners.clone());
-        ProgressReporter::new(spinners, self.is_machine_readable() || self.quiet, self.interrupt_state.clone())
+        ProgressReporter::new(
+            spinners,
+            self.is_machine_readable() || self.quiet,
+            self.interrupt_state.clone(),
+        )
     }
 
     /// Returns the resume hint for an interrupted upgrade.
@@ -174,7 +178,9 @@ impl Ui {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the terminal cannot be initialized.
-    pub(crate) fn open_full_screen(&self) -> Result<Option<(screen::FullScreen, screen::KeyStream)>, CliError> {
+    pub(crate) fn open_full_screen(
+        &self,
+    ) -> Result<Option<(screen::FullScreen, screen::KeyStream)>, CliError> {
         if self.allows_full_screen { screen::FullScreen::open() } else { Ok(None) }
     }
 
@@ -218,7 +224,9 @@ impl Ui {
             return Ok(());
         }
         if self.is_machine_readable() || !self.stderr_is_terminal || !io::stdin().is_terminal() {
-            let message = format!("{prompt}; cannot ask for confirmation without a terminal: rerun the command with --yes");
+            let message = format!(
+                "{prompt}; cannot ask for confirmation without a terminal: rerun the command with --yes"
+            );
             return Err(CliError::new(Reason::ConfirmationNeeded, message));
         }
         print_stderr(&format!("{prompt}\ntype {expected} to confirm: "), "");
@@ -232,7 +240,10 @@ impl Ui {
 
     /// Returns whether prompts are allowed: the session is interactive and `--yes` was not given.
     pub fn can_prompt(&self) -> bool {
-        !self.assume_yes && !self.is_machine_readable() && self.stderr_is_terminal && io::stdin().is_terminal()
+        !self.assume_yes
+            && !self.is_machine_readable()
+            && self.stderr_is_terminal
+            && io::stdin().is_terminal()
     }
 
     /// Asks a yes/no question. Returns `false` without asking if the session is not interactive or `--yes` was given.
@@ -262,7 +273,7 @@ impl Ui {
     pub fn print_stream_item(&self, json: &Value, text: &str) -> Result<bool, CliError> {
         match self.is_machine_readable() {
             true => print_stdout(&self.serialize_stream_item(json)),
-            false => print_stdout(&plain::text(text)),
+            false => print_stdout(&sanitize::text(text)),
         }
     }
 
@@ -272,9 +283,9 @@ impl Ui {
         if self.is_machine_readable() {
             return print_stdout(&self.serialize_stream_item(&output.json));
         }
-        let text = plain::text(&output.text);
+        let text = sanitize::text(&output.text);
         let text = if self.colours.stdout { colour::colourize_statuses(&text) } else { text.into_owned() };
-        let error = output.error.as_ref().map(|error| format!("\n{}", plain::text(&error.message)));
+        let error = output.error.as_ref().map(|error| format!("\n{}", sanitize::text(&error.message)));
         let clear = if io::stdout().is_terminal() { CLEAR_SCREEN } else { "" };
         print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
     }
@@ -287,7 +298,7 @@ impl Ui {
         } else if self.is_machine_readable() || output.always_json {
             print_stdout(&self.serialize(&output.json))
         } else {
-            let text = plain::text(&output.text);
+            let text = sanitize::text(&output.text);
             let write_result = match (text.is_empty(), self.colours.stdout) {
                 (true, _) => Ok(true),
                 (false, true) => print_stdout(&colour::colourize_statuses(&text)),
@@ -317,7 +328,7 @@ impl Ui {
         let prefix = if self.colours.stderr { colour::error_prefix() } else { "error:".to_owned() };
         let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(stderr, "{prefix} {}", plain::text(&failure.message));
+        let _ = writeln!(stderr, "{prefix} {}", sanitize::text(&failure.message));
     }
 }
 
@@ -344,13 +355,15 @@ pub(crate) fn print_stdout(text: &str) -> Result<bool, CliError> {
     match writeln!(stdout, "{text}").and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
         Err(err) if err.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(err) => Err(CliError::new(Reason::LocalState, format!("failed to write to standard output: {err}"))),
+        Err(err) => {
+            Err(CliError::new(Reason::LocalState, format!("failed to write to standard output: {err}")))
+        }
     }
 }
 
 /// Prints sanitized text to stderr. Write errors are ignored, because they cannot be reported anywhere.
 pub(crate) fn print_stderr(text: &str, terminator: &str) {
     let mut stderr = io::stderr().lock();
-    let _ = write!(stderr, "{}{terminator}", plain::text(text));
+    let _ = write!(stderr, "{}{terminator}", sanitize::text(text));
     let _ = stderr.flush();
 }

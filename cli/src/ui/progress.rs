@@ -7,8 +7,8 @@ use std::time::Duration;
 use forest_core::size;
 use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 
-use crate::plain;
-use crate::ui::interrupt::{ResumeHint, InterruptState};
+use crate::sanitize;
+use crate::ui::interrupt::{InterruptState, ResumeHint};
 use crate::ui::print_stderr;
 
 /// The label of the line that counts the ready nodes.
@@ -43,7 +43,11 @@ impl ProgressReporter {
         Self::with_mode(ProgressMode::Silent, InterruptState::default())
     }
 
-    pub(crate) fn new(spinners: Option<SharedSpinners>, is_silent: bool, interruption: InterruptState) -> Self {
+    pub(crate) fn new(
+        spinners: Option<SharedSpinners>,
+        is_silent: bool,
+        interruption: InterruptState,
+    ) -> Self {
         let kind = match (is_silent, spinners) {
             (true, _) => ProgressMode::Silent,
             (false, Some(spinners)) => ProgressMode::Spinners(spinners),
@@ -74,7 +78,7 @@ impl ProgressReporter {
 
     /// Shows the current activity of `node`. An unchanged message is not repeated.
     pub fn set_status(&mut self, node: &str, message: &str) {
-        let message = &plain::line(message);
+        let message = &sanitize::line(message);
         if self.last_messages.get(node).is_some_and(|previous| previous == message) {
             return;
         }
@@ -83,7 +87,10 @@ impl ProgressReporter {
             ProgressMode::Silent => {}
             ProgressMode::Lines => print_stderr(&format!("{node}  {message}"), "\n"),
             ProgressMode::Spinners(spinners) => {
-                spinners.lock().get_or_create(node, SPINNER_TEMPLATE).set_message(plain::text(message).into_owned());
+                spinners
+                    .lock()
+                    .get_or_create(node, SPINNER_TEMPLATE)
+                    .set_message(sanitize::text(message).into_owned());
             }
         }
     }
@@ -106,7 +113,10 @@ impl ProgressReporter {
             ProgressMode::Lines => {
                 // Without a progress bar, one line per 20 % is enough.
                 let percent = (transferred * 5).checked_div(total).unwrap_or_default() * 20;
-                self.set_status(label, &format!("{percent} % of {}", size::format_bytes(total.max(transferred))));
+                self.set_status(
+                    label,
+                    &format!("{percent} % of {}", size::format_bytes(total.max(transferred))),
+                );
             }
             ProgressMode::Spinners(spinners) => {
                 let mut bars = spinners.lock();
@@ -124,7 +134,7 @@ impl ProgressReporter {
         };
         let mut bars = spinners.lock();
         bars.remove(node);
-        bars.multi_progress.suspend(|| print_stderr(&format!("{node}  {}", plain::line(message)), "\n"));
+        bars.multi_progress.suspend(|| print_stderr(&format!("{node}  {}", sanitize::line(message)), "\n"));
     }
 }
 

@@ -7,7 +7,7 @@ use forest_core::reason::Reason;
 use futures::StreamExt as _;
 use ratatui::{DefaultTerminal, Frame};
 
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// A terminal in full-screen mode. Dropping it restores the terminal.
 pub(crate) struct FullScreen(DefaultTerminal);

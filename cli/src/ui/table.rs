@@ -2,7 +2,7 @@
 
 use comfy_table::{ContentArrangement, Table, presets};
 
-use crate::plain;
+use crate::sanitize;
 
 /// Renders rows under a header, with the same column widths for a pipe as for a terminal. Each cell is sanitized and
 /// joined into one line.
@@ -10,7 +10,7 @@ pub(crate) fn render_table(header: &[&str], rows: impl IntoIterator<Item = Vec<S
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(header.iter().map(|name| name.to_uppercase()));
-    let cell = |text: &String| plain::text(&plain::line(text)).into_owned();
+    let cell = |text: &String| sanitize::text(&sanitize::line(text)).into_owned();
     table.add_rows(rows.into_iter().map(|row| row.iter().map(cell).collect::<Vec<_>>()));
     for column in table.column_iter_mut() {
         column.set_padding((0, 2));

@@ -21,7 +21,9 @@ impl Serialize for PlainNumbers<'_> {
             Value::Bool(value) => serializer.serialize_bool(*value),
             Value::String(value) => serializer.serialize_str(value),
             Value::Array(values) => serializer.collect_seq(values.iter().map(PlainNumbers)),
-            Value::Object(values) => serializer.collect_map(values.iter().map(|(key, value)| (key, PlainNumbers(value)))),
+            Value::Object(values) => {
+                serializer.collect_map(values.iter().map(|(key, value)| (key, PlainNumbers(value))))
+            }
             Value::Number(number) => match (number.as_i64(), number.as_u64()) {
                 (Some(integer), _) => serializer.serialize_i64(integer),
                 (None, Some(integer)) => serializer.serialize_u64(integer),

@@ -3,7 +3,7 @@
 use forest_core::registry::{Backend as _, BackendError, BackendErrorKind};
 use url::Url;
 
-use super::door::WebDavBackend;
+use super::backend::WebDavBackend;
 
 /// Creates the backend's directory and any missing parents. Existing directories are left unchanged.
 ///

@@ -14,9 +14,9 @@ use reqwest::header::{CONTENT_LENGTH, ETAG, HeaderMap, LAST_MODIFIED, LOCATION};
 use reqwest::redirect::Policy;
 use url::Url;
 
-use super::bridge::BlockingRuntime;
-use super::place::WebDavLocation;
-use crate::failure::{CliError, format_error_chain};
+use super::blocking::BlockingRuntime;
+use super::location::WebDavLocation;
+use crate::error::{CliError, format_error_chain};
 
 /// Timeout for a whole request. It is much shorter than the age at which a lease is considered abandoned.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -95,7 +95,9 @@ impl HttpError {
     pub fn kind(&self, has_responded: bool) -> BackendErrorKind {
         match self {
             Self::ResponseTooLarge(..) => BackendErrorKind::TooLarge,
-            Self::DnsFailed | Self::ConnectFailed(_) | Self::Tls(_) if !has_responded => BackendErrorKind::Unreachable,
+            Self::DnsFailed | Self::ConnectFailed(_) | Self::Tls(_) if !has_responded => {
+                BackendErrorKind::Unreachable
+            }
             _ => BackendErrorKind::Ambiguous,
         }
     }
@@ -136,9 +138,12 @@ impl WebDavClient {
             .pool_idle_timeout(POOL_IDLE_TIMEOUT);
         // A proxy cannot reach this host's loopback addresses.
         let builder = if location.is_local() { builder.no_proxy() } else { builder };
-        let client = builder
-            .build()
-            .map_err(|err| CliError::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", format_error_chain(&err))))?;
+        let client = builder.build().map_err(|err| {
+            CliError::new(
+                Reason::NotSupported,
+                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
+            )
+        })?;
         Ok(Self { runtime: BlockingRuntime::start().map_err(CliError::runtime_setup)?, client, credentials })
     }
 }
@@ -149,7 +154,8 @@ impl HttpTransport for WebDavClient {
         let (started_at, request_line) = (Instant::now(), format!("{method} {url}"));
         let max_bytes = if method == "PROPFIND" { MAX_LISTING_BYTES } else { MAX_DOCUMENT_BYTES };
         let is_empty_put = method == "PUT" && body.is_empty();
-        let method = method.parse().map_err(|_| HttpError::NoResponse(format!("invalid HTTP method {method}")))?;
+        let method =
+            method.parse().map_err(|_| HttpError::NoResponse(format!("invalid HTTP method {method}")))?;
         let mut request = self
             .client
             .request(method, url)
@@ -163,7 +169,8 @@ impl HttpTransport for WebDavClient {
         }
         let response_future = send_and_read(request.body(body), max_bytes);
         let response = self.runtime.block_on(response_future);
-        let response = response.unwrap_or_else(|| Err(HttpError::NoResponse("the HTTP client thread has exited".to_owned())));
+        let response = response
+            .unwrap_or_else(|| Err(HttpError::NoResponse("the HTTP client thread has exited".to_owned())));
         let status = response.as_ref().map_or(0, |response| response.status);
         tracing::debug!("{request_line}: {status} in {} ms", started_at.elapsed().as_millis());
         response
@@ -214,7 +221,9 @@ fn classify_error(err: &reqwest::Error) -> HttpError {
             HttpError::ConnectFailed(format!("timed out after {} s", CONNECT_TIMEOUT.as_secs()))
         }
         None if err.is_connect() => HttpError::ConnectFailed(root_cause),
-        None if err.is_timeout() => HttpError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())),
+        None if err.is_timeout() => {
+            HttpError::NoResponse(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs()))
+        }
         None => HttpError::NoResponse(root_cause),
     }
 }

@@ -1,28 +1,28 @@
 //! The registry's WebDAV backend, through which the CLI accesses the directory that the nodes mount.
 //!
 //! [`WebDavBackend`] and the file system backend share one update algorithm (`forest_core::registry`), and none of it is
-//! implemented here. [`door`] describes how file system operations are emulated over HTTP.
+//! implemented here. [`backend`] describes how file system operations are emulated over HTTP.
 //!
 //! - [`WebDavLocation`] splits the URL into a directory and a file name.
-//! - [`propfind`] parses listings, [`answer`] status codes, and `etag` ETags. All are pure.
+//! - [`propfind`] parses listings, [`status`] status codes, and `etag` ETags. All are pure.
 //! - `conformance` checks before the first update that the server provides mutual exclusion.
 //! - [`HttpTransport`] is the transport trait, and [`WebDavClient`] is its real implementation.
 //!
 //! Credentials are sent only to the configured host because redirects are never followed. They never appear in a URL,
 //! an error or a log, and the password never appears in `Debug` output. Every request has a timeout.
 
-pub mod answer;
-mod bridge;
+pub mod backend;
+mod blocking;
+mod conformance;
 pub mod dirs;
-pub mod door;
+mod etag;
 pub mod http;
-pub mod place;
-mod proof;
+pub mod location;
 pub mod propfind;
-pub mod shelf;
-mod state;
+pub mod status;
+pub mod upload;
 
-pub use door::WebDavBackend;
-pub use http::{HttpResponse, WebDavClient, HttpTransport, HttpError, WebDavCredentials, HttpRequest};
-pub use place::WebDavLocation;
-pub use shelf::ArtifactStore;
+pub use backend::WebDavBackend;
+pub use http::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient, WebDavCredentials};
+pub use location::WebDavLocation;
+pub use upload::ArtifactStore;

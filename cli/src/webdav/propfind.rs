@@ -8,7 +8,7 @@ use quick_xml::events::Event;
 use quick_xml::name::{QName, ResolveResult};
 use url::Url;
 
-use super::place::decoded_segments;
+use super::location::decoded_segments;
 
 /// PROPFIND body that requests the resource type and the modification time.
 pub const PROPFIND_BODY: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?><propfind xmlns=\"DAV:\"><prop>\
@@ -50,11 +50,14 @@ struct ListingEntry {
 pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, ListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
-    let requested_entry = entries.iter().find(|entry| entry.segments == requested_path).ok_or(ListingError::ResourceMissing)?;
+    let requested_entry =
+        entries.iter().find(|entry| entry.segments == requested_path).ok_or(ListingError::ResourceMissing)?;
     if !requested_entry.is_dir {
         return Err(ListingError::NotADirectory);
     }
-    let is_child = |entry: &&ListingEntry| entry.segments.len() == requested_path.len() + 1 && entry.segments.starts_with(&requested_path);
+    let is_child = |entry: &&ListingEntry| {
+        entry.segments.len() == requested_path.len() + 1 && entry.segments.starts_with(&requested_path)
+    };
     Ok(entries.iter().filter(is_child).filter_map(|entry| entry.segments.last().cloned()).collect())
 }
 
@@ -62,7 +65,10 @@ pub fn parse_names(xml: &[u8], url: &Url) -> Result<Vec<String>, ListingError> {
 pub fn parse_modified(xml: &[u8], url: &Url) -> Result<Timestamp, ListingError> {
     let requested_path = decoded_segments(url);
     let entries = parse_entries(xml, url)?;
-    let requested_entry = entries.into_iter().find(|entry| entry.segments == requested_path).ok_or(ListingError::ResourceMissing)?;
+    let requested_entry = entries
+        .into_iter()
+        .find(|entry| entry.segments == requested_path)
+        .ok_or(ListingError::ResourceMissing)?;
     requested_entry.modified.ok_or(ListingError::NoModificationTime)
 }
 
@@ -82,7 +88,9 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<ListingEntry>, ListingErr
         };
         match &event {
             // Limit the parsing cost, because each name is resolved against all enclosing namespaces.
-            Event::Start(start) | Event::Empty(start) if nesting > MAX_XML_DEPTH || start.len() > MAX_TAG_BYTES => {
+            Event::Start(start) | Event::Empty(start)
+                if nesting > MAX_XML_DEPTH || start.len() > MAX_TAG_BYTES =>
+            {
                 return Err(xml_error(&"a tag is too long or nested too deeply"));
             }
             Event::Start(start) | Event::Empty(start) => {
@@ -100,7 +108,9 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<ListingEntry>, ListingErr
                 content.push_str(&unescape(&reference).map_err(|err| xml_error(&err))?);
             }
             Event::End(end) => match dav_element_name(&reader, end.name()) {
-                Some("href") if content.len() > MAX_PATH_BYTES => return Err(xml_error(&"a path is too long")),
+                Some("href") if content.len() > MAX_PATH_BYTES => {
+                    return Err(xml_error(&"a path is too long"));
+                }
                 Some("href") => current.segments = decoded_segments(&resolve_href(base, content.trim())),
                 Some("getlastmodified") => current.modified = parse_http_date(content.trim()),
                 // Ignore entries below the requested depth.
@@ -191,7 +201,10 @@ mod tests {
         for junk in ["", "<html><body></body></html>", &APACHE_LISTING.replace("\"DAV:\"", "\"x\"")] {
             assert!(matches!(error_for(junk, "a%20b/"), ListingError::Xml(_)), "{junk}");
         }
-        assert_eq!(parse_modified(APACHE_LISTING.as_bytes(), &url("a%20b/x&y.json")).unwrap_err(), ListingError::NoModificationTime);
+        assert_eq!(
+            parse_modified(APACHE_LISTING.as_bytes(), &url("a%20b/x&y.json")).unwrap_err(),
+            ListingError::NoModificationTime
+        );
     }
 
     proptest! {

@@ -20,7 +20,8 @@ fn config_can_be_created_located_changed_and_listed() {
     let path = home.run(&["config", "path"]).assert_exit_code(0).stdout;
     assert!(path.trim().ends_with(".config/morpheus/config.yaml"), "{path}");
     assert_eq!(home.run(&["config", "get", "machine.provider"]).assert_exit_code(0).stdout, "local\n");
-    let set = home.run(&["config", "set", "machine.hetzner.location", "hel1", "--json"]).assert_exit_code(0).json();
+    let set =
+        home.run(&["config", "set", "machine.hetzner.location", "hel1", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("config-set", &set);
     let get = home.run(&["config", "get", "machine.hetzner.location", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("config-get", &get);
@@ -76,7 +77,8 @@ fn invalid_config_error_shows_the_position_but_no_other_content() {
     let home = TempHome::new();
     let text = format!("registry:\n  password: {SECRET}\n  usr: me\n");
     std::fs::write(home.path().join("config.yaml"), text).unwrap();
-    let output = home.run(&["plant", "local", "--json", "--config", "config.yaml"]).assert_exit_code(78).json();
+    let output =
+        home.run(&["plant", "local", "--json", "--config", "config.yaml"]).assert_exit_code(78).json();
     assert_matches_schema("error", &output);
     let message = output["error"]["message"].as_str().unwrap();
     assert!(message.starts_with("config.yaml:3:3: registry.usr: unknown key"), "{message}");
@@ -120,7 +122,8 @@ fn config_in_the_current_directory_cannot_leak_secrets() {
     };
     let file = home.path().join("config.yaml");
     let run = |arguments: &[&str]| {
-        let output = run_command(home.command(arguments).env("HCLOUD_TOKEN", SECRET).env("AWS_SECRET", SECRET));
+        let output =
+            run_command(home.command(arguments).env("HCLOUD_TOKEN", SECRET).env("AWS_SECRET", SECRET));
         assert!(!output.stdout.contains(SECRET) && !output.stderr.contains(SECRET), "{output:?}");
         output
     };
@@ -135,7 +138,8 @@ fn config_in_the_current_directory_cannot_leak_secrets() {
     std::fs::write(&file, config("plain")).unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o664)).unwrap();
     for arguments in [&["list"][..], &["config", "list"], &["plant", "local"]] {
-        let writable_by_others = run(&[arguments, &["--config", "config.yaml"]].concat()).assert_exit_code(78);
+        let writable_by_others =
+            run(&[arguments, &["--config", "config.yaml"]].concat()).assert_exit_code(78);
         assert!(writable_by_others.stderr.contains("can be written by others"), "{writable_by_others:?}");
     }
     assert!(server.accept().is_err(), "morpheus must not connect to the registry server");

@@ -48,7 +48,9 @@ fn killed_plant_is_completed_by_running_it_again() {
     for stage in 0..6 {
         let home = TempHome::new();
         let plant = spawn_silently(&mut home.plant_command(&["medium", "--name", "grove"]));
-        wait_until("the command reaches the stage at which it is killed", || stage_conditions(&home)[stage]());
+        wait_until("the command reaches the stage at which it is killed", || {
+            stage_conditions(&home)[stage]()
+        });
         kill_and_reap(plant);
         // If the kill came before the record was written, this plants a new forest. If it came after completion, the
         // name is taken.
@@ -64,7 +66,9 @@ fn killed_plant_can_be_torn_down() {
     for stage in 2..6 {
         let home = TempHome::new();
         let plant = spawn_silently(&mut home.plant_command(&["medium", "--name", "grove"]));
-        wait_until("the command reaches the stage at which it is killed", || stage_conditions(&home)[stage]());
+        wait_until("the command reaches the stage at which it is killed", || {
+            stage_conditions(&home)[stage]()
+        });
         kill_and_reap(plant);
         tear_down_and_assert_removed(&home);
     }
@@ -76,7 +80,9 @@ fn killed_grow_is_completed_without_duplicate_nodes() {
         let home = TempHome::new();
         home.run_plant(&["--name", "grove"]).assert_exit_code(0);
         let grow = spawn_silently(&mut home.command(&["grow", "grove", "--nodes", "2"]));
-        wait_until("the command reaches the stage at which it is killed", || stage_conditions(&home)[stage]());
+        wait_until("the command reaches the stage at which it is killed", || {
+            stage_conditions(&home)[stage]()
+        });
         kill_and_reap(grow);
         if home.registry()["forests"]["grove"]["pending"]
             .as_array()

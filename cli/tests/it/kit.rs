@@ -114,8 +114,8 @@ impl TempHome {
 
     /// Reads the local registry as JSON. A missing file yields an empty object.
     pub(crate) fn registry(&self) -> Value {
-        let text =
-            std::fs::read_to_string(self.state_dir().join("registry.json")).unwrap_or_else(|_| "{}".to_owned());
+        let text = std::fs::read_to_string(self.state_dir().join("registry.json"))
+            .unwrap_or_else(|_| "{}".to_owned());
         serde_json::from_str(&text).expect("registry.json must always be valid JSON")
     }
 
@@ -125,8 +125,10 @@ impl TempHome {
         assert!(!self.state_dir().join("forests").join(forest).exists());
         let registry = self.registry();
         assert_eq!((registry["forests"].get(forest), registry["nodes"].get(forest)), (None, None));
-        let remaining = std::fs::read_dir(self.state_dir()).expect("failed to list the state directory").flatten();
-        let remaining: Vec<_> = remaining.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+        let remaining =
+            std::fs::read_dir(self.state_dir()).expect("failed to list the state directory").flatten();
+        let remaining: Vec<_> =
+            remaining.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         assert!(!remaining.contains(&format!(".{forest}.lock")), "{remaining:?}");
     }
 }
@@ -171,9 +173,11 @@ pub(crate) fn run_at_terminal(mut command: Command, answer: &str) -> (Option<i32
     let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
     let mut controller = File::from(openpt(flags).expect("failed to open a pseudoterminal"));
     unlockpt(&controller).expect("failed to unlock the pseudoterminal");
-    let terminal = ioctl_tiocgptpeer(&controller, flags).expect("failed to open the child's side of the pseudoterminal");
+    let terminal =
+        ioctl_tiocgptpeer(&controller, flags).expect("failed to open the child's side of the pseudoterminal");
     let copy = || terminal.try_clone().expect("failed to clone a file descriptor");
-    let mut child = command.stdin(copy()).stdout(copy()).stderr(copy()).spawn().expect("failed to start morpheus");
+    let mut child =
+        command.stdin(copy()).stdout(copy()).stderr(copy()).spawn().expect("failed to start morpheus");
     // Reading ends only when the child holds the last descriptor of the other side and closes it.
     drop((command, terminal));
     writeln!(controller, "{answer}").expect("failed to write the answer to the terminal");

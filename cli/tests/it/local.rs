@@ -5,7 +5,7 @@ use std::process::Stdio;
 
 use serde_json::json;
 
-use crate::kit::{TempHome, kill_and_reap, kill, run_at_terminal, run_command, wait_until};
+use crate::kit::{TempHome, kill, kill_and_reap, run_at_terminal, run_command, wait_until};
 use crate::schema::assert_matches_schema;
 
 #[test]
@@ -45,7 +45,10 @@ fn text_output_shows_tables_and_a_client_url() {
         "{planted:?}"
     );
     assert!(planted.stderr.contains("grove-node-1  ready"), "{planted:?}");
-    assert!(!planted.stdout.contains('\u{1b}') && !planted.stderr.contains('\u{1b}'), "piped output must not contain colour codes");
+    assert!(
+        !planted.stdout.contains('\u{1b}') && !planted.stderr.contains('\u{1b}'),
+        "piped output must not contain colour codes"
+    );
     assert!(home.run(&["list"]).assert_exit_code(0).stdout.contains("grove   local"));
     assert!(home.run(&["status", "grove"]).assert_exit_code(0).stdout.starts_with("grove: pass\n"));
     assert!(
@@ -62,7 +65,8 @@ fn text_output_shows_tables_and_a_client_url() {
 #[test]
 fn dry_run_reports_the_plan_and_changes_nothing() {
     let home = TempHome::new();
-    let planned = home.run_plant(&["large", "--name", "grove", "--dry-run", "--json"]).assert_exit_code(0).json();
+    let planned =
+        home.run_plant(&["large", "--name", "grove", "--dry-run", "--json"]).assert_exit_code(0).json();
     assert_matches_schema("action", &planned);
     assert_eq!(planned["nodes"][4]["status"], "planned");
     assert_eq!(home.registry(), json!({}));
@@ -138,7 +142,10 @@ fn auto_grow_adds_nodes_under_load_within_the_limit_and_cooldown() {
     };
     let in_cooldown = auto(&[]);
     assert_eq!(in_cooldown.json()["added"], json!([]));
-    assert!(in_cooldown.stderr.contains("no other for") && in_cooldown.stderr.contains("seconds"), "{in_cooldown:?}");
+    assert!(
+        in_cooldown.stderr.contains("no other for") && in_cooldown.stderr.contains("seconds"),
+        "{in_cooldown:?}"
+    );
     assert_eq!(auto(&["--cooldown", "0"]).json()["added"], json!(["grove-node-3"]));
 }
 
@@ -147,8 +154,14 @@ fn grow_offers_to_add_a_node_under_load_only_on_a_terminal() {
     let home = TempHome::new();
     run_command(home.plant_command(&["--name", "grove"]).env("FAKE_CPU", "95")).assert_exit_code(0);
     let output = home.run(&["grow", "grove"]).assert_exit_code(0);
-    assert!(!output.stderr.contains("[y/N]") && output.stdout.contains("morpheus grow grove --nodes 1"), "{output:?}");
-    assert!(!output.stdout.contains('\u{1b}') && !output.stderr.contains('\u{1b}'), "piped output must not contain colour codes: {output:?}");
+    assert!(
+        !output.stderr.contains("[y/N]") && output.stdout.contains("morpheus grow grove --nodes 1"),
+        "{output:?}"
+    );
+    assert!(
+        !output.stdout.contains('\u{1b}') && !output.stderr.contains('\u{1b}'),
+        "piped output must not contain colour codes: {output:?}"
+    );
     for (answer, nodes) in [("", 1), ("y", 2)] {
         let mut grow = home.command(&["grow", "grove"]);
         grow.env("FAKE_CPU", "95");
@@ -194,12 +207,17 @@ fn teardown_stops_the_engine_of_a_dead_agent() {
 fn several_local_forests_are_independent() {
     let home = TempHome::new();
     let start = |name| {
-        home.plant_command(&["medium", "--name", name]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
+        home.plant_command(&["medium", "--name", name])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap()
     };
     for mut plant in [start("grove"), start("elm")] {
         assert!(plant.wait().unwrap().success());
     }
-    let generated_name = home.run_plant(&["--json"]).assert_exit_code(0).json()["forest_id"].as_str().unwrap().to_owned();
+    let generated_name =
+        home.run_plant(&["--json"]).assert_exit_code(0).json()["forest_id"].as_str().unwrap().to_owned();
     home.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
     home.assert_forest_removed("grove");
     home.run(&["status", "elm"]).assert_exit_code(0);
@@ -211,12 +229,19 @@ fn logs_can_be_filtered_by_node_and_time_and_followed() {
     let home = TempHome::new();
     home.run_plant(&["medium", "--name", "grove"]).assert_exit_code(0);
     let all_logs = home.run(&["logs", "grove", "--json"]).assert_exit_code(0).stdout;
-    let lines: Vec<serde_json::Value> = all_logs.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let lines: Vec<serde_json::Value> =
+        all_logs.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     lines.iter().for_each(|line| assert_matches_schema("logs", line));
     assert_eq!(lines.iter().filter(|line| line["source"] == "engine").count(), 3);
     let node_logs = home.run(&["logs", "grove", "grove-node-2"]).assert_exit_code(0).stdout;
-    assert!(node_logs.lines().all(|line| line.starts_with("grove-node-2 ")) && node_logs.contains("up"), "{node_logs}");
-    assert_eq!(home.run(&["logs", "grove", "--since", "2099-01-01T00:00:00Z"]).assert_exit_code(0).stdout, "");
+    assert!(
+        node_logs.lines().all(|line| line.starts_with("grove-node-2 ")) && node_logs.contains("up"),
+        "{node_logs}"
+    );
+    assert_eq!(
+        home.run(&["logs", "grove", "--since", "2099-01-01T00:00:00Z"]).assert_exit_code(0).stdout,
+        ""
+    );
     assert_eq!(
         home.run(&["logs", "grove", "--tail", "1"]).assert_exit_code(0).stdout.lines().count(),
         3,

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use forest_core::program::Sha256;
+use forest_core::binary::Sha256;
 use morpheus::nats_release::DEFAULT_VERSION;
 
 /// The contents of the binary in a valid archive.
@@ -37,7 +37,10 @@ impl ReleaseServer {
     /// Starts a server with a valid release for this machine's architecture.
     pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
-        let base_url = format!("http://{}/releases", listener.local_addr().expect("failed to get the listener's address"));
+        let base_url = format!(
+            "http://{}/releases",
+            listener.local_addr().expect("failed to get the listener's address")
+        );
         let state = Arc::default();
         let server = Self { base_url, state: Arc::clone(&state) };
         std::thread::spawn(move || listener.incoming().flatten().for_each(|stream| respond(&stream, &state)));
@@ -69,7 +72,8 @@ impl ReleaseServer {
     pub(crate) fn serve(&self, file: &str, response: CannedResponse) {
         let asset = format!("/assets/{file}?signature=abc");
         let responses = &mut self.state.lock().expect("the server state lock is poisoned").responses;
-        responses.insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), CannedResponse::Redirect(asset.clone()));
+        responses
+            .insert(format!("/releases/v{DEFAULT_VERSION}/{file}"), CannedResponse::Redirect(asset.clone()));
         responses.insert(asset, response);
     }
 }
@@ -92,7 +96,9 @@ pub(crate) fn build_tar(files: &[(&str, &[u8])]) -> Vec<u8> {
         let mut header = tar::Header::new_gnu();
         header.set_size(contents.len() as u64);
         header.set_mode(0o755);
-        builder.append_data(&mut header, format!("{directory}/{name}"), *contents).expect("failed to append a tar entry");
+        builder
+            .append_data(&mut header, format!("{directory}/{name}"), *contents)
+            .expect("failed to append a tar entry");
     }
     builder.into_inner().expect("failed to finish the tar archive")
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::kit::{TempHome, CapturedOutput};
+use crate::kit::{CapturedOutput, TempHome};
 
 /// Replaces the times, PIDs and addresses that differ between runs with placeholders.
 fn normalize(value: &mut Value) {

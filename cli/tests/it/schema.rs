@@ -7,7 +7,8 @@ use serde_json::Value;
 /// Checks `value` against docs/schemas/NAME.json.
 pub(crate) fn assert_matches_schema(name: &str, value: &Value) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/schemas").join(format!("{name}.json"));
-    let schema: Value = serde_json::from_slice(&std::fs::read(&path).expect("failed to read the schema")).expect("the schema is not valid JSON");
+    let schema: Value = serde_json::from_slice(&std::fs::read(&path).expect("failed to read the schema"))
+        .expect("the schema is not valid JSON");
     let validator = jsonschema::validator_for(&schema).expect("the schema is invalid");
     let errors: Vec<String> =
         validator.iter_errors(value).map(|err| format!("{}: {err}", err.instance_path())).collect();

@@ -9,7 +9,7 @@ use morpheus::nats_release::{BASE_URL_VARIABLE, DEFAULT_VERSION};
 
 use crate::kit::{TempHome, fake_agent_path, run_at_terminal, run_command};
 use crate::release_server::{
-    ReleaseServer, CannedResponse, SERVER_BINARY, archive_name, gzip, build_tar, valid_archive,
+    CannedResponse, ReleaseServer, SERVER_BINARY, archive_name, build_tar, gzip, valid_archive,
 };
 
 const OLD_SERVER: &[u8] = b"#!/bin/sh\necho nats-server: v2.9.10\n";
@@ -133,7 +133,10 @@ fn download_follows_the_answer_at_a_terminal() {
 
     let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "n");
     assert_eq!(code, Some(1), "{terminal_output}");
-    assert!(terminal_output.contains(&archive_name()) && terminal_output.contains("[y/N]"), "{terminal_output}");
+    assert!(
+        terminal_output.contains(&archive_name()) && terminal_output.contains("[y/N]"),
+        "{terminal_output}"
+    );
     assert_eq!(fixture.releases.request_count(), 0);
 
     let (code, terminal_output) = run_at_terminal(fixture.plant_command(&[]), "y");
@@ -198,7 +201,11 @@ fn archive_without_the_binary_is_refused() {
     let fixture = DownloadFixture::new();
     fixture.releases.publish(&gzip(&build_tar(&[("LICENSE", b"license text")])));
 
-    fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "the archive has no file");
+    fixture.assert_download_fails(
+        &mut fixture.plant_command(&[]),
+        "download_failed",
+        "the archive has no file",
+    );
 }
 
 #[test]
@@ -224,7 +231,9 @@ fn interrupted_download_caches_nothing_and_can_be_repeated() {
 #[test]
 fn redirect_to_an_unencrypted_remote_host_is_refused() {
     let fixture = DownloadFixture::new();
-    fixture.releases.serve("SHA256SUMS", CannedResponse::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
+    fixture
+        .releases
+        .serve("SHA256SUMS", CannedResponse::Redirect("http://mirror.invalid/SHA256SUMS".to_owned()));
 
     fixture.assert_download_fails(&mut fixture.plant_command(&[]), "download_failed", "refused a redirect");
 }

@@ -25,7 +25,8 @@ fn interrupt(child: Child, signal: Signal) -> String {
 
 /// Returns the rest of the output line that starts with `label`.
 fn value_after<'a>(stderr: &'a str, label: &str) -> &'a str {
-    stderr.lines()
+    stderr
+        .lines()
         .find_map(|line| line.strip_prefix(label))
         .unwrap_or_else(|| panic!("no line starts with {label:?} in: {stderr}"))
         .trim()
@@ -43,7 +44,9 @@ fn interrupted_plant_prints_working_resume_and_undo_commands() {
     assert!(resume.contains("medium") && resume.ends_with(&format!("--name {name}")), "{resume}");
     // Run the printed commands verbatim in a shell, as an operator would.
     let run_in_shell = |line: &str| {
-        let dir = Path::new(env!("CARGO_BIN_EXE_morpheus")).parent().expect("the morpheus binary has no parent directory");
+        let dir = Path::new(env!("CARGO_BIN_EXE_morpheus"))
+            .parent()
+            .expect("the morpheus binary has no parent directory");
         let mut shell = Command::new("/bin/sh");
         shell.args(["-c", line]).env_clear().env("HOME", home.path()).stdin(Stdio::null());
         shell.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("failed to run /bin/sh")
@@ -71,5 +74,9 @@ fn command_waiting_for_the_registry_lease_can_be_interrupted() {
     let stderr = interrupt(teardown, Signal::TERM);
     assert!(stderr.contains("what is left of forest grove goes on running"), "{stderr}");
     assert_eq!(value_after(&stderr, "to go on:"), "morpheus teardown grove");
-    assert_eq!(home.registry()["forests"]["grove"]["status"], "active", "the interrupted teardown must not have changed the registry");
+    assert_eq!(
+        home.registry()["forests"]["grove"]["status"],
+        "active",
+        "the interrupted teardown must not have changed the registry"
+    );
 }

@@ -51,7 +51,11 @@ fn check_reports_setup_problems_with_their_fixes() {
     assert_matches_schema("setup-check", &config);
     let item = |name: &str| {
         let checks = config["checks"].as_array().unwrap();
-        checks.iter().find(|item| item["name"] == name).unwrap_or_else(|| panic!("check {name} is missing from the output")).clone()
+        checks
+            .iter()
+            .find(|item| item["name"] == name)
+            .unwrap_or_else(|| panic!("check {name} is missing from the output"))
+            .clone()
     };
     assert_eq!(
         (&item("file")["status"], &item("registry")["reason"]),
@@ -68,7 +72,10 @@ fn unknown_forest_or_command_gets_a_suggestion() {
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
     for command in ["status", "grow", "logs", "teardown"] {
         let output = home.run(&[command, "grvoe"]).assert_exit_code(3);
-        assert!(output.stderr.contains("no forest `grvoe` (did you mean `grove`?); known: grove"), "{output:?}");
+        assert!(
+            output.stderr.contains("no forest `grvoe` (did you mean `grove`?); known: grove"),
+            "{output:?}"
+        );
     }
     let json = home.run(&["status", "pine", "--json"]).assert_exit_code(3).json();
     assert_matches_schema("error", &json);
@@ -80,7 +87,11 @@ fn unknown_forest_or_command_gets_a_suggestion() {
 fn default_forest_does_not_have_to_be_named() {
     let home = TempHome::new();
     home.run_plant(&["--name", "grove"]).assert_exit_code(0);
-    assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove", "the only forest must be the default");
+    assert_eq!(
+        home.run(&["status", "--json"]).json()["forest_id"],
+        "grove",
+        "the only forest must be the default"
+    );
     home.run_plant(&["--name", "elm"]).assert_exit_code(0);
     assert!(home.run(&["status"]).assert_exit_code(2).stderr.contains("<FOREST>"));
     let no_default = home.run(&["use", "--json"]).assert_exit_code(0).json();
@@ -90,8 +101,15 @@ fn default_forest_does_not_have_to_be_named() {
     assert_eq!(home.run(&["use"]).assert_exit_code(0).stdout.trim(), "grove");
     assert_eq!(home.run(&["status", "--json"]).json()["forest_id"], "grove");
     let from_env = home.command(&["use"]).env("MORPHEUS_FOREST", "elm").output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&from_env.stdout).trim(), "elm", "MORPHEUS_FOREST must override the stored default");
-    assert!(home.run(&["teardown", "--yes"]).assert_exit_code(2).stderr.contains("<FOREST>"), "teardown must require an explicit forest name");
+    assert_eq!(
+        String::from_utf8_lossy(&from_env.stdout).trim(),
+        "elm",
+        "MORPHEUS_FOREST must override the stored default"
+    );
+    assert!(
+        home.run(&["teardown", "--yes"]).assert_exit_code(2).stderr.contains("<FOREST>"),
+        "teardown must require an explicit forest name"
+    );
 }
 
 #[test]
@@ -111,7 +129,10 @@ fn missing_binaries_are_reported_with_advice() {
     let home = TempHome::new();
     let output = home.run(&["plant", "local", "--agent-binary", "/bin/true"]);
     // A developer's machine may have a nats-server in `/usr/bin`.
-    assert!(["nats-server/releases", "no forest-agent"].iter().any(|expected| output.stderr.contains(expected)), "{output:?}");
+    assert!(
+        ["nats-server/releases", "no forest-agent"].iter().any(|expected| output.stderr.contains(expected)),
+        "{output:?}"
+    );
     let output = home.run(&["plant", "local", "--agent-binary", "nothing-here"]).assert_exit_code(1);
     assert!(output.stderr.contains("nothing-here does not exist"), "{output:?}");
     assert_eq!(home.registry()["forests"].get("grove"), None);
@@ -153,12 +174,18 @@ fn loopback_network_with_a_listener_is_skipped() {
 fn completions_prints_a_shell_script() {
     let home = TempHome::new();
     assert!(home.run(&["completions", "bash"]).assert_exit_code(0).stdout.contains("_morpheus"));
-    assert_matches_schema("completions", &home.run(&["completions", "zsh", "--json"]).assert_exit_code(0).json());
+    assert_matches_schema(
+        "completions",
+        &home.run(&["completions", "zsh", "--json"]).assert_exit_code(0).json(),
+    );
 }
 
 #[test]
 fn version_command_matches_the_version_flag() {
     let home = TempHome::new();
-    assert_eq!(home.run(&["version"]).assert_exit_code(0).stdout, home.run(&["--version"]).assert_exit_code(0).stdout);
+    assert_eq!(
+        home.run(&["version"]).assert_exit_code(0).stdout,
+        home.run(&["--version"]).assert_exit_code(0).stdout
+    );
     assert_matches_schema("version", &home.run(&["version", "--json"]).assert_exit_code(0).json());
 }

@@ -7,7 +7,9 @@ use crate::kit::TempHome;
 
 /// Returns the completions for the last of these words, excluding options.
 fn completions(home: &TempHome, words: &[&str]) -> Vec<String> {
-    let dir = Path::new(env!("CARGO_BIN_EXE_morpheus")).parent().expect("the morpheus binary has no parent directory");
+    let dir = Path::new(env!("CARGO_BIN_EXE_morpheus"))
+        .parent()
+        .expect("the morpheus binary has no parent directory");
     let script = format!(
         "source <(morpheus completions bash); COMP_WORDS=({words}); COMP_CWORD={last}; COMP_TYPE=9
          _clap_complete_morpheus morpheus {current:?} {before:?} 2>/dev/null; printf '%s\\n' \"${{COMPREPLY[@]}}\"",
@@ -18,7 +20,8 @@ fn completions(home: &TempHome, words: &[&str]) -> Vec<String> {
     );
     let mut bash = Command::new("/bin/bash");
     bash.args(["--norc", "-c", &script]).env_clear().env("HOME", home.path()).stdin(Stdio::null());
-    let output = bash.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("failed to run bash");
+    let output =
+        bash.env("PATH", format!("{}:/usr/bin:/bin", dir.display())).output().expect("failed to run bash");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stdout)
         .lines()

@@ -8,10 +8,8 @@ use crate::kit::TempHome;
 /// `morpheus`, `plant`, and `fill`, which uses up all free space.
 fn run_on_small_disk(home: &TempHome, size: &str, script: &str) -> Output {
     let plant = home.plant_command(&[]);
-    let args: Vec<String> = std::iter::once(plant.get_program())
-        .chain(plant.get_args())
-        .map(|arg| format!("{arg:?}"))
-        .collect();
+    let args: Vec<String> =
+        std::iter::once(plant.get_program()).chain(plant.get_args()).map(|arg| format!("{arg:?}")).collect();
     let full_script = format!(
         "set -e; export HOME={home:?} PATH=/usr/sbin:/usr/bin:/sbin:/bin; state=$HOME/.local/state; mkdir -p $state
          mount -t tmpfs -o size={size} tmpfs $state
@@ -24,7 +22,10 @@ fn run_on_small_disk(home: &TempHome, size: &str, script: &str) -> Output {
         plant = args.join(" "),
     );
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", &full_script]).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+    command
+        .args(["--mount", "sh", "-c", &full_script])
+        .env_clear()
+        .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
     command.stdin(Stdio::null()).output().expect("failed to run a shell in a private mount namespace")
 }
 
@@ -35,7 +36,10 @@ fn plant_on_a_full_disk_reports_the_lack_of_space() {
     let output = run_on_small_disk(&home, "1m", "fill; plant --name grove");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{stderr}");
-    assert!(stderr.contains("No space left on device") && stderr.contains(".local/state/morpheus"), "{stderr}");
+    assert!(
+        stderr.contains("No space left on device") && stderr.contains(".local/state/morpheus"),
+        "{stderr}"
+    );
     assert_eq!(home.pids_using("forests/"), [0; 0]);
 }
 

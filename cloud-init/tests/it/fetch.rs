@@ -131,5 +131,5 @@ fn failed_download_reports_the_url_but_not_the_password() {
 fn decode_base64(text: &str) -> String {
     let output =
         Command::new("sh").args(["-c", "printf %s \"$1\" | base64 -d", "sh", text]).output().unwrap();
-    self::lossy_utf8(&output.stdout)
+    lossy_utf8(&output.stdout)
 }

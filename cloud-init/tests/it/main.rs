@@ -8,8 +8,8 @@ mod hostile;
 #[cfg(test)]
 mod shape;
 
-use forest_cloud_init::{EngineSource, AgentDownload, ShareAccess, UserData};
-use forest_core::program::{DownloadSource, EngineKind};
+use forest_cloud_init::{AgentDownload, EngineSource, ShareAccess, UserData};
+use forest_core::binary::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";

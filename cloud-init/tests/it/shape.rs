@@ -1,7 +1,7 @@
 //! Snapshot, size and validation tests of the user data.
 
-use forest_cloud_init::{EngineSource, AgentDownload, UserData};
-use forest_core::program::EngineKind;
+use forest_cloud_init::{AgentDownload, EngineSource, UserData};
+use forest_core::binary::EngineKind;
 use forest_core::secret::Secret;
 
 use super::{download, example_inputs, render};
@@ -14,7 +14,8 @@ fn user_data_with_all_options() {
 #[test]
 fn user_data_with_minimal_options() {
     let mut inputs = example_inputs();
-    inputs.agent = AgentDownload { download: download("https://[2001:db8::1]/forest-agent"), uses_share_login: false };
+    inputs.agent =
+        AgentDownload { download: download("https://[2001:db8::1]/forest-agent"), uses_share_login: false };
     inputs.engine = EngineSource { kind: EngineKind::NatsServer, download: None };
     inputs.witness = None;
     insta::assert_snapshot!(render(&inputs));
@@ -48,11 +49,16 @@ fn invalid_values_are_rejected_without_being_printed() {
     let url = |text: &str| render_error(&|inputs| inputs.agent.download = download(text));
     assert_eq!(url("http://box.test/agent"), "the download URL of the agent must use https");
     assert!(url("https://u:hunter2@box.test/agent").contains("must not contain a user name"));
-    assert!(render_error(&|inputs| inputs.witness = Some(download("https://hunter2@x/"))).contains("of the witness"));
+    assert!(
+        render_error(&|inputs| inputs.witness = Some(download("https://hunter2@x/")))
+            .contains("of the witness")
+    );
     assert!(render_error(&|inputs| inputs.share.username = "a:hunter2".into()).contains("a colon"));
     assert!(render_error(&|inputs| inputs.share.username.clear()).contains("is empty"));
     assert!(render_error(&|inputs| inputs.share.source = "\\\\box\\backup".into()).contains("two slashes"));
-    assert!(render_error(&|inputs| inputs.share.source = "//box/backup\n".into()).contains("control character"));
+    assert!(
+        render_error(&|inputs| inputs.share.source = "//box/backup\n".into()).contains("control character")
+    );
     assert!(
         render_error(&|inputs| inputs.share.source = format!("//box/{}", "x".repeat(40_000)))
             .contains("the limit is 32768")

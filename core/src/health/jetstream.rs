@@ -46,7 +46,11 @@ impl JetStreamReport {
     /// Formats file storage usage and limit, such as "1.2 MB of 10.0 GB".
     #[must_use]
     pub fn format_storage_usage(&self) -> String {
-        format!("{} of {}", size::format_bytes(self.storage_bytes), size::format_bytes(self.storage_limit_bytes))
+        format!(
+            "{} of {}",
+            size::format_bytes(self.storage_bytes),
+            size::format_bytes(self.storage_limit_bytes)
+        )
     }
 }
 
@@ -147,7 +151,8 @@ mod tests {
         let two = report(&[("ORDERS", Some("n2"), 5), ("LARGE", Some("n2"), 9), ("LOST", None, 1)]);
         for reports in [[&one, &two], [&two, &one]] {
             let merged = merge_streams(reports);
-            let merged: Vec<_> = merged.iter().map(|stream| (&*stream.name, stream.leader.as_deref())).collect();
+            let merged: Vec<_> =
+                merged.iter().map(|stream| (&*stream.name, stream.leader.as_deref())).collect();
             assert_eq!(merged, [("LOST", None), ("LARGE", Some("n2")), ("ORDERS", Some("n2"))]);
         }
     }

@@ -79,7 +79,12 @@ pub fn remove_entry(
 /// Returns the registry with a tombstone for the node, or `None` if it already has one. An existing tombstone keeps its
 /// time.
 #[must_use]
-pub fn add_tombstone(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
+pub fn add_tombstone(
+    registry: &Registry,
+    forest: &ForestId,
+    node: &NodeId,
+    now: Timestamp,
+) -> Option<Registry> {
     if registry.tombstone(forest, node).is_some() {
         return None;
     }
@@ -91,7 +96,12 @@ pub fn add_tombstone(registry: &Registry, forest: &ForestId, node: &NodeId, now:
 
 /// Returns the registry with a tombstone for the node and without its entry, or `None` if nothing changes.
 #[must_use]
-pub fn remove_node(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
+pub fn remove_node(
+    registry: &Registry,
+    forest: &ForestId,
+    node: &NodeId,
+    now: Timestamp,
+) -> Option<Registry> {
     let with_tombstone = add_tombstone(registry, forest, node, now);
     let without_entry = remove_entry(with_tombstone.as_ref().unwrap_or(registry), forest, node, now);
     without_entry.or(with_tombstone)
@@ -100,7 +110,12 @@ pub fn remove_node(registry: &Registry, forest: &ForestId, node: &NodeId, now: T
 /// Returns the registry without the node's tombstone, so that the node can register again. Returns `None` if there is
 /// no tombstone.
 #[must_use]
-pub fn remove_tombstone(registry: &Registry, forest: &ForestId, node: &NodeId, now: Timestamp) -> Option<Registry> {
+pub fn remove_tombstone(
+    registry: &Registry,
+    forest: &ForestId,
+    node: &NodeId,
+    now: Timestamp,
+) -> Option<Registry> {
     registry.tombstone(forest, node)?;
     let mut next = registry.clone();
     let record = next.forest_mut(forest);

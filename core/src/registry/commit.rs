@@ -1,8 +1,8 @@
 //! Commits a document. These last steps of an update are the only ones that write the files that readers use.
 
+use super::backend::{BackendError, BackendErrorKind, CommitBase, PublishRequest, ignore_not_found};
 use super::document::DocumentPaths;
-use super::door::{CommitBase, BackendError, BackendErrorKind, PublishRequest, ignore_not_found};
-use super::lease::{UpdateContext, Lease};
+use super::lease::{Lease, UpdateContext};
 
 /// Runs steps 4 and 5 of the update algorithm. Returns `false` if the lease was lost or another writer replaced the
 /// document.
@@ -27,7 +27,8 @@ pub(super) fn commit_document(
             return Ok(false);
         }
     }
-    let mut order = [(&staged_copy, &files.last_good, &CommitBase::Any), (&staged_document, &files.file, base)];
+    let mut order =
+        [(&staged_copy, &files.last_good, &CommitBase::Any), (&staged_document, &files.file, base)];
     if is_restore {
         order.reverse();
     }
@@ -53,7 +54,11 @@ pub(super) fn commit_document(
 
 /// Publishes a staged file, retrying transient errors until the lease's hold time expires. A server may refuse to
 /// replace a file that a client has open.
-fn publish_with_retry(cx: &UpdateContext<'_>, lease: &Lease<'_>, publish: &PublishRequest<'_>) -> Result<(), BackendError> {
+fn publish_with_retry(
+    cx: &UpdateContext<'_>,
+    lease: &Lease<'_>,
+    publish: &PublishRequest<'_>,
+) -> Result<(), BackendError> {
     let mut backoff = cx.backoff();
     loop {
         match cx.backend.publish(publish) {
@@ -73,5 +78,6 @@ fn may_be_transient(kind: BackendErrorKind) -> bool {
 }
 
 fn has_content(cx: &UpdateContext<'_>, path: &str, bytes: &[u8]) -> Result<bool, BackendError> {
-    Ok(ignore_not_found(cx.retry_read(|| cx.backend.read(path)))?.is_some_and(|(content, _)| content == bytes))
+    Ok(ignore_not_found(cx.retry_read(|| cx.backend.read(path)))?
+        .is_some_and(|(content, _)| content == bytes))
 }

@@ -1,7 +1,7 @@
 //! The update algorithm's view of a shared file: a document that can be parsed and rendered, and the names of its
 //! files. The registry and each forest's cluster record are documents.
 
-use super::door::MAX_DOCUMENT_BYTES;
+use super::backend::MAX_DOCUMENT_BYTES;
 
 /// Maximum number of commas and opening brackets in a document, enough for a few thousand nodes. Each may represent a
 /// value whose two or three bytes take a hundred times as much memory once parsed.
@@ -24,7 +24,10 @@ impl CorruptDocument {
 /// document that readers reject.
 pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
     if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
-        return Err(CorruptDocument(format!("too large: {} bytes exceed the limit of {MAX_DOCUMENT_BYTES}", bytes.len())));
+        return Err(CorruptDocument(format!(
+            "too large: {} bytes exceed the limit of {MAX_DOCUMENT_BYTES}",
+            bytes.len()
+        )));
     }
     let (mut value_count, mut in_string, mut is_escaped) = (0, false, false);
     for byte in bytes {
@@ -37,7 +40,9 @@ pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
         }
     }
     if value_count > MAX_JSON_VALUES {
-        return Err(CorruptDocument(format!("too large: {value_count} values exceed the limit of {MAX_JSON_VALUES}")));
+        return Err(CorruptDocument(format!(
+            "too large: {value_count} values exceed the limit of {MAX_JSON_VALUES}"
+        )));
     }
     Ok(())
 }
@@ -129,7 +134,9 @@ mod tests {
         assert_eq!(check_size(list("1", MAX_JSON_VALUES).as_bytes()), Ok(()));
         assert!(check_size(list("1", MAX_JSON_VALUES + 1).as_bytes()).is_err());
         assert_eq!(check_size(list(r#""\\\",[{,,,""#, MAX_JSON_VALUES).as_bytes()), Ok(()));
-        assert!(check_size(&vec![b' '; 3 << 20]).unwrap_err().to_string().starts_with("too large: 3145728 bytes"));
+        assert!(
+            check_size(&vec![b' '; 3 << 20]).unwrap_err().to_string().starts_with("too large: 3145728 bytes")
+        );
     }
 
     #[test]

@@ -17,7 +17,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 
 use super::clock::{Backoff, Clock, SystemClock};
-use super::limits::RegistryTimeouts;
+use super::timeouts::RegistryTimeouts;
 
 /// Maximum poll interval for a local lock, which is cheap to poll.
 const MAX_LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -117,7 +117,11 @@ impl UpdateQueue {
                 .mode(0o600)
                 .open(&self.local)
         };
-        let wait = LockPoll { deadline, clock, intervals: (timeouts.retry_min, timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL)) };
+        let wait = LockPoll {
+            deadline,
+            clock,
+            intervals: (timeouts.retry_min, timeouts.retry_max.min(MAX_LOCAL_POLL_INTERVAL)),
+        };
         let local = self.lock(open, &wait, timeouts, label, should_stop)?;
         let wait = LockPoll { intervals: (timeouts.retry_min, timeouts.retry_max), ..wait };
         let share = self.lock(share, &wait, timeouts, label, should_stop)?;
@@ -250,7 +254,8 @@ impl InstanceLock {
     #[must_use]
     pub fn holder(path: &Path) -> Option<u32> {
         let pid: u32 = std::fs::read_to_string(path).ok()?.trim().parse().ok()?;
-        let file_id = |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
+        let file_id =
+            |path: &Path| std::fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino())).ok();
         let lock = file_id(path)?;
         let descriptors = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?;
         descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock)).then_some(pid)

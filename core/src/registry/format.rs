@@ -13,7 +13,7 @@ use serde::Deserializer as _;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde_json::Value;
 
-use super::door::{Backend, BackendError, BackendErrorKind, BackendOp};
+use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp};
 
 /// The only format that this build reads and writes.
 const SUPPORTED_VERSION: u64 = 1;
@@ -51,7 +51,11 @@ impl<'de> Visitor<'de> for UnsupportedVersionFinder {
 /// # Errors
 /// [`Kind::UnknownFormat`] if `format_version` is present and is not the integer 1. Invalid JSON passes, and is left to
 /// the document's own parser.
-pub(super) fn check_format_version(backend: &dyn Backend, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+pub(super) fn check_format_version(
+    backend: &dyn Backend,
+    path: &str,
+    bytes: &[u8],
+) -> Result<(), BackendError> {
     let mut parser = serde_json::Deserializer::from_slice(bytes);
     let (Ok(Some(version)), Ok(())) = (parser.deserialize_map(UnsupportedVersionFinder), parser.end()) else {
         return Ok(());
@@ -60,5 +64,10 @@ pub(super) fn check_format_version(backend: &dyn Backend, path: &str, bytes: &[u
     let version = version.to_string();
     let message =
         format!("it has format {version:.40}, but this build reads only format {SUPPORTED_VERSION}");
-    Err(BackendError { op: BackendOp::Read, path: backend.display_path(path), kind: BackendErrorKind::UnknownFormat, source: message.into() })
+    Err(BackendError {
+        op: BackendOp::Read,
+        path: backend.display_path(path),
+        kind: BackendErrorKind::UnknownFormat,
+        source: message.into(),
+    })
 }

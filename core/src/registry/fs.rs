@@ -14,11 +14,11 @@ use jiff::Timestamp;
 use rustix::fs::{AtFlags, CWD, Dir, FileType, Gid, Mode, OFlags, RenameFlags, Stat, Uid};
 use rustix::io::Errno;
 
-use super::beneath::{self, UnreadableFile};
+use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp, PublishRequest, VersionTag};
 use super::clock::Clock;
-use super::door::{Backend, BackendError, BackendErrorKind, BackendOp, PublishRequest, VersionTag};
-use super::flock::{UpdateQueue, QueueGuard};
-use super::limits::RegistryTimeouts;
+use super::flock::{QueueGuard, UpdateQueue};
+use super::safe_open::{self, UnreadableFile};
+use super::timeouts::RegistryTimeouts;
 
 /// The queue's lock file on the share. It is never renamed, replaced or removed.
 pub(super) const QUEUE_LOCK_FILE: &str = ".registry.flock";
@@ -74,7 +74,11 @@ impl FsBackend {
     /// does not, the lease holder died between the two renames.
     #[must_use]
     pub fn replaced_file_name(staged: &str, target: &str) -> String {
-        format!("{REPLACED_PREFIX}{}{}", staged.rsplit('/').next().unwrap_or_default(), temp_file_suffix(target))
+        format!(
+            "{REPLACED_PREFIX}{}{}",
+            staged.rsplit('/').next().unwrap_or_default(),
+            temp_file_suffix(target)
+        )
     }
 
     fn error(&self, op: BackendOp, path: &str, err: io::Error) -> BackendError {
@@ -82,11 +86,12 @@ impl FsBackend {
     }
 
     fn open_file(&self, path: &str, flags: OFlags) -> io::Result<File> {
-        beneath::open(&self.dir, path, flags, FILE_MODE)
+        safe_open::open(&self.dir, path, flags, FILE_MODE)
     }
 
     fn read_with_mode(&self, path: &str, mode: OFlags) -> Result<(Vec<u8>, VersionTag), BackendError> {
-        let bytes = beneath::read(&self.dir, path, mode).map_err(|err| self.error(BackendOp::Read, path, err))?;
+        let bytes =
+            safe_open::read(&self.dir, path, mode).map_err(|err| self.error(BackendOp::Read, path, err))?;
         Ok((bytes, VersionTag::default()))
     }
 
@@ -178,7 +183,8 @@ impl FsBackend {
         let actual = stat_of(staged)?;
         if (actual.st_uid, actual.st_gid) != (desired.st_uid, desired.st_gid) {
             let (user, group) = (Uid::from_raw(desired.st_uid), Gid::from_raw(desired.st_gid));
-            let chown_result = rustix::fs::chownat(&self.dir, staged, Some(user), Some(group), AtFlags::empty());
+            let chown_result =
+                rustix::fs::chownat(&self.dir, staged, Some(user), Some(group), AtFlags::empty());
             if let Err(err) = chown_result {
                 tracing::debug!(%err, target, "failed to preserve the file's owner and group");
             }
@@ -227,7 +233,9 @@ impl Backend for FsBackend {
             return self.read(path);
         }
         match self.read_with_mode(path, OFlags::RDWR) {
-            Err(err) if matches!(err.kind, BackendErrorKind::Denied | BackendErrorKind::ReadOnly) => self.read(path),
+            Err(err) if matches!(err.kind, BackendErrorKind::Denied | BackendErrorKind::ReadOnly) => {
+                self.read(path)
+            }
             result => result,
         }
     }
@@ -245,7 +253,11 @@ impl Backend for FsBackend {
     fn mkdir(&self, path: &str) -> Result<(), BackendError> {
         let result = rustix::fs::mkdirat(&self.dir, path, DIR_MODE);
         result.map_err(|errno| BackendError {
-            kind: if self.is_name_vetoed(path, errno) { BackendErrorKind::DotNamesRejected } else { classify_errno(errno) },
+            kind: if self.is_name_vetoed(path, errno) {
+                BackendErrorKind::DotNamesRejected
+            } else {
+                classify_errno(errno)
+            },
             ..self.error(BackendOp::Mkdir, path, errno.into())
         })
     }
@@ -268,7 +280,7 @@ impl Backend for FsBackend {
     fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
         let names = || -> io::Result<Vec<String>> {
             let mut names = Vec::new();
-            for entry in Dir::read_from(beneath::open_dir(&self.dir, path)?)?.take(MAX_LISTED_NAMES) {
+            for entry in Dir::read_from(safe_open::open_dir(&self.dir, path)?)?.take(MAX_LISTED_NAMES) {
                 let name = entry?.file_name().to_string_lossy().into_owned();
                 if name != "." && name != ".." {
                     names.push(name);
@@ -300,7 +312,7 @@ impl Backend for FsBackend {
     /// Syncs the parent directory, unless the file system does not support that.
     fn sync(&self, path: &str) -> Result<(), BackendError> {
         let parent = path.rsplit_once('/').map_or("", |(dir, _)| dir);
-        let result = beneath::open_dir(&self.dir, parent).and_then(|dir| Ok(rustix::fs::fsync(dir)?));
+        let result = safe_open::open_dir(&self.dir, parent).and_then(|dir| Ok(rustix::fs::fsync(dir)?));
         match result {
             Err(err) if !is_unsupported(&err) => Err(self.error(BackendOp::Sync, parent, err)),
             _ => Ok(()),

@@ -10,6 +10,8 @@
 //! middle of its commit, it gets "not found". It can neither leave a file in its successor's lease nor replace the
 //! registry or its last good copy.
 
+pub(super) mod acquire;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -17,11 +19,11 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
+use super::backend::{Backend, BackendError, BackendErrorKind, ignore_not_found};
+use super::cleanup::remove_recursively;
 use super::clock::{Backoff, Clock};
-use super::door::{Backend, BackendError, BackendErrorKind, ignore_not_found};
-use super::limits::RegistryTimeouts;
 use super::owner::ProcessIdentity;
-use super::sweep::remove_recursively;
+use super::timeouts::RegistryTimeouts;
 
 /// Name of the active lease directory.
 pub(super) const LEASE_DIR: &str = ".registry.lease";
@@ -55,11 +57,16 @@ impl UpdateContext<'_> {
     }
 
     /// Runs `read`, retrying twice after transient errors. CIFS returns EINVAL right after a rename over an open file.
-    pub(super) fn retry_read<T>(&self, read: impl Fn() -> Result<T, BackendError>) -> Result<T, BackendError> {
+    pub(super) fn retry_read<T>(
+        &self,
+        read: impl Fn() -> Result<T, BackendError>,
+    ) -> Result<T, BackendError> {
         let mut backoff = self.backoff();
         for _ in 0..2 {
             match read() {
-                Err(err) if matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other) => backoff.wait(self.clock),
+                Err(err) if matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other) => {
+                    backoff.wait(self.clock)
+                }
                 result => return result,
             }
         }
@@ -226,7 +233,14 @@ pub(super) fn break_lease(backend: &dyn Backend, files: &[String]) -> Result<(),
 
 fn remove_if_empty(backend: &dyn Backend) -> Result<(), BackendError> {
     match backend.rmdir(LEASE_DIR) {
-        Err(err) if !matches!(err.kind, BackendErrorKind::NotFound | BackendErrorKind::NotEmpty | BackendErrorKind::Exists) => Err(err),
+        Err(err)
+            if !matches!(
+                err.kind,
+                BackendErrorKind::NotFound | BackendErrorKind::NotEmpty | BackendErrorKind::Exists
+            ) =>
+        {
+            Err(err)
+        }
         _ => Ok(()),
     }
 }

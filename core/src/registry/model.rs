@@ -3,6 +3,8 @@
 //! The registry is held as JSON, so unknown keys, key order and the digits of numbers are preserved. Typed views are
 //! derived on demand. The module is pure.
 
+pub(super) mod document;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;

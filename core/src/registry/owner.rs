@@ -113,7 +113,10 @@ mod tests {
         let current = ProcessIdentity::current("test");
         let before_exec = ProcessIdentity { image: "0123456789abcdef".into(), ..current.clone() };
         assert!(before_exec.has_exited(&current));
-        assert!(!ProcessIdentity { image: String::new(), ..current.clone() }.has_exited(&current), "an unknown image counts as alive");
+        assert!(
+            !ProcessIdentity { image: String::new(), ..current.clone() }.has_exited(&current),
+            "an unknown image counts as alive"
+        );
     }
 
     #[test]

@@ -1,10 +1,10 @@
 //! Reads a document without taking the lease. Nothing here writes.
 
+use super::backend::{Backend, BackendError, BackendErrorKind, VersionTag, ignore_not_found};
 use super::clock::{Backoff, Clock};
-use super::document::{CorruptDocument, SharedDocument, DocumentPaths, join};
-use super::door::{Backend, BackendError, BackendErrorKind, VersionTag, ignore_not_found};
+use super::document::{CorruptDocument, DocumentPaths, SharedDocument, join};
 use super::format;
-use super::limits::RegistryTimeouts;
+use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
 /// A document as read at one point in time.
@@ -98,12 +98,18 @@ fn unreadable_content(cause: String) -> Result<(RawContent, VersionTag), Backend
     Ok((RawContent::Unreadable(cause), VersionTag::default()))
 }
 
-fn classify_read(result: Result<(Vec<u8>, VersionTag), BackendError>) -> Result<(RawContent, VersionTag), BackendError> {
+fn classify_read(
+    result: Result<(Vec<u8>, VersionTag), BackendError>,
+) -> Result<(RawContent, VersionTag), BackendError> {
     match ignore_not_found(result) {
         Ok(Some((bytes, tag))) => Ok((RawContent::Bytes(bytes), tag)),
         Ok(None) => Ok((RawContent::Missing, VersionTag::default())),
-        Err(err) if err.kind == BackendErrorKind::TooLarge => unreadable_content(format!("too large: {}", err.source)),
-        Err(err) if err.kind == BackendErrorKind::NotRegularFile => unreadable_content(err.source.to_string()),
+        Err(err) if err.kind == BackendErrorKind::TooLarge => {
+            unreadable_content(format!("too large: {}", err.source))
+        }
+        Err(err) if err.kind == BackendErrorKind::NotRegularFile => {
+            unreadable_content(err.source.to_string())
+        }
         Err(err) => Err(err),
     }
 }
@@ -134,12 +140,18 @@ impl InvalidContent {
 }
 
 /// Reads and parses the document once.
-pub(super) fn read_once<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths) -> Result<ParsedContent<D>, BackendError> {
+pub(super) fn read_once<D: SharedDocument>(
+    backend: &dyn Backend,
+    files: &DocumentPaths,
+) -> Result<ParsedContent<D>, BackendError> {
     parse_content(backend, files, read_raw(backend, &files.file)?)
 }
 
 /// Reads and parses the document for the lease holder, which must see the latest content.
-pub(super) fn read_latest<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths) -> Result<ParsedContent<D>, BackendError> {
+pub(super) fn read_latest<D: SharedDocument>(
+    backend: &dyn Backend,
+    files: &DocumentPaths,
+) -> Result<ParsedContent<D>, BackendError> {
     parse_content(backend, files, classify_read(backend.read_latest(&files.file))?)
 }
 
@@ -164,7 +176,10 @@ fn parse_content<D: SharedDocument>(
 }
 
 /// Reads and parses the last good copy.
-pub(super) fn read_last_good<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths) -> Result<LastGoodCopy<D>, BackendError> {
+pub(super) fn read_last_good<D: SharedDocument>(
+    backend: &dyn Backend,
+    files: &DocumentPaths,
+) -> Result<LastGoodCopy<D>, BackendError> {
     Ok(match read_raw(backend, &files.last_good)?.0 {
         RawContent::Missing => LastGoodCopy::Missing,
         RawContent::Unreadable(_) => LastGoodCopy::Invalid,
@@ -187,7 +202,11 @@ pub(super) enum LastGoodCopy<D> {
 ///
 /// # Errors
 /// Returns [`BackendError`] if the copy cannot be read.
-pub fn repair_from_last_good<D: SharedDocument>(backend: &dyn Backend, files: &DocumentPaths, doc: &D) -> Result<Option<D>, BackendError> {
+pub fn repair_from_last_good<D: SharedDocument>(
+    backend: &dyn Backend,
+    files: &DocumentPaths,
+    doc: &D,
+) -> Result<Option<D>, BackendError> {
     if !doc.may_have_lost_keys() {
         return Ok(None);
     }
@@ -219,10 +238,14 @@ pub fn read<D: SharedDocument>(
             Ok(ParsedContent::Valid(snapshot)) => return Ok(snapshot),
             Ok(ParsedContent::Invalid(invalid)) => match read_last_good::<D>(backend, files) {
                 Ok(copy) => {
-                    are_both_missing = invalid.content == RawContent::Missing && matches!(copy, LastGoodCopy::Missing);
+                    are_both_missing =
+                        invalid.content == RawContent::Missing && matches!(copy, LastGoodCopy::Missing);
                     // A writer may have moved each file aside just as it was read, so require two such results in a
                     // row.
-                    (invalid.into_error(backend.display_path(&files.file), &copy), !(are_both_missing && were_both_missing))
+                    (
+                        invalid.into_error(backend.display_path(&files.file), &copy),
+                        !(are_both_missing && were_both_missing),
+                    )
                 }
                 Err(err) => classify_error(err),
             },
@@ -239,7 +262,8 @@ pub fn read<D: SharedDocument>(
 /// Converts the error and returns whether it may be transient.
 fn classify_error(err: BackendError) -> (DocumentReadError, bool) {
     // Apache responds "forbidden" for a file that it cannot open, even if the file was only missing briefly.
-    let is_retryable = matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other | BackendErrorKind::Denied);
+    let is_retryable =
+        matches!(err.kind, BackendErrorKind::Ambiguous | BackendErrorKind::Other | BackendErrorKind::Denied);
     (err.into(), is_retryable)
 }
 

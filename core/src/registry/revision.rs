@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::program::Sha256;
+use crate::binary::Sha256;
 
 /// The key of the revision in a document's root object.
 pub(crate) const REVISION_KEY: &str = "revision";
@@ -75,6 +75,9 @@ mod tests {
         increment_revision(&mut copy, &first);
         assert_eq!(copy, after);
         let other = DocumentRevision { lineage: "other".to_owned(), count: 9 };
-        assert!(!one.is_before(&other) && !other.is_before(&two), "revisions of different lineages are not ordered");
+        assert!(
+            !one.is_before(&other) && !other.is_before(&two),
+            "revisions of different lineages are not ordered"
+        );
     }
 }

@@ -13,19 +13,22 @@
 
 use std::time::Duration;
 
+use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp, CommitBase, ignore_not_found};
+use super::cleanup::remove_leftovers;
 use super::clock::Clock;
 use super::commit::commit_document;
-use super::document::{CorruptDocument, SharedDocument, DocumentPaths, check_size};
-use super::door::{CommitBase, Backend, BackendError, BackendErrorKind, BackendOp, ignore_not_found};
+use super::document::{CorruptDocument, DocumentPaths, SharedDocument, check_size};
 use super::fs::{REPLACED_PREFIX, temp_file_suffix};
-use super::intent::{IntentBatch, IntentState};
-use super::lease::{UpdateContext, LeaseHolder, Lease};
-use super::limits::RegistryTimeouts;
+use super::group_commit::{IntentBatch, IntentState};
+use super::lease::acquire::{self, AcquireError};
+use super::lease::{Lease, LeaseHolder, UpdateContext};
 use super::owner::ProcessIdentity;
-use super::read::{MissingDocument, InvalidContent, ParsedContent, LastGoodCopy, DocumentSnapshot, RawContent, read_last_good, read_latest, repair_from_last_good};
-use super::restore::{RestoreDetails, CorruptionTimer, quarantine, quarantine_by_rename};
-use super::sweep::remove_leftovers;
-use super::waiter::{self, AcquireError};
+use super::quarantine::{CorruptionTimer, RestoreDetails, quarantine, quarantine_by_rename};
+use super::read::{
+    DocumentSnapshot, InvalidContent, LastGoodCopy, MissingDocument, ParsedContent, RawContent,
+    read_last_good, read_latest, repair_from_last_good,
+};
+use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
 /// The document to update, and options for the update.
@@ -147,7 +150,8 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
 ) -> Result<UpdateOutcome, UpdateError<E>> {
     let deadline = clock.boottime() + timeouts.overall;
     let cx = UpdateContext { backend, clock, owner, timeouts, deadline };
-    let intent_state = if options.intent.is_some() { IntentState::NotSubmitted } else { IntentState::Finished };
+    let intent_state =
+        if options.intent.is_some() { IntentState::NotSubmitted } else { IntentState::Finished };
     let mut update = DocumentUpdate {
         cx,
         options,
@@ -203,7 +207,9 @@ where
                 }
                 Err(err) => return Err(err),
                 Ok(AttemptOutcome::Done(outcome)) => return Ok(outcome),
-                Ok(AttemptOutcome::Retry) if self.cx.is_past_deadline() => return Err(UpdateError::LeaseLost(self.display_path())),
+                Ok(AttemptOutcome::Retry) if self.cx.is_past_deadline() => {
+                    return Err(UpdateError::LeaseLost(self.display_path()));
+                }
                 Ok(AttemptOutcome::Retry) => backoff.wait(self.cx.clock),
                 Ok(AttemptOutcome::Corrupt(source, _)) if self.cx.is_past_deadline() => {
                     return Err(UpdateError::Corrupt { file: self.display_path(), source });
@@ -221,8 +227,9 @@ where
     fn attempt(&mut self) -> Result<AttemptOutcome, UpdateError<E>> {
         let cx = self.cx;
         cx.backend.verify_exclusion()?;
-        let _queue_guard = cx.backend.wait_in_queue(cx.clock, cx.timeouts, &cx.owner.label, &mut || self.poll_intent());
-        let lease = if self.is_applied { Ok(None) } else { waiter::acquire(cx, &mut || self.poll_intent()) };
+        let _queue_guard =
+            cx.backend.wait_in_queue(cx.clock, cx.timeouts, &cx.owner.label, &mut || self.poll_intent());
+        let lease = if self.is_applied { Ok(None) } else { acquire::acquire(cx, &mut || self.poll_intent()) };
         let lease = lease.map_err(|err| match err {
             AcquireError::Held(holder) => UpdateError::LeaseHeld { holder, waited: cx.timeouts.overall },
             AcquireError::Backend(err) => err.into(),
@@ -255,8 +262,8 @@ where
             (IntentState::Submitted(_), _) if self.intent_state.is_processed(cx.backend) => {
                 self.intent_state = IntentState::Finished;
                 // The change may be visible before it is durable, so sync it.
-                self.is_applied =
-                    matches!(self.dry_run_change(), Some(Ok(None))) && cx.backend.sync(&self.options.files.file).is_ok();
+                self.is_applied = matches!(self.dry_run_change(), Some(Ok(None)))
+                    && cx.backend.sync(&self.options.files.file).is_ok();
             }
             _ => {}
         }
@@ -266,7 +273,9 @@ where
     /// Runs the change function on the current document without writing. Returns `None` if the document is unreadable
     /// or needs repair.
     fn dry_run_change(&mut self) -> Option<Result<Option<D>, E>> {
-        let Ok(ParsedContent::Valid(DocumentSnapshot { doc, .. })) = read_latest::<D>(self.cx.backend, &self.options.files) else {
+        let Ok(ParsedContent::Valid(DocumentSnapshot { doc, .. })) =
+            read_latest::<D>(self.cx.backend, &self.options.files)
+        else {
             return None;
         };
         let is_intact = self.repair(&doc).is_ok_and(|repaired| repaired.is_none());
@@ -276,14 +285,15 @@ where
     /// Runs steps 3 to 5 under the lease.
     fn update_under_lease(&mut self, lease: &Lease<'_>) -> Result<AttemptOutcome, UpdateError<E>> {
         let files = &self.options.files;
-        let InvalidContent { content, tag, cause } = match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
-            ParsedContent::Valid(DocumentSnapshot { doc, tag, .. }) => {
-                self.corruption_timer = None;
-                let repaired = self.repair(&doc)?;
-                return self.apply(lease, &doc, repaired, &CommitBase::Tag(tag));
-            }
-            ParsedContent::Invalid(invalid) => invalid,
-        };
+        let InvalidContent { content, tag, cause } =
+            match self.cx.retry_read(|| read_latest::<D>(self.cx.backend, files))? {
+                ParsedContent::Valid(DocumentSnapshot { doc, tag, .. }) => {
+                    self.corruption_timer = None;
+                    let repaired = self.repair(&doc)?;
+                    return self.apply(lease, &doc, repaired, &CommitBase::Tag(tag));
+                }
+                ParsedContent::Invalid(invalid) => invalid,
+            };
         let is_missing = content == RawContent::Missing;
         let base = if is_missing { CommitBase::Absent } else { CommitBase::Tag(tag) };
         let copy = self.cx.retry_read(|| read_last_good::<D>(self.cx.backend, files))?;
@@ -298,7 +308,9 @@ where
             };
         }
         let copy = match (copy, self.cached) {
-            (LastGoodCopy::Invalid | LastGoodCopy::Missing, Some(cached)) => LastGoodCopy::Valid(cached.clone()),
+            (LastGoodCopy::Invalid | LastGoodCopy::Missing, Some(cached)) => {
+                LastGoodCopy::Valid(cached.clone())
+            }
             (copy, _) => copy,
         };
         let RegistryTimeouts { stale_after, torn_read, overall, .. } = *self.cx.timeouts;
@@ -308,7 +320,9 @@ where
         }
         let age = CorruptionTimer::observe(&mut self.corruption_timer, &content, self.cx.clock.boottime());
         match copy {
-            LastGoodCopy::Valid(doc) if age >= stale_after || is_missing && self.was_replace_interrupted()? => {
+            LastGoodCopy::Valid(doc)
+                if age >= stale_after || is_missing && self.was_replace_interrupted()? =>
+            {
                 self.restore(lease, &doc, &content, base)
             }
             LastGoodCopy::Valid(_) => Ok(AttemptOutcome::Corrupt(cause, stale_after)),
@@ -355,7 +369,8 @@ where
         base: &CommitBase,
     ) -> Result<AttemptOutcome, UpdateError<E>> {
         let start = repaired.as_ref().unwrap_or(current);
-        let mut batch = IntentBatch::apply_pending(lease, &self.cx, &self.options.files, &self.intent_state, start);
+        let mut batch =
+            IntentBatch::apply_pending(lease, &self.cx, &self.options.files, &self.intent_state, start);
         self.listing = Some(std::mem::take(&mut batch.other_files));
         let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(UpdateError::Change)?;
         let has_own_change = next.is_some() || repaired.is_some();
@@ -424,6 +439,10 @@ where
             source: cause.into(),
         })?;
         let committed = commit_document(&self.cx, lease, files, text.as_bytes(), base, restored.is_some())?;
-        Ok(if committed { AttemptOutcome::Done(UpdateOutcome::Committed { restored }) } else { AttemptOutcome::Retry })
+        Ok(if committed {
+            AttemptOutcome::Done(UpdateOutcome::Committed { restored })
+        } else {
+            AttemptOutcome::Retry
+        })
     }
 }

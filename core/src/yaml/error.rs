@@ -100,7 +100,11 @@ impl ConfigError {
 
 impl ConfigProblem {
     /// Creates a problem that belongs to no key.
-    pub(crate) fn without_key(position: FilePosition, message: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub(crate) fn without_key(
+        position: FilePosition,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> Self {
         Self { position, key: String::new(), message: message.into(), remedy: remedy.into() }
     }
 }

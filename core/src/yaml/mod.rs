@@ -14,7 +14,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-pub use error::{ConfigError, FilePosition, ConfigProblem};
+pub use error::{ConfigError, ConfigProblem, FilePosition};
 pub use serde_saphyr::SerializeError as YamlWriteError;
 pub use table::{ConfigField, ConfigTable, KeySchema};
 
@@ -43,7 +43,11 @@ pub fn load_checked(
     check(&meta).map_err(|(message, remedy)| ConfigError::unreadable(path, message, remedy))?;
     let bytes = read_limited(&file).map_err(|err| read_error(path, &err))?;
     if bytes.len() as u64 > MAX_FILE_BYTES {
-        return Err(ConfigError::unreadable(path, "is larger than 1 MiB", "check that this is the right configuration file"));
+        return Err(ConfigError::unreadable(
+            path,
+            "is larger than 1 MiB",
+            "check that this is the right configuration file",
+        ));
     }
     String::from_utf8(bytes).map_err(|err| {
         let valid = err.utf8_error().valid_up_to();
@@ -81,7 +85,8 @@ fn read_error(path: &Path, err: &io::Error) -> ConfigError {
 fn invalid_utf8_problem(valid: &[u8]) -> ConfigProblem {
     let text = String::from_utf8_lossy(valid);
     let line = text.rsplit('\n').next().unwrap_or_default();
-    let position = FilePosition { line: text.matches('\n').count() as u64 + 1, column: line.chars().count() as u64 + 1 };
+    let position =
+        FilePosition { line: text.matches('\n').count() as u64 + 1, column: line.chars().count() as u64 + 1 };
     ConfigProblem::without_key(position, "invalid UTF-8", "save the file as UTF-8")
 }
 

@@ -11,7 +11,7 @@ use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::options::{MergeKeyPolicy, NonFiniteFloatPolicy, Options};
 use serde_saphyr::{Error, Location, Spanned};
 
-use super::error::{FilePosition, ConfigProblem};
+use super::error::{ConfigProblem, FilePosition};
 
 /// Maximum length of a scalar in bytes, equal to the limit for a path.
 const MAX_SCALAR_BYTES: usize = 4096;
@@ -86,8 +86,12 @@ impl YamlNode {
         let kind = match yaml.value {
             ParsedYaml::Null => YamlValue::Empty,
             ParsedYaml::Text(text) => validate_scalar(source_text(&yaml.referenced, source).map(|_| text)),
-            ParsedYaml::NumberOrBool => validate_scalar(source_text(&yaml.referenced, source).map(str::to_owned)),
-            ParsedYaml::List(items) => YamlValue::List(items.into_iter().map(|item| Self::new(item, source)).collect()),
+            ParsedYaml::NumberOrBool => {
+                validate_scalar(source_text(&yaml.referenced, source).map(str::to_owned))
+            }
+            ParsedYaml::List(items) => {
+                YamlValue::List(items.into_iter().map(|item| Self::new(item, source)).collect())
+            }
             ParsedYaml::Map(entries) => YamlValue::Map(
                 entries
                     .into_iter()
@@ -118,7 +122,9 @@ fn source_text<'a>(location: &Location, source: &'a str) -> Option<&'a str> {
 
 fn validate_scalar(text: Option<String>) -> YamlValue {
     match text {
-        Some(text) if text.len() <= MAX_SCALAR_BYTES && !text.chars().any(char::is_control) => YamlValue::Text(text),
+        Some(text) if text.len() <= MAX_SCALAR_BYTES && !text.chars().any(char::is_control) => {
+            YamlValue::Text(text)
+        }
         _ => YamlValue::RejectedScalar,
     }
 }
@@ -132,9 +138,9 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
     let position = err.location().map_or(FilePosition::START, to_position);
     let (message, remedy) = match err {
         Error::DuplicateMappingKey { key, .. } => {
-            let mut problem =
-                ConfigProblem::without_key(position, "duplicate key", "remove one of them");
-            let is_on_line = |key: &String| is_plain_key(key) && line_at(source, position).contains(key.as_str());
+            let mut problem = ConfigProblem::without_key(position, "duplicate key", "remove one of them");
+            let is_on_line =
+                |key: &String| is_plain_key(key) && line_at(source, position).contains(key.as_str());
             problem.key = key.clone().filter(is_on_line).unwrap_or_default();
             return problem;
         }
@@ -148,10 +154,7 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
             "write the value out, or put it in quotes",
         ),
         Error::MultipleDocuments { .. } => ("multiple YAML documents".to_owned(), "keep only one"),
-        _ => (
-            "unsupported YAML syntax".to_owned(),
-            "use `key: value` lines with plain keys",
-        ),
+        _ => ("unsupported YAML syntax".to_owned(), "use `key: value` lines with plain keys"),
     };
     ConfigProblem::without_key(position, message, remedy)
 }

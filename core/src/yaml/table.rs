@@ -4,10 +4,10 @@
 use std::fmt::Display;
 use std::str::FromStr;
 
-use super::error::{FilePosition, ConfigProblem};
-use super::raw::{self, YamlKey, YamlValue, YamlNode};
+use super::error::{ConfigProblem, FilePosition};
+use super::raw::{self, YamlKey, YamlNode, YamlValue};
+use crate::env_var::is_valid_name;
 use crate::suggest::closest_match;
-use crate::variable::is_valid_name;
 
 /// The valid keys of one kind of configuration file.
 #[derive(Debug)]
@@ -109,7 +109,12 @@ impl<'a> ConfigTable<'a> {
     }
 
     /// Creates a problem for the value at `name`. If the value is a default, the position is that of this mapping.
-    pub fn problem(&self, name: &str, message: impl Into<String>, remedy: impl Into<String>) -> ConfigProblem {
+    pub fn problem(
+        &self,
+        name: &str,
+        message: impl Into<String>,
+        remedy: impl Into<String>,
+    ) -> ConfigProblem {
         ConfigProblem {
             position: self.find(name).map_or(self.position, |field| field.node.position),
             key: name.to_owned(),
@@ -138,7 +143,12 @@ impl<'a> ConfigTable<'a> {
 impl<'a> ConfigField<'a> {
     /// Creates a problem for this value.
     pub fn problem(&self, message: impl Into<String>, remedy: impl Into<String>) -> ConfigProblem {
-        ConfigProblem { position: self.node.position, key: self.path.clone(), message: message.into(), remedy: remedy.into() }
+        ConfigProblem {
+            position: self.node.position,
+            key: self.path.clone(),
+            message: message.into(),
+            remedy: remedy.into(),
+        }
     }
 
     /// Returns the value as a non-empty, single-line string.
@@ -217,7 +227,12 @@ impl<'a> ConfigField<'a> {
         let valid_keys = self.schema.keys(&self.path).unwrap_or_default();
         match entries.iter().find(|(key, _)| !valid_keys.contains(&key.name.as_str())) {
             Some((key, _)) => Err(unknown_key_problem(self.schema, &self.path, key)),
-            None => Ok(ConfigTable { schema: self.schema, path: self.path, position: self.node.position, entries }),
+            None => Ok(ConfigTable {
+                schema: self.schema,
+                path: self.path,
+                position: self.node.position,
+                entries,
+            }),
         }
     }
 

@@ -4,9 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use forest_core::registry::{SharedDocument, DocumentPaths, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, read};
+use forest_core::registry::{
+    DocumentPaths, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, SystemClock, UpdateQueue,
+    read,
+};
 
-use crate::bench::{RegistryFixture, TempDirFixture, write_marker, has_marker};
+use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, write_marker};
 
 const THREADS: usize = 16;
 const UPDATES_PER_THREAD: usize = 20;
@@ -32,8 +35,13 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
                     Some(bytes) => drop(Registry::parse(&bytes).expect("a reader never sees a torn file")),
                     None => assert!(fixture.1, "the file was missing for a moment"),
                 }
-                read::<Registry>(&fixture.backend_with_queue(None), &SystemClock, &timeouts, &DocumentPaths::default())
-                    .expect("the registry is readable");
+                read::<Registry>(
+                    &fixture.backend_with_queue(None),
+                    &SystemClock,
+                    &timeouts,
+                    &DocumentPaths::default(),
+                )
+                .expect("the registry is readable");
                 reads.fetch_add(1, Ordering::SeqCst);
             }
         });
@@ -43,7 +51,14 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
                 scope.spawn(move || {
                     let (backend, owner) = (backend(), ProcessIdentity::current(&format!("writer {thread}")));
                     for update in 0..updates {
-                        write_marker(&backend, &SystemClock, &owner, timeouts, &format!("n{thread}-{update}")).unwrap();
+                        write_marker(
+                            &backend,
+                            &SystemClock,
+                            &owner,
+                            timeouts,
+                            &format!("n{thread}-{update}"),
+                        )
+                        .unwrap();
                     }
                 })
             })
@@ -54,7 +69,8 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
     });
 
     let registry = fixture.registry();
-    let markers = (0..THREADS).flat_map(|thread| (0..updates).map(move |update| format!("n{thread}-{update}")));
+    let markers =
+        (0..THREADS).flat_map(|thread| (0..updates).map(move |update| format!("n{thread}-{update}")));
     let lost: Vec<String> = markers.filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "lost updates: {lost:?}");
     assert!(reads.load(Ordering::SeqCst) > 0);

@@ -6,14 +6,17 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Clock, DocumentPaths, FsBackend, RegistryTimeouts, MAX_DOCUMENT_BYTES, UpdateOutcome, ProcessIdentity, DocumentReadError, Registry, RestoreDetails, SystemClock,
-    UpdateError, UpdateOptions, list_quarantined, edit_forest, read, update,
+    Clock, DocumentPaths, DocumentReadError, FsBackend, MAX_DOCUMENT_BYTES, ProcessIdentity, Registry,
+    RegistryTimeouts, RestoreDetails, SystemClock, UpdateError, UpdateOptions, UpdateOutcome, edit_forest,
+    list_quarantined, read, update,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 use serde_json::Value;
 
-use crate::bench::{RegistryFixture, TempDirFixture, remote_owner, grove, leftover_expiry, write_marker, has_marker};
+use crate::fixture::{
+    RegistryFixture, TempDirFixture, grove, has_marker, leftover_expiry, remote_owner, write_marker,
+};
 
 const VALID_REGISTRY: &str = "{\n  \"forests\": {\"elm\": {\"weight\": 1.10}}\n}\n";
 
@@ -47,7 +50,15 @@ fn four_updaters_at_once_quarantine_once_and_restore() {
         let run_updater = |thread: usize| {
             barrier.wait();
             let name = format!("r{round}-t{thread}");
-            match write_marker(&*fixture.backend(), &SystemClock, &ProcessIdentity::current(&name), &timeouts, &name).unwrap() {
+            match write_marker(
+                &*fixture.backend(),
+                &SystemClock,
+                &ProcessIdentity::current(&name),
+                &timeouts,
+                &name,
+            )
+            .unwrap()
+            {
                 UpdateOutcome::Committed { restored } => usize::from(restored.is_some()),
                 UpdateOutcome::Unchanged => panic!("the update for {name} must change the registry"),
             }
@@ -108,7 +119,8 @@ fn without_a_good_copy_the_update_is_refused_and_the_file_kept() {
         assert!(matches!(err, UpdateError::NoCopy { .. }), "{err}");
         assert_eq!(err.reason().unwrap().code(), "registry_no_copy");
         assert_eq!(fixture.read_file("registry.json").unwrap(), b"[]");
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err =
+            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
         assert!(matches!(err, DocumentReadError::Corrupt { copy: false, .. }), "{err}");
     }
 }
@@ -135,7 +147,8 @@ fn document_in_an_unknown_format_is_neither_read_nor_replaced() {
         let fixture = TempDirFixture::new();
         fixture.write_file("registry.json", document);
         fixture.write_file(".registry.last-good.json", copy);
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err =
+            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
         assert_eq!(err.reason().code(), "share_format", "{err}");
         let err = write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap_err();
         assert_eq!(err.reason().unwrap().code(), "share_format", "{err}");
@@ -162,7 +175,8 @@ fn a_file_that_is_too_big_is_moved_aside_and_restored() {
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
     let file = std::fs::File::create(fixture.dir().join("registry.json")).unwrap();
     file.set_len(MAX_DOCUMENT_BYTES + 1).unwrap();
-    let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+    let err =
+        read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
     let DocumentReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
     assert_eq!(cause.to_string(), "too large: 2097153 bytes exceed the limit of 2097152");
 
@@ -189,7 +203,8 @@ fn document_above_the_read_limit_is_not_written() {
             }))
         };
         let options = UpdateOptions::default();
-        let err = update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
+        let err =
+            update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
         assert_eq!(err.reason().unwrap().code(), "registry_write");
         assert_eq!(fixture.read_file("registry.json").unwrap(), good);
     }
@@ -200,7 +215,8 @@ fn document_above_the_read_limit_is_not_written() {
 #[test]
 fn non_regular_file_is_quarantined_and_the_registry_restored() {
     let (clock, timeouts) = virtual_clock();
-    for (kind, file_type) in ["a pipe", "a symbolic link", "a directory", "a socket"].into_iter().enumerate() {
+    for (kind, file_type) in ["a pipe", "a symbolic link", "a directory", "a socket"].into_iter().enumerate()
+    {
         let (fixture, _) = fixture_with_registry(&clock, &timeouts);
         let path = fixture.dir().join("registry.json");
         std::fs::remove_file(&path).unwrap();
@@ -210,15 +226,19 @@ fn non_regular_file_is_quarantined_and_the_registry_restored() {
             2 => std::fs::create_dir_all(path.join("full")).unwrap(),
             _ => drop(std::os::unix::net::UnixListener::bind(&path).unwrap()),
         }
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
-        let DocumentReadError::Corrupt { cause: cause, copy: true, .. } = err else { panic!("{err}") };
+        let err =
+            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let DocumentReadError::Corrupt { cause, copy: true, .. } = err else { panic!("{err}") };
         assert_eq!(cause.to_string(), format!("expected a regular file, found {file_type}"));
 
         let before = clock.boottime();
         write_marker(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, "a").unwrap();
         assert!(clock.boottime() - before >= timeouts.stale_after);
         assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
-        assert_eq!((fixture.quarantined_files().len(), fixture.leftovers()), (1, fixture.quarantined_files()));
+        assert_eq!(
+            (fixture.quarantined_files().len(), fixture.leftovers()),
+            (1, fixture.quarantined_files())
+        );
     }
 }
 
@@ -270,9 +290,11 @@ fn empty_file_without_a_copy_is_reported_as_empty() {
         format!("{} is empty and has no last good copy", fixture.dir().join("registry.json").display());
     let options = UpdateOptions::default();
     let change = |registry: &Registry| Ok::<_, std::convert::Infallible>(Some(registry.clone()));
-    let err = update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
+    let err =
+        update(&*fixture.backend(), &clock, &remote_owner("a"), &timeouts, &options, change).unwrap_err();
     assert_eq!((err.to_string(), err.reason().unwrap().code()), (expected.clone(), "registry_missing"));
-    let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+    let err =
+        read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
     assert_eq!((err.to_string(), err.reason().code()), (expected, "registry_missing"));
 }
 
@@ -301,8 +323,10 @@ fn transient_corruption_is_not_quarantined() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     fixture.write_file("registry.json", &good[..good.len() / 2]);
-    let repairing_clock = RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.stale_after / 2, OnceLock::new());
-    let outcome = write_marker(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, "a").unwrap();
+    let repairing_clock =
+        RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.stale_after / 2, OnceLock::new());
+    let outcome =
+        write_marker(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, "a").unwrap();
     assert_eq!(outcome, UpdateOutcome::Committed { restored: None });
     assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "a"));
     assert_eq!(fixture.leftovers(), [""; 0]);
@@ -325,7 +349,9 @@ fn successful_read_resets_the_corruption_timer() {
         Ok::<_, std::convert::Infallible>(Some(registry.clone()))
     };
     let options = UpdateOptions::default();
-    let outcome = update(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, &options, change).unwrap();
+    let outcome =
+        update(&*fixture.backend(), &repairing_clock, &remote_owner("a"), &timeouts, &options, change)
+            .unwrap();
     assert!(matches!(outcome, UpdateOutcome::Committed { restored: Some(_) }));
     assert!(clock.boottime() >= repair_time + timeouts.stale_after, "restored too early");
 }
@@ -341,7 +367,10 @@ fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
         std::fs::remove_file(fixture.dir().join(name)).unwrap();
     }
     let repairing_clock = RepairingClock(&clock, &fixture, &good, clock.boottime(), OnceLock::new());
-    assert_eq!(read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes, good);
+    assert_eq!(
+        read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes,
+        good
+    );
 }
 
 /// The caller needs this to know that it must not create a new registry.
@@ -349,14 +378,14 @@ fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
 fn missing_registry_error_reports_whether_a_copy_exists() {
     let (clock, timeouts) = virtual_clock();
     let (fixture, _) = fixture_with_registry(&clock, &timeouts);
-    for (copy, expected) in
-        [(true, "does not exist, but its last good copy does"), (false, "does not exist")]
+    for (copy, expected) in [(true, "does not exist, but its last good copy does"), (false, "does not exist")]
     {
         let _ = std::fs::remove_file(fixture.dir().join("registry.json"));
         if !copy {
             std::fs::remove_file(fixture.dir().join(".registry.last-good.json")).unwrap();
         }
-        let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
+        let err =
+            read::<Registry>(&*fixture.backend(), &clock, &timeouts, &DocumentPaths::default()).unwrap_err();
         assert!(matches!(&err, DocumentReadError::Missing(missing) if missing.copy == copy), "{err}");
         let file = fixture.dir().join("registry.json");
         assert_eq!(err.to_string(), format!("{} {expected}", file.display()));
@@ -369,12 +398,20 @@ fn reader_retries_torn_reads_and_classifies_persistent_errors() {
     let (fixture, good) = fixture_with_registry(&clock, &timeouts);
     let files = DocumentPaths::default();
     fixture.write_file("registry.json", b"{");
-    let repairing_clock = RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.torn_read / 2, OnceLock::new());
-    assert_eq!(read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes, good);
+    let repairing_clock =
+        RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.torn_read / 2, OnceLock::new());
+    assert_eq!(
+        read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes,
+        good
+    );
 
     std::fs::remove_file(fixture.dir().join("registry.json")).unwrap();
-    let repairing_clock = RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.torn_read / 2, OnceLock::new());
-    assert_eq!(read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes, good);
+    let repairing_clock =
+        RepairingClock(&clock, &fixture, &good, clock.boottime() + timeouts.torn_read / 2, OnceLock::new());
+    assert_eq!(
+        read::<Registry>(&*fixture.backend(), &repairing_clock, &timeouts, &files).unwrap().bytes,
+        good
+    );
 
     for corrupt in corrupt_samples(&good) {
         fixture.write_file("registry.json", &corrupt);

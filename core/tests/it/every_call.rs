@@ -3,12 +3,14 @@
 //! In each case the registry must parse at all times, an update that returned `Ok` must be present, and the next
 //! updater must succeed and clean up all leftovers.
 
-use forest_core::registry::{Clock, SharedDocument, RegistryTimeouts, BackendOp, ProcessIdentity, Registry};
+use forest_core::registry::{BackendOp, Clock, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument};
 use forest_core::testing::{VirtualClock, unique_registration};
 use jiff::Timestamp;
 
-use crate::bench::{RegistryFixture, remote_owner, dead_owner, grove, leftover_expiry, write_marker, has_marker};
-use crate::faulty::{InjectedFault, FaultyBackend, is_publish_op};
+use crate::faulty::{FaultyBackend, InjectedFault, is_publish_op};
+use crate::fixture::{
+    RegistryFixture, dead_owner, grove, has_marker, leftover_expiry, remote_owner, write_marker,
+};
 
 /// The state of the directory before the faulty update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,28 +45,42 @@ pub(crate) const INITIAL_STATES: [InitialState; 8] = [
 /// The node in the abandoned intent.
 const INTENT_NODE: &str = "left-1";
 
-fn prepare(fixture: &impl RegistryFixture, clock: &dyn Clock, timeouts: &RegistryTimeouts, start: InitialState) {
+fn prepare(
+    fixture: &impl RegistryFixture,
+    clock: &dyn Clock,
+    timeouts: &RegistryTimeouts,
+    start: InitialState,
+) {
     let backend = fixture.other_backend();
     if start != InitialState::Empty {
         write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "first").unwrap();
     }
     match start {
         InitialState::Empty | InitialState::Registry => {}
-        InitialState::Unchanged => drop(write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "second").unwrap()),
+        InitialState::Unchanged => drop(
+            write_marker(&*backend, clock, &ProcessIdentity::current("first"), timeouts, "second").unwrap(),
+        ),
         InitialState::DeadLease => {
             crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
                 fixture.dir().join(".registry.lease").exists()
             });
         }
         InitialState::HalfReplaced => {
-            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBetweenRenames, || fixture.read_file("registry.json").is_none());
+            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBetweenRenames, || {
+                fixture.read_file("registry.json").is_none()
+            });
         }
-        InitialState::HalfCommitted => crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
-            fixture.read_file(".registry.last-good.json") != fixture.read_file("registry.json")
-        }),
+        InitialState::HalfCommitted => {
+            crash_updaters_until(fixture, clock, timeouts, InjectedFault::CrashBefore, || {
+                fixture.read_file(".registry.last-good.json") != fixture.read_file("registry.json")
+            })
+        }
         InitialState::Intent => {
             let name = format!(".registry.intent.{:032x}.registry.json", 7);
-            fixture.write_file(&name, unique_registration(&grove(), INTENT_NODE, clock.now()).to_intent().as_bytes());
+            fixture.write_file(
+                &name,
+                unique_registration(&grove(), INTENT_NODE, clock.now()).to_intent().as_bytes(),
+            );
         }
         InitialState::Corrupt => fixture.write_file("registry.json", b"{\"forests\": {\"gro"),
     }
@@ -83,7 +99,14 @@ fn crash_updaters_until(
         let faulty = FaultyBackend::new(fixture.other_backend(), fault_at, fault, &no_op);
         if fault == InjectedFault::CrashBetweenRenames {
             // Clear the previous updater's lease, which would shift the call numbers.
-            write_marker(&*fixture.other_backend(), clock, &dead_owner("between"), timeouts, &format!("between-{fault_at}")).unwrap();
+            write_marker(
+                &*fixture.other_backend(),
+                clock,
+                &dead_owner("between"),
+                timeouts,
+                &format!("between-{fault_at}"),
+            )
+            .unwrap();
         }
         // This fault affects only publish calls, so the update may succeed.
         let result = write_marker(&faulty, clock, &dead_owner("dead"), timeouts, &format!("dead-{fault_at}"));
@@ -96,7 +119,12 @@ fn crash_updaters_until(
 }
 
 /// Runs an update with a fault at call `fault_at`, then verifies recovery. Returns `false` if the update makes fewer calls.
-fn run_with_fault<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: InitialState, fault: InjectedFault, fault_at: usize) -> bool {
+fn run_with_fault<B: RegistryFixture>(
+    new_fixture: &impl Fn() -> B,
+    start: InitialState,
+    fault: InjectedFault,
+    fault_at: usize,
+) -> bool {
     let fixture = new_fixture();
     let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
     prepare(&fixture, &clock, &timeouts, start);
@@ -114,7 +142,10 @@ fn run_with_fault<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: Initi
             return;
         };
         let copy = Registry::parse(&copy).expect("the last good copy parses");
-        assert!(!has_marker(&registry, "second") || has_marker(&copy, "second"), "{case}: the copy is out of date");
+        assert!(
+            !has_marker(&registry, "second") || has_marker(&copy, "second"),
+            "{case}: the copy is out of date"
+        );
     };
     let faulty = fixture.faulty_backend(fault_at, fault, &after_call);
     let owner = if fault_at.is_multiple_of(2) { dead_owner("faulty") } else { remote_owner("faulty") };
@@ -138,7 +169,10 @@ fn run_with_fault<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: Initi
     assert!(has_marker(&registry, "third"), "{case}");
     assert!(!acknowledged || has_marker(&registry, "second"), "{case}: an update was lost");
     assert!(start == InitialState::Empty || has_marker(&registry, "first"), "{case}: an update was lost");
-    assert!(start != InitialState::Intent || has_marker(&registry, INTENT_NODE), "{case}: the intent was not applied");
+    assert!(
+        start != InitialState::Intent || has_marker(&registry, INTENT_NODE),
+        "{case}: the intent was not applied"
+    );
     let documented = [
         ".registry.lease.",
         ".registry.gone.",
@@ -148,7 +182,10 @@ fn run_with_fault<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: Initi
         "registry.json.corrupt-",
     ];
     for name in fixture.leftovers() {
-        assert!(documented.iter().any(|prefix| name.starts_with(prefix)), "{case}: unexpected leftover {name}");
+        assert!(
+            documented.iter().any(|prefix| name.starts_with(prefix)),
+            "{case}: unexpected leftover {name}"
+        );
     }
 
     clock.advance(leftover_expiry(&timeouts));
@@ -177,7 +214,10 @@ fn must_survive(fault: InjectedFault, op: BackendOp) -> bool {
 }
 
 /// Runs every fault at every call, from the state `start`.
-pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(new_fixture: &impl Fn() -> B, start: InitialState) {
+pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(
+    new_fixture: &impl Fn() -> B,
+    start: InitialState,
+) {
     for fault in InjectedFault::ALL {
         let calls = (0..).take_while(|fault_at| run_with_fault(new_fixture, start, fault, *fault_at)).count();
         assert!((10..200).contains(&calls), "{start:?}, {fault:?}: {calls} calls");

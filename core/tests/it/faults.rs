@@ -1,12 +1,14 @@
 //! Fault injection tests of the update algorithm on a file system.
 
-use forest_core::registry::{Clock, Backend, RegistryTimeouts, UpdateOutcome, ProcessIdentity, RestoreDetails};
+use forest_core::registry::{
+    Backend, Clock, ProcessIdentity, RegistryTimeouts, RestoreDetails, UpdateOutcome,
+};
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 
-use crate::bench::{RegistryFixture, TempDirFixture, remote_owner, write_marker, has_marker};
 use crate::every_call::{INITIAL_STATES, inject_faults_at_every_call};
-use crate::faulty::{InjectedFault, FaultInjector as _, FaultyBackend};
+use crate::faulty::{FaultInjector as _, FaultyBackend, InjectedFault};
+use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, write_marker};
 
 /// An abandoned lease is recognized as stale after a minute, however often the share is unresponsive.
 #[test]
@@ -18,7 +20,8 @@ fn stale_lease_is_broken_despite_intermittent_outages() {
         write_marker(&*backend, &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
         backend.mkdir(".registry.lease").unwrap();
         backend.write_new(&format!(".registry.lease/{}", "0".repeat(32)), b"").unwrap();
-        let faulty = FaultyBackend::new(fixture.backend(), outage_len, InjectedFault::IntermittentOutage, &no_op);
+        let faulty =
+            FaultyBackend::new(fixture.backend(), outage_len, InjectedFault::IntermittentOutage, &no_op);
         write_marker(&faulty, &clock, &remote_owner("me"), &timeouts, "second")
             .unwrap_or_else(|err| panic!("{outage_len}: {err}"));
         assert!(faulty.faulted_op().is_some() && has_marker(&fixture.registry(), "second"));
@@ -33,8 +36,10 @@ fn open_file_is_replaced_once_it_is_closed() {
     for (refusals, should_succeed) in [(1, true), (5, true), (10_000, false)] {
         let (fixture, no_op) = (TempDirFixture::new(), || {});
         let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
-        write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
-        let faulty = FaultyBackend::new(fixture.backend(), usize::MAX, InjectedFault::TargetOpen(refusals), &no_op);
+        write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first")
+            .unwrap();
+        let faulty =
+            FaultyBackend::new(fixture.backend(), usize::MAX, InjectedFault::TargetOpen(refusals), &no_op);
         let started_at = clock.boottime();
         let result = write_marker(&faulty, &clock, &ProcessIdentity::current("me"), &timeouts, "second");
         assert_eq!(result.is_ok(), should_succeed, "{refusals}");
@@ -42,7 +47,8 @@ fn open_file_is_replaced_once_it_is_closed() {
         if should_succeed {
             assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "second"));
         } else {
-            write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("third"), &timeouts, "third").unwrap();
+            write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("third"), &timeouts, "third")
+                .unwrap();
             assert!(has_marker(&fixture.registry(), "first") && has_marker(&fixture.registry(), "third"));
         }
     }
@@ -58,7 +64,8 @@ fn process_does_not_wait_for_its_own_abandoned_lease() {
         let backend = fixture.backend();
         let faulty = FaultyBackend::new(fixture.backend(), *fault_at, InjectedFault::Outage(20), &no_op);
         for (name, backend) in [("first", &faulty as &dyn Backend), ("second", &*backend)] {
-            write_marker(backend, &clock, &remote_owner("me"), &timeouts, name).unwrap_or_else(|err| panic!("{fault_at}: {err}"));
+            write_marker(backend, &clock, &remote_owner("me"), &timeouts, name)
+                .unwrap_or_else(|err| panic!("{fault_at}: {err}"));
             assert!(has_marker(&fixture.registry(), name), "{fault_at}");
         }
         assert!(clock.boottime() < timeouts.stale_after / 2, "at call {fault_at}: {:?}", clock.boottime());
@@ -83,16 +90,33 @@ fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
 fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
     let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
     let (fixture, no_op) = (TempDirFixture::simulating_cifs(), || {});
-    write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
+    write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first")
+        .unwrap();
     for fault_at in 0..200 {
-        write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("between"), &timeouts, &format!("between-{fault_at}")).unwrap();
-        let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::CrashBetweenRenames, &no_op);
+        write_marker(
+            &*fixture.backend(),
+            &clock,
+            &ProcessIdentity::current("between"),
+            &timeouts,
+            &format!("between-{fault_at}"),
+        )
+        .unwrap();
+        let faulty =
+            FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::CrashBetweenRenames, &no_op);
         let _ = write_marker(&faulty, &clock, &remote_owner("dead"), &timeouts, &format!("dead-{fault_at}"));
         if fixture.read_file("registry.json").is_none() {
             let started_at = clock.boottime();
-            let outcome = write_marker(&*fixture.backend(), &clock, &remote_owner("next"), &timeouts, "next").unwrap();
-            assert!(matches!(outcome, UpdateOutcome::Committed { restored: Some(RestoreDetails { quarantined: None }) }));
-            assert!(clock.boottime() - started_at < timeouts.stale_after / 2, "{:?}", clock.boottime() - started_at);
+            let outcome =
+                write_marker(&*fixture.backend(), &clock, &remote_owner("next"), &timeouts, "next").unwrap();
+            assert!(matches!(
+                outcome,
+                UpdateOutcome::Committed { restored: Some(RestoreDetails { quarantined: None }) }
+            ));
+            assert!(
+                clock.boottime() - started_at < timeouts.stale_after / 2,
+                "{:?}",
+                clock.boottime() - started_at
+            );
             for name in ["first", &format!("dead-{fault_at}"), "next"] {
                 assert!(has_marker(&fixture.registry(), name), "{name}");
             }
@@ -110,7 +134,8 @@ fn update_succeeds_when_the_response_to_a_completed_call_is_lost() {
         let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
         let no_op = || {};
         let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::ResponseLost, &no_op);
-        let result = write_marker(&faulty as &dyn Backend, &clock, &ProcessIdentity::current("me"), &timeouts, "a");
+        let result =
+            write_marker(&faulty as &dyn Backend, &clock, &ProcessIdentity::current("me"), &timeouts, "a");
         faulty.was_triggered().then_some(result.is_ok())
     });
     let succeeded = outcomes.filter(|ok| *ok).count();

@@ -4,7 +4,9 @@ use std::io;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
-use forest_core::registry::{Backend, BackendError, FsBackend, BackendErrorKind, BackendOp, PublishRequest, VersionTag};
+use forest_core::registry::{
+    Backend, BackendError, BackendErrorKind, BackendOp, FsBackend, PublishRequest, VersionTag,
+};
 use jiff::Timestamp;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,8 +95,12 @@ impl<'a> FaultyBackend<'a> {
         }
         let call = self.calls.fetch_add(1, Ordering::SeqCst);
         let is_triggered = match self.fault {
-            InjectedFault::IntermittentOutage => (call / self.fault_at).is_multiple_of(2) && !is_publish_op(op),
-            InjectedFault::Outage(calls) => (self.fault_at..self.fault_at + calls).contains(&call) && !is_publish_op(op),
+            InjectedFault::IntermittentOutage => {
+                (call / self.fault_at).is_multiple_of(2) && !is_publish_op(op)
+            }
+            InjectedFault::Outage(calls) => {
+                (self.fault_at..self.fault_at + calls).contains(&call) && !is_publish_op(op)
+            }
             _ => call == self.fault_at,
         };
         if is_triggered {
@@ -107,10 +113,20 @@ impl<'a> FaultyBackend<'a> {
         };
         self.dead.store(crashes, Ordering::SeqCst);
         let result = match self.fault {
-            InjectedFault::Refused | InjectedFault::CrashBefore if is_triggered => err(BackendErrorKind::Other),
-            InjectedFault::RequestLost | InjectedFault::Outage(_) | InjectedFault::IntermittentOutage if is_triggered => err(BackendErrorKind::Ambiguous),
-            InjectedFault::ResponseLost if is_triggered => run().and_then(|_| err(BackendErrorKind::Ambiguous)),
-            InjectedFault::CrashAfter | InjectedFault::CrashBetweenRenames if crashes => run().and_then(|_| err(BackendErrorKind::Other)),
+            InjectedFault::Refused | InjectedFault::CrashBefore if is_triggered => {
+                err(BackendErrorKind::Other)
+            }
+            InjectedFault::RequestLost | InjectedFault::Outage(_) | InjectedFault::IntermittentOutage
+                if is_triggered =>
+            {
+                err(BackendErrorKind::Ambiguous)
+            }
+            InjectedFault::ResponseLost if is_triggered => {
+                run().and_then(|_| err(BackendErrorKind::Ambiguous))
+            }
+            InjectedFault::CrashAfter | InjectedFault::CrashBetweenRenames if crashes => {
+                run().and_then(|_| err(BackendErrorKind::Other))
+            }
             _ => run(),
         };
         (self.after_call)();
@@ -124,7 +140,8 @@ impl FaultyBackend<'_> {
         path: &str,
         read: impl FnOnce() -> Result<(Vec<u8>, VersionTag), BackendError>,
     ) -> Result<(Vec<u8>, VersionTag), BackendError> {
-        let torn = self.fault == InjectedFault::TornRead && self.calls.load(Ordering::SeqCst) == self.fault_at;
+        let torn =
+            self.fault == InjectedFault::TornRead && self.calls.load(Ordering::SeqCst) == self.fault_at;
         let (mut bytes, tag) = self.call(BackendOp::Read, path, read)?;
         if torn {
             bytes.truncate(bytes.len() / 2);
@@ -222,7 +239,12 @@ impl Backend for FaultyBackend<'_> {
         {
             let _ = self.inner.remove(request.target);
             let (path, source) = (request.target.to_owned(), io::Error::other("injected").into());
-            return Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Denied, source });
+            return Err(BackendError {
+                op: BackendOp::Publish,
+                path,
+                kind: BackendErrorKind::Denied,
+                source,
+            });
         }
         self.call(BackendOp::Publish, request.target, || {
             if self.fault == InjectedFault::CrashBetweenRenames && self.dead.load(Ordering::SeqCst) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use forest_core::registry::{Clock, InstanceLockError, InstanceLock, SystemClock};
+use forest_core::registry::{Clock, InstanceLock, InstanceLockError, SystemClock};
 
 const LOCK_PATH_VAR: &str = "FOREST_TEST_INSTANCE_LOCK";
 

@@ -6,14 +6,16 @@ use std::sync::{Condvar, Mutex, MutexGuard};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{Clock, SharedDocument, Backend, BackendError, RegistryTimeouts, PublishRequest, Registry, VersionTag};
+use forest_core::registry::{
+    Backend, BackendError, Clock, PublishRequest, Registry, RegistryTimeouts, SharedDocument, VersionTag,
+};
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 use proptest::prelude::*;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 
-use crate::bench::{RegistryFixture, TempDirFixture, remote_owner, write_marker, has_marker};
+use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, write_marker};
 
 const UPDATERS: usize = 3;
 const UPDATES_PER_UPDATER: usize = 3;
@@ -53,7 +55,8 @@ impl CallScheduler {
         let mut paused_steps = [0_u32; UPDATERS];
         loop {
             let is_any_running = |state: &SchedulerState| {
-                state.allowed.is_some() || (0..UPDATERS).any(|index| !state.done[index] && !state.waiting[index])
+                state.allowed.is_some()
+                    || (0..UPDATERS).any(|index| !state.done[index] && !state.waiting[index])
             };
             let mut state = self.changed.wait_while(self.state(), |state| is_any_running(state)).unwrap();
             let ready: Vec<usize> = (0..UPDATERS).filter(|index| state.waiting[*index]).collect();
@@ -61,7 +64,8 @@ impl CallScheduler {
                 return;
             }
             paused_steps = paused_steps.map(|steps| steps.saturating_sub(1));
-            let runnable: Vec<usize> = ready.iter().copied().filter(|index| paused_steps[*index] == 0).collect();
+            let runnable: Vec<usize> =
+                ready.iter().copied().filter(|index| paused_steps[*index] == 0).collect();
             let candidates = if runnable.is_empty() { &ready } else { &runnable };
             let next = candidates[rng.random_range(0..candidates.len())];
             if rng.random_ratio(1, 30) {
@@ -112,10 +116,10 @@ impl Clock for ScheduledUpdater<'_> {
     }
 }
 
-macro_rules! gated {
+macro_rules! scheduled_calls {
     ($($name:ident($($arg:ident: $kind:ty),*) -> $out:ty;)*) => {
         $(fn $name(&self, $($arg: $kind),*) -> Result<$out, BackendError> {
-            self.gate.wait_until_scheduled(self.me);
+            self.scheduler.wait_until_scheduled(self.updater);
             self.inner.$name($($arg),*)
         })*
     };
@@ -126,7 +130,7 @@ impl Backend for ScheduledUpdater<'_> {
         self.inner.display_path(path)
     }
 
-    gated! {
+    scheduled_calls! {
         read(path: &str) -> (Vec<u8>, VersionTag);
         write_new(path: &str, bytes: &[u8]) -> ();
         mkdir(path: &str) -> ();
@@ -166,13 +170,21 @@ fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
     let inner = fixture.backend();
     thread::scope(|scope| {
         for updater in 0..UPDATERS {
-            let (fixture, inner, clock, scheduler, timeouts) = (&fixture, &*inner, &clock, &scheduler, &timeouts);
+            let (fixture, inner, clock, scheduler, timeouts) =
+                (&fixture, &*inner, &clock, &scheduler, &timeouts);
             scope.spawn(move || {
                 let _guard = FinishGuard(scheduler, updater);
-                let scheduled = ScheduledUpdater { inner, clock, scheduler, updater, unfenced: (!fenced).then_some(fixture) };
+                let scheduled = ScheduledUpdater {
+                    inner,
+                    clock,
+                    scheduler,
+                    updater,
+                    unfenced: (!fenced).then_some(fixture),
+                };
                 for update in 0..UPDATES_PER_UPDATER {
                     let owner = remote_owner(&format!("updater-{updater}"));
-                    write_marker(&scheduled, &scheduled, &owner, timeouts, &format!("u{updater}-{update}")).unwrap();
+                    write_marker(&scheduled, &scheduled, &owner, timeouts, &format!("u{updater}-{update}"))
+                        .unwrap();
                 }
             });
         }
@@ -181,7 +193,8 @@ fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
     // The last good copy must also contain every acknowledged update.
     let texts = ["registry.json", ".registry.last-good.json"].map(|name| fixture.read_file(name).unwrap());
     let registries = texts.map(|text| Registry::parse(&text).unwrap());
-    let markers = (0..UPDATERS).flat_map(|updater| (0..UPDATES_PER_UPDATER).map(move |update| format!("u{updater}-{update}")));
+    let markers = (0..UPDATERS)
+        .flat_map(|updater| (0..UPDATES_PER_UPDATER).map(move |update| format!("u{updater}-{update}")));
     markers.filter(|name| !registries.iter().all(|registry| has_marker(registry, name))).collect()
 }
 

@@ -10,9 +10,11 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{Clock as _, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, SystemClock};
+use forest_core::registry::{
+    Clock as _, FsBackend, ProcessIdentity, RegistryTimeouts, SystemClock, UpdateQueue,
+};
 
-use crate::bench::{RegistryFixture, TempDirFixture, write_marker, has_marker};
+use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, write_marker};
 
 const UPDATER_DIR_VAR: &str = "FOREST_TEST_KILLED_DIR";
 const UPDATERS: usize = 4;
@@ -35,7 +37,8 @@ fn acknowledged_updates_survive_sigkill() {
         }
     });
     // Any remaining lease belongs to a dead local process, so it is broken without waiting for the stale timeout.
-    let (backend, owner, start) = (fixture.backend(), ProcessIdentity::current("last"), SystemClock.boottime());
+    let (backend, owner, start) =
+        (fixture.backend(), ProcessIdentity::current("last"), SystemClock.boottime());
     write_marker(&*backend, &SystemClock, &owner, &RegistryTimeouts::default(), "last").unwrap();
     assert!(SystemClock.boottime() - start < RegistryTimeouts::default().stale_after, "the lease was stuck");
 

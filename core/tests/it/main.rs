@@ -5,14 +5,14 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod bench;
-mod claims;
 mod contention;
 mod corruption;
 mod every_call;
 mod faults;
 mod faulty;
+mod fixture;
 mod instance;
 mod interleaving;
 mod killed;
+mod registration;
 mod text;

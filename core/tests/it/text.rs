@@ -3,13 +3,13 @@
 use std::convert::Infallible;
 
 use forest_core::registry::{
-    Registration, Clock as _, DocumentPaths, RegistryTimeouts, UpdateOutcome, ProcessIdentity, NodePorts, ProbeResults, Registry, UpdateOptions, add_tombstone, claim,
-    diff, read, update,
+    Clock as _, DocumentPaths, NodePorts, ProbeResults, ProcessIdentity, Registration, Registry,
+    RegistryTimeouts, UpdateOptions, UpdateOutcome, add_tombstone, diff, read, register, update,
 };
 use forest_core::testing::VirtualClock;
 use jiff::Timestamp;
 
-use crate::bench::{RegistryFixture, TempDirFixture, create_options, grove};
+use crate::fixture::{RegistryFixture, TempDirFixture, create_options, grove};
 
 const BEFORE: &str = r#"{
   "zeta": {

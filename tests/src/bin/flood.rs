@@ -40,7 +40,8 @@ fn main() -> ExitCode {
 
 fn run(args: &[&str]) -> anyhow::Result<()> {
     let [target, source, kind, count] = args else { bail!("usage: flood ADDRESS FROM half|idle COUNT") };
-    let (target, source, count): (SocketAddr, IpAddr, usize) = (target.parse()?, source.parse()?, count.parse()?);
+    let (target, source, count): (SocketAddr, IpAddr, usize) =
+        (target.parse()?, source.parse()?, count.parse()?);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let (attempted_tx, mut attempted_rx) = mpsc::channel(count);
     for n in 0..count {
@@ -59,7 +60,12 @@ fn run(args: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn reconnect_loop(target: SocketAddr, source: IpAddr, header_size: usize, attempted_tx: mpsc::Sender<()>) {
+async fn reconnect_loop(
+    target: SocketAddr,
+    source: IpAddr,
+    header_size: usize,
+    attempted_tx: mpsc::Sender<()>,
+) {
     let mut attempted_tx = Some(attempted_tx);
     loop {
         let stream = timeout(CONNECT_TIMEOUT, connect(target, source)).await;

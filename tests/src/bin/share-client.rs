@@ -17,12 +17,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
-use forest_agent::testing::settings::AgentSettings;
+use forest_agent::testing::config::AgentSettings;
 use forest_agent::testing::steps::queue_lock_path;
 use forest_core::registry::{
-    Clock as _, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, UpdateOptions, add_tombstone, update,
+    Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions,
+    UpdateQueue, add_tombstone, update,
 };
-use forest_tests::crowd::register_concurrently;
+use forest_tests::concurrent_register::register_concurrently;
 use forest_tests::readers::{ReadStats, read_once};
 
 /// Delay between retries of a failed update, and between reads.
@@ -34,7 +35,9 @@ fn main() -> ExitCode {
     let result = match args[..] {
         ["update", config, label, count] => run_updates(config, label, count),
         ["read", config] => run_reads(config),
-        ["register", config, label, count, mode] => run_registrations(config, label, count, mode == "together"),
+        ["register", config, label, count, mode] => {
+            run_registrations(config, label, count, mode == "together")
+        }
         _ => Err(anyhow::anyhow!(
             "usage: share-client update CONFIG LABEL COUNT | read CONFIG | register CONFIG LABEL COUNT MODE"
         )),
@@ -95,8 +98,12 @@ fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
 fn run_registrations(config: &str, label: &str, count: &str, group_commit: bool) -> anyhow::Result<()> {
     let settings = load_config(config)?;
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;
-    let elapsed =
-        register_concurrently(|| FsBackend::open(dir, None).expect("failed to open the share"), label, count.parse()?, group_commit);
+    let elapsed = register_concurrently(
+        || FsBackend::open(dir, None).expect("failed to open the share"),
+        label,
+        count.parse()?,
+        group_commit,
+    );
     println!("{}", elapsed.as_millis());
     Ok(())
 }

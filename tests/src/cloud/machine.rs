@@ -48,7 +48,8 @@ impl SimulatedMachine {
     /// Panics if `user_data` is not a cloud-config, or if the machine cannot be set up.
     #[must_use]
     pub fn boot(namespace: &str, name: &str, user_data: &str, share: &Path, certificate: &Path) -> Self {
-        let config: CloudConfig = serde_saphyr::from_str(user_data).expect("the user data is not a valid cloud-config");
+        let config: CloudConfig =
+            serde_saphyr::from_str(user_data).expect("the user data is not a valid cloud-config");
         let mut machine = Self::create(name);
         for file in &config.write_files {
             machine.write_file(file);
@@ -63,7 +64,13 @@ impl SimulatedMachine {
 
     /// Runs `script` as the machine's first process in the named network namespace. `unshare_flags` select
     /// further namespaces.
-    pub(crate) fn start(&mut self, namespace: &str, unshare_flags: &[&str], script: &str, variables: &[(&str, &OsStr)]) {
+    pub(crate) fn start(
+        &mut self,
+        namespace: &str,
+        unshare_flags: &[&str],
+        script: &str,
+        variables: &[(&str, &OsStr)],
+    ) {
         fs::write(self.path("boot.sh"), script).expect("failed to write boot.sh");
         let console = fs::File::create(self.path("console.log")).expect("failed to create console.log");
         let mut command = Command::new("ip");
@@ -108,7 +115,8 @@ impl SimulatedMachine {
 
     /// Creates a machine with a populated disk, without starting it.
     pub(crate) fn create(name: &str) -> Self {
-        let dir = tempfile::Builder::new().prefix("machine.").tempdir().expect("failed to create a directory");
+        let dir =
+            tempfile::Builder::new().prefix("machine.").tempdir().expect("failed to create a directory");
         let machine = Self { name: name.to_owned(), dir, init_process: placeholder_process() };
         machine.populate_disk();
         machine
@@ -125,7 +133,8 @@ impl SimulatedMachine {
                 assert!(copy_status.is_ok_and(|status| status.success()), "failed to copy /etc/{part}");
             }
         }
-        fs::write(self.path("etc/machine-id"), format!("{:032x}\n", rand::random::<u128>())).expect("failed to write /etc/machine-id");
+        fs::write(self.path("etc/machine-id"), format!("{:032x}\n", rand::random::<u128>()))
+            .expect("failed to write /etc/machine-id");
     }
 
     /// Maps a path inside the machine to its path on the host.
@@ -140,13 +149,22 @@ impl SimulatedMachine {
 
     fn write_file(&self, file: &WriteFilesEntry) {
         let path = self.host_path(&file.path);
-        fs::create_dir_all(path.parent().expect("the path has no parent directory")).expect("failed to create a directory");
-        let mode = u32::from_str_radix(&file.permissions, 8).expect("the file permissions are not an octal number");
+        fs::create_dir_all(path.parent().expect("the path has no parent directory"))
+            .expect("failed to create a directory");
+        let mode =
+            u32::from_str_radix(&file.permissions, 8).expect("the file permissions are not an octal number");
         let mut options = fs::OpenOptions::new();
-        let mut output =
-            options.write(true).create(true).truncate(true).mode(mode).open(&path).expect("failed to create a write_files entry");
-        std::io::Write::write_all(&mut output, file.content.as_bytes()).expect("failed to write a write_files entry");
-        let actual_mode = path.metadata().expect("failed to stat the written file").permissions().mode() & 0o777;
+        let mut output = options
+            .write(true)
+            .create(true)
+            .truncate(true)
+            .mode(mode)
+            .open(&path)
+            .expect("failed to create a write_files entry");
+        std::io::Write::write_all(&mut output, file.content.as_bytes())
+            .expect("failed to write a write_files entry");
+        let actual_mode =
+            path.metadata().expect("failed to stat the written file").permissions().mode() & 0o777;
         assert_eq!(actual_mode, mode, "{}", path.display());
     }
 
@@ -160,7 +178,9 @@ impl SimulatedMachine {
             ("etc", "/etc"),
             ("run", "/run"),
         ];
-        let line = |(dir, mountpoint): (&str, &str)| format!("mount --bind {} {mountpoint}\n", self.path(dir).display());
+        let line = |(dir, mountpoint): (&str, &str)| {
+            format!("mount --bind {} {mountpoint}\n", self.path(dir).display())
+        };
         directories.map(line).concat()
     }
 }
@@ -171,7 +191,9 @@ fn render_runcmd(commands: &[Vec<String>]) -> String {
     for command in commands {
         let args: Vec<String> = match command.as_slice() {
             // Run the agent as the systemd unit would. The `exec` does not return.
-            [agent, verb] if verb == "install" => vec!["exec".to_owned(), shell_quote(agent), "run".to_owned()],
+            [agent, verb] if verb == "install" => {
+                vec!["exec".to_owned(), shell_quote(agent), "run".to_owned()]
+            }
             args => args.iter().map(|arg| shell_quote(arg)).collect(),
         };
         // Writing to a String cannot fail.

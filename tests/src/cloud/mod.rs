@@ -6,8 +6,8 @@
 //!                └──────────────────── one IPv6-only bridge, 2001:db8:f0e5::/48 ────────────────────┘
 //! ```
 
-mod canned;
-pub mod laptop;
+pub mod cli_host;
+mod fake_agent;
 mod machine;
 mod tunnel;
 
@@ -19,14 +19,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use serde_json::{Value, json};
 
-pub use canned::{CannedResponses, HealthReportFn, health_report};
-pub use laptop::{CliHost, CapturedOutput};
+pub use cli_host::{CapturedOutput, CliHost};
+pub use fake_agent::{CannedResponses, HealthReportFn, health_report};
 pub use machine::SimulatedMachine;
 pub use tunnel::SshTunnel;
 
-use crate::apache::{ApacheServer, ApacheOptions, USER};
-use crate::hetzner::{SubaccountCredentials, FakeHetzner, ApiHooks};
-use crate::lab::TestNetwork;
+use crate::apache::{ApacheOptions, ApacheServer, USER};
+use crate::fake_hetzner::{ApiHooks, FakeHetzner, SubaccountCredentials};
+use crate::netns::TestNetwork;
 use crate::wait::wait_until;
 
 /// The host number of the operator's host.
@@ -50,7 +50,7 @@ pub enum ServerBacking {
 /// The running backing of a server.
 enum RunningBacking {
     Machine(SimulatedMachine),
-    FakeAgent { _agent: canned::FakeAgent },
+    FakeAgent { _agent: fake_agent::FakeAgent },
     NeverBoots,
 }
 
@@ -80,25 +80,37 @@ impl SimulatedCloud {
     /// Panics without root, iproute2 or Apache.
     #[must_use]
     pub fn new(backing: ServerBacking) -> Self {
-        let network = TestNetwork::new(2).expect("failed to create the test network, which needs root and iproute2");
+        let network =
+            TestNetwork::new(2).expect("failed to create the test network, which needs root and iproute2");
         for host in [CLI_HOST, STORAGE_BOX_HOST] {
-            network.add_address(host, host_address(0, host), PREFIX_LEN).expect("failed to add an IPv6 address");
+            network
+                .add_address(host, host_address(0, host), PREFIX_LEN)
+                .expect("failed to add an IPv6 address");
         }
         network.add_default_route(CLI_HOST).expect("failed to add the default route");
         let options = ApacheOptions { tls: true, ..ApacheOptions::default() };
-        let storage = ApacheServer::start_in_namespace(&network.namespace(STORAGE_BOX_HOST), host_address(0, STORAGE_BOX_HOST), options);
+        let storage = ApacheServer::start_in_namespace(
+            &network.namespace(STORAGE_BOX_HOST),
+            host_address(0, STORAGE_BOX_HOST),
+            options,
+        );
         let listener = network.listen(CLI_HOST, ([127, 0, 0, 1], 0));
         let (share, certificate) = (storage.root().join("morpheus"), storage.certificate_path());
         let (backing, running) = (Mutex::new(backing), Mutex::default());
         let operations_in_progress = AtomicUsize::new(0);
-        let servers = Arc::new(ServerPool { network, backing, operations_in_progress, running, share, certificate });
+        let servers =
+            Arc::new(ServerPool { network, backing, operations_in_progress, running, share, certificate });
         let users = storage.users_file();
-        let on_storage_box_ordered = Arc::new(move |password: &str| ApacheServer::change_password(&users, password));
+        let on_storage_box_ordered =
+            Arc::new(move |password: &str| ApacheServer::change_password(&users, password));
         let accounts = storage.subaccounts_file();
         let on_subaccount_changed = Arc::new(move |username: &str, password: Option<&str>| {
             ApacheServer::set_subaccount(&accounts, username, password);
         });
-        let api = FakeHetzner::with_listener(listener, ApiHooks { on_storage_box_ordered, on_subaccount_changed, ..api_hooks(&servers) });
+        let api = FakeHetzner::with_listener(
+            listener,
+            ApiHooks { on_storage_box_ordered, on_subaccount_changed, ..api_hooks(&servers) },
+        );
         let host = storage.url("").trim_start_matches("https://").trim_end_matches('/').to_owned();
         api.add_storage_box("files", USER, &host);
         api.enable_storage_box_access();
@@ -239,7 +251,9 @@ impl Drop for SimulatedCloud {
     fn drop(&mut self) {
         // Ensure that no further machine boots.
         self.set_backing(ServerBacking::NeverBoots);
-        wait_until("no server is being created or deleted", || (self.servers.operations_in_progress.load(Ordering::SeqCst) == 0).then_some(()));
+        wait_until("no server is being created or deleted", || {
+            (self.servers.operations_in_progress.load(Ordering::SeqCst) == 0).then_some(())
+        });
         let ids: Vec<u64> = self.servers.running().keys().copied().collect();
         for id in ids {
             self.servers.delete(id);
@@ -268,7 +282,7 @@ impl ServerPool {
         let running = match backing {
             ServerBacking::NeverBoots => RunningBacking::NeverBoots,
             ServerBacking::FakeAgent(responses) => {
-                let agent = canned::FakeAgent::start(&self.network, host, ip, &name, &responses);
+                let agent = fake_agent::FakeAgent::start(&self.network, host, ip, &name, &responses);
                 RunningBacking::FakeAgent { _agent: agent }
             }
             ServerBacking::Machine => RunningBacking::Machine(SimulatedMachine::boot(
@@ -295,7 +309,9 @@ fn api_hooks(servers: &Arc<ServerPool>) -> ApiHooks {
     let (on_create, on_delete) = (Arc::clone(servers), Arc::clone(servers));
     ApiHooks {
         server_network: Arc::new(|id| format!("{}/64", host_address(subnet_number(id), 0))),
-        on_server_created: Some(Arc::new(move |id, request| on_create.track_operation(|| on_create.create(id, &request)))),
+        on_server_created: Some(Arc::new(move |id, request| {
+            on_create.track_operation(|| on_create.create(id, &request))
+        })),
         on_server_deleted: Arc::new(move |id| on_delete.track_operation(|| on_delete.delete(id))),
         ..ApiHooks::default()
     }

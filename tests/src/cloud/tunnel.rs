@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::thread;
 
-use super::{SimulatedCloud, CLI_HOST, CliHost, ServerPool};
+use super::{CLI_HOST, CliHost, ServerPool, SimulatedCloud};
 use crate::process;
 use crate::wait::{sleep_poll_interval, wait_until};
 
@@ -27,7 +27,8 @@ impl SimulatedCloud {
     #[track_caller]
     pub fn wait_for_tunnel(&self, cli: &CliHost) -> SshTunnel {
         let request_file = cli.path("tunnel");
-        let line = wait_until("morpheus requests an ssh tunnel", || std::fs::read_to_string(&request_file).ok());
+        let line =
+            wait_until("morpheus requests an ssh tunnel", || std::fs::read_to_string(&request_file).ok());
         std::fs::remove_file(&request_file).expect("failed to remove the tunnel request file");
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [ssh, machine, forward] = fields[..] else { panic!("malformed tunnel request: {line}") };
@@ -72,9 +73,12 @@ impl ServerPool {
                 continue;
             };
             local.set_nonblocking(false).expect("failed to set the socket's blocking mode");
-            if let Ok(remote) = self.network.in_namespace(host, || TcpStream::connect((Ipv4Addr::LOCALHOST, port))) {
+            if let Ok(remote) =
+                self.network.in_namespace(host, || TcpStream::connect((Ipv4Addr::LOCALHOST, port)))
+            {
                 let clone_streams = || Ok::<_, io::Error>((local.try_clone()?, remote.try_clone()?));
-                let (mut local_clone, mut remote_clone) = clone_streams().expect("failed to clone the tunnel's sockets");
+                let (mut local_clone, mut remote_clone) =
+                    clone_streams().expect("failed to clone the tunnel's sockets");
                 let (mut local, mut remote) = (local, remote);
                 thread::spawn(move || io::copy(&mut local, &mut remote));
                 thread::spawn(move || io::copy(&mut remote_clone, &mut local_clone));

@@ -16,7 +16,7 @@ use rustix::fs::{AtFlags, Mode, OFlags, StatVfs};
 use rustix::io::Errno as SysErrno;
 
 use super::gate::{FaultGate, FaultMode};
-use super::handles::{self, OpenHandle, HandleTable};
+use super::handles::{self, HandleTable, OpenHandle};
 use super::nodes::InodeTable;
 
 /// A zero TTL disables the kernel's entry and attribute caches.
@@ -50,7 +50,8 @@ impl MirrorFs {
         mode: u32,
         flags: i32,
     ) -> SysResult<(FileAttr, FileHandle)> {
-        let flags = access_mode(flags) | OFlags::CREATE | (to_open_flags(flags) & OFlags::EXCL) | OFlags::CLOEXEC;
+        let flags =
+            access_mode(flags) | OFlags::CREATE | (to_open_flags(flags) & OFlags::EXCL) | OFlags::CLOEXEC;
         let fd = rustix::fs::openat(self.nodes.get(parent)?, name, flags, Mode::from_raw_mode(mode))?;
         let handle = self.handles.add(OpenHandle::File(Arc::new(File::from(fd))));
         Ok((self.nodes.look_up(parent, name)?, handle))

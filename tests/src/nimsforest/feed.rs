@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::client::JetStreamClient;
 use crate::http;
-use crate::lab::TestNetwork;
+use crate::netns::TestNetwork;
 
 /// The subject that messages are published to.
 pub const SUBJECT: &str = "river.general.test";
@@ -131,8 +131,9 @@ async fn connect() -> Option<Connection> {
 /// `/varz` is queried only once the server is listening. If another caller queried it earlier, it reports port 0
 /// permanently, and the fixed port 4222 is returned instead.
 pub(super) fn client_port() -> Option<u16> {
-    let get_ok =
-        |path| http::get((Ipv4Addr::LOCALHOST, 8222).into(), path).ok().filter(|response| response.code == 200);
+    let get_ok = |path| {
+        http::get((Ipv4Addr::LOCALHOST, 8222).into(), path).ok().filter(|response| response.code == 200)
+    };
     get_ok("/healthz?js-server-only=true")?;
     let varz: Value = serde_json::from_str(&get_ok("/varz")?.body).ok()?;
     let port = varz["port"].as_u64().and_then(|port| u16::try_from(port).ok())?;

@@ -14,14 +14,14 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-pub use feed::{RiverPublisher, SUBJECT, RiverPublishStats, river_message, stored_river_numbers};
-pub use record::{NimsForestRun, NimsForestEventLog};
+pub use feed::{RiverPublishStats, RiverPublisher, SUBJECT, river_message, stored_river_numbers};
+pub use record::{NimsForestEventLog, NimsForestRun};
 
 use crate::client::JetStreamClient;
-use crate::lab::TestNetwork;
+use crate::netns::TestNetwork;
 use crate::node::{Node, NodeBuilder, node_builder};
-use crate::wait::{wait_until, wait_for_value};
-use crate::{nats, programs, stand_in};
+use crate::wait::{wait_for_value, wait_until};
+use crate::{fake_nimsforest, nats, programs};
 
 /// Writes a wrapper script that runs the fake NimsForest with `variables`, because the agent does not pass on its own
 /// environment.
@@ -35,7 +35,7 @@ pub fn write_wrapper_script(path: &Path, variables: &[(&str, &str)]) {
     for (name, value) in defaults.iter().chain(variables) {
         let _ = writeln!(text, "export {name}='{value}'");
     }
-    let _ = writeln!(text, "exec '{}' \"$@\"", stand_in::binary().display());
+    let _ = writeln!(text, "exec '{}' \"$@\"", fake_nimsforest::binary().display());
     programs::write_script(path, &text);
 }
 
@@ -83,8 +83,10 @@ impl NimsForestFixture {
 
     /// Writes a wrapper script `name` that uses this forest's event log and fault file, and returns its path.
     pub fn write_wrapper_script(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
-        let [event_log, faults] = ["events.jsonl", "faults"].map(|name| self.path(name).display().to_string());
-        let forest_variables = [("FAKE_NIMSFOREST_EVENT_LOG", &*event_log), ("FAKE_NIMSFOREST_FAULTS", &*faults)];
+        let [event_log, faults] =
+            ["events.jsonl", "faults"].map(|name| self.path(name).display().to_string());
+        let forest_variables =
+            [("FAKE_NIMSFOREST_EVENT_LOG", &*event_log), ("FAKE_NIMSFOREST_FAULTS", &*faults)];
         write_wrapper_script(&self.path(name), &[&forest_variables, variables].concat());
         self.path(name)
     }

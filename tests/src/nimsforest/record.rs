@@ -49,7 +49,13 @@ impl NimsForestEventLog {
             let (node, time) = (line["node"].as_str().unwrap_or_default(), line["time"].as_i64());
             if line["event"] == "started" {
                 let started_at = time.unwrap_or_default();
-                runs.push(NimsForestRun { node: node.to_owned(), pid, started_at, operational_at: None, exited_at: None });
+                runs.push(NimsForestRun {
+                    node: node.to_owned(),
+                    pid,
+                    started_at,
+                    operational_at: None,
+                    exited_at: None,
+                });
             }
             let Some(run) = runs.iter_mut().rev().find(|run| run.pid == pid && run.node == node) else {
                 continue;
@@ -66,8 +72,12 @@ impl NimsForestEventLog {
     /// Describes each run that started while another was still running. Every run checks this itself at startup.
     #[must_use]
     pub fn overlaps(&self) -> Vec<String> {
-        let describe =
-            |line: &Value| format!("a run on {} started at {} while another was running on {}", line["node"], line["time"], line["other"]);
+        let describe = |line: &Value| {
+            format!(
+                "a run on {} started at {} while another was running on {}",
+                line["node"], line["time"], line["other"]
+            )
+        };
         self.events_of_kind("overlap").map(describe).collect()
     }
 
@@ -120,8 +130,20 @@ mod tests {
 {"time":6,"no"#;
         fs::write(&path, text).unwrap();
         let log = NimsForestEventLog::read(&path);
-        let first = NimsForestRun { node: "a".to_owned(), pid: 5, started_at: 1, operational_at: Some(2), exited_at: None };
-        let second = NimsForestRun { node: "b".to_owned(), pid: 6, started_at: 4, operational_at: None, exited_at: Some(5) };
+        let first = NimsForestRun {
+            node: "a".to_owned(),
+            pid: 5,
+            started_at: 1,
+            operational_at: Some(2),
+            exited_at: None,
+        };
+        let second = NimsForestRun {
+            node: "b".to_owned(),
+            pid: 6,
+            started_at: 4,
+            operational_at: None,
+            exited_at: Some(5),
+        };
         assert_eq!(log.runs(), [first, second]);
         assert_eq!(log.overlaps().len(), 1);
         assert_eq!(log.missing_numbers(&[8, 9, 10], &Some([10].into())), Some(vec![8]));

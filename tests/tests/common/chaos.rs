@@ -10,7 +10,11 @@ use rustix::process::Signal;
 use super::cluster::TestForest;
 
 /// Runs `short` rounds, or `long` if `FOREST_CHAOS=long` is set. Each round gets its seed and the newest nats-server.
-pub(crate) fn run_rounds(scenario: &str, (short, long): (u64, u64), mut round: impl FnMut(u64, &Path) -> String) {
+pub(crate) fn run_rounds(
+    scenario: &str,
+    (short, long): (u64, u64),
+    mut round: impl FnMut(u64, &Path) -> String,
+) {
     let server = nats::server();
     let env_var = |name: &str| std::env::var(name).unwrap_or_default();
     let first_seed = env_var("FOREST_CHAOS_SEED").parse().unwrap_or(1);

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use forest_tests::cloud::{ServerBacking, CannedResponses, SimulatedCloud, CliHost};
+use forest_tests::cloud::{CannedResponses, CliHost, ServerBacking, SimulatedCloud};
 use serde_json::Value;
 
 /// Returns a simulated cloud whose fake agents report healthy, and a CLI host for it.
@@ -21,8 +21,8 @@ pub(crate) fn cloud_with_backing(backing: ServerBacking) -> (SimulatedCloud, Cli
 #[track_caller]
 pub(crate) fn assert_no_cloud_resources(cloud: &SimulatedCloud) {
     let project = cloud.api.project();
-    let remaining =
-        ["servers", "firewalls", "placement_groups", "ssh_keys", "subaccounts"].map(|kind| project.names(kind));
+    let remaining = ["servers", "firewalls", "placement_groups", "ssh_keys", "subaccounts"]
+        .map(|kind| project.names(kind));
     assert_eq!(remaining, [const { BTreeSet::new() }; 5]);
 }
 

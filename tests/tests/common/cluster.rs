@@ -6,11 +6,11 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 
+use forest_core::cluster_record::{ClusterDocument, ClusterRecord};
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::{ClusterRecord, ClusterDocument};
 use forest_tests::node::{Node, node_builder};
-use forest_tests::wait::{wait_until, wait_for_value};
-use forest_tests::{http, route};
+use forest_tests::wait::{wait_for_value, wait_until};
+use forest_tests::{http, rogue_server};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -112,7 +112,8 @@ impl TestForest {
             let witness = &self.cluster_record_json()["witness"];
             (witness.is_null() == (count >= 3)).then_some(())
         });
-        let runs_witness = |node: &Node| node.processes().iter().any(|(_, line)| line.contains("witness.conf"));
+        let runs_witness =
+            |node: &Node| node.processes().iter().any(|(_, line)| line.contains("witness.conf"));
         wait_until("a witness runs exactly if there are fewer than three nodes", || {
             let witnesses = self.nodes.iter().filter(|node| runs_witness(node)).count();
             (witnesses == usize::from(count < 3)).then_some(())
@@ -134,7 +135,7 @@ impl TestForest {
              \"{secret}\" }}] }} }}\ncluster {{ name: grove, listen: \"{ip}:6225\", advertise: \"{ip}:6225\", authorization {{ user: {route}, \
              password: \"{password}\", timeout: 2 }}, {tls}, routes: [{routes}] }}\n",
             store = dir.display(),
-            tls = route::trusted_tls_config(&self.cluster_record(), ip.into(), self.share.path()),
+            tls = rogue_server::trusted_tls_config(&self.cluster_record(), ip.into(), self.share.path()),
             routes = routes.collect::<Vec<_>>().join(", "),
         );
         let file = self.share.path().join("server.conf");

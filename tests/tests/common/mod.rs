@@ -1,11 +1,11 @@
 //! Helpers that several test targets share. Each target compiles this module and uses a part of it.
 
 pub(crate) mod chaos;
+pub(crate) mod cli_host;
 pub(crate) mod cloud;
 pub(crate) mod cluster;
 pub(crate) mod faulty_engine;
 pub(crate) mod incompatible;
-pub(crate) mod laptop;
 pub(crate) mod registrars;
 pub(crate) mod schema;
 pub(crate) mod ssh;

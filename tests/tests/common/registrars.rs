@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use forest_tests::bounded::RunningCommand;
+use forest_tests::command::RunningCommand;
 use forest_tests::node::agent_binary;
 use serde_json::Value;
 
@@ -63,7 +63,8 @@ fn read_until_stopped(path: &Path, stop: &AtomicBool) -> usize {
     while !stop.load(Ordering::Relaxed) {
         match fs::read_to_string(path) {
             Ok(text) => {
-                serde_json::from_str::<Value>(&text).unwrap_or_else(|err| panic!("read a partly written registry ({err}): {text:?}"));
+                serde_json::from_str::<Value>(&text)
+                    .unwrap_or_else(|err| panic!("read a partly written registry ({err}): {text:?}"));
                 reads += 1;
             }
             Err(err) => assert!(reads == 0, "the registry file disappeared: {err}"),

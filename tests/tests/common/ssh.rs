@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use forest_tests::cloud::CapturedOutput;
-use forest_tests::cloud::laptop::{stripped_agent_binary, run_command};
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::nats;
 use forest_tests::ssh::SshMachines;
 use forest_tests::wait::wait_for_value;
@@ -38,7 +38,11 @@ pub(crate) fn run_morpheus(machines: &SshMachines, line: &str) -> CapturedOutput
 /// Builds a plant command that uses this build's agent and the oldest supported nats-server.
 pub(crate) fn plant_command(machines: &SshMachines, line: &str) -> Command {
     let mut command = morpheus_command(machines, line);
-    command.arg("--agent-binary").arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::oldest_supported());
+    command
+        .arg("--agent-binary")
+        .arg(stripped_agent_binary())
+        .arg("--engine-binary")
+        .arg(nats::oldest_supported());
     command
 }
 
@@ -55,7 +59,8 @@ pub(crate) fn read_registry(machines: &SshMachines) -> Value {
 /// Asserts that machine `n` has no node processes, and no node files other than data.
 #[track_caller]
 pub(crate) fn assert_uninstalled(machines: &SshMachines, n: usize) {
-    let remaining = ["etc/morpheus", "opt", "etc/systemd/system"].map(|dir| dir_entry_names(&machines.disk_path(n, dir)));
+    let remaining =
+        ["etc/morpheus", "opt", "etc/systemd/system"].map(|dir| dir_entry_names(&machines.disk_path(n, dir)));
     assert_eq!(remaining.concat(), [""; 0]);
     assert!(!machines.disk_path(n, "usr-local-bin/forest-agent").exists());
     assert_eq!(machines.run(n, "pgrep -l 'nats|forest'").stdout, "");

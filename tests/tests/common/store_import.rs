@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use async_nats::jetstream::{Context, consumer, object_store, stream};
-use forest_agent::testing::child::ChildCommand;
+use forest_agent::testing::supervisor::ChildCommand;
+use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
-use forest_tests::running::ChildGuard;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use futures::StreamExt;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -56,8 +56,10 @@ pub(crate) struct StoreSize {
 }
 
 /// About 100 MB.
-pub(crate) const LARGE_STORE: StoreSize = StoreSize { order_count: 600, order_bytes: 100_000, object_bytes: 40_000_000 };
-pub(crate) const SMALL_STORE: StoreSize = StoreSize { order_count: 400, order_bytes: 10_000, object_bytes: 1_000_000 };
+pub(crate) const LARGE_STORE: StoreSize =
+    StoreSize { order_count: 600, order_bytes: 100_000, object_bytes: 40_000_000 };
+pub(crate) const SMALL_STORE: StoreSize =
+    StoreSize { order_count: 400, order_bytes: 10_000, object_bytes: 1_000_000 };
 
 pub(crate) fn default_stream_config(name: &str) -> stream::Config {
     stream::Config { name: name.to_owned(), subjects: vec![format!("{name}.>")], ..stream::Config::default() }
@@ -74,7 +76,8 @@ pub(crate) fn durable_consumer_config(name: &str) -> consumer::pull::Config {
 
 pub(crate) async fn fill_store(js: Context, size: StoreSize) {
     let orders = create_stream_with_retry(&js, default_stream_config("orders")).await;
-    let queue = stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..default_stream_config("jobs") };
+    let queue =
+        stream::Config { retention: stream::RetentionPolicy::WorkQueue, ..default_stream_config("jobs") };
     let jobs = create_stream_with_retry(&js, queue).await;
     create_stream_with_retry(&js, default_stream_config("empty")).await;
     for n in 0..size.order_count {
@@ -154,7 +157,11 @@ pub(crate) async fn assert_store_usable(js: Context, size: StoreSize) {
     let objects = js.get_object_store("files").await.unwrap();
     let mut actual = Vec::new();
     objects.get("image").await.unwrap().read_to_end(&mut actual).await.unwrap();
-    assert!(actual == object_contents(size), "the restored object differs from the original ({} bytes read)", actual.len());
+    assert!(
+        actual == object_contents(size),
+        "the restored object differs from the original ({} bytes read)",
+        actual.len()
+    );
     // Consumers resume at their previous position.
     let jobs = js.get_stream("jobs").await.unwrap();
     let worker: consumer::PullConsumer = jobs.get_consumer("worker").await.unwrap();
@@ -163,7 +170,10 @@ pub(crate) async fn assert_store_usable(js: Context, size: StoreSize) {
 }
 
 /// Prepares the forest's first node on the store of a standalone server. Also returns the contents.
-pub(crate) fn node_with_standalone_store(forest: &TestForest, size: StoreSize) -> (Node, BTreeMap<String, Vec<String>>) {
+pub(crate) fn node_with_standalone_store(
+    forest: &TestForest,
+    size: StoreSize,
+) -> (Node, BTreeMap<String, Vec<String>>) {
     node_with_store_written_by(&forest.server, forest, size)
 }
 
@@ -213,7 +223,11 @@ pub(crate) fn import_refused(node: &Node, args: &[&str], reason: &str) -> String
 pub(crate) fn assert_store_intact(node: &Node, before: &BTreeMap<String, Vec<String>>, size: StoreSize) {
     let client = JetStreamClient::connect(&[node.client_address()]);
     // Consumers are restored shortly after their stream.
-    wait_for_value(&format!("the store matches its earlier summary: {before:#?}"), || client.run(store_summary), |current| current == before);
+    wait_for_value(
+        &format!("the store matches its earlier summary: {before:#?}"),
+        || client.run(store_summary),
+        |current| current == before,
+    );
     client.run(|js| assert_store_usable(js, size));
 }
 

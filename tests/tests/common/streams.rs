@@ -4,9 +4,11 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::jetstream::{consumer, stream};
-use forest_tests::client::{JetStreamClient, get_stream_with_retry, create_stream_with_retry, publish_with_retry};
+use forest_tests::client::{
+    JetStreamClient, create_stream_with_retry, get_stream_with_retry, publish_with_retry,
+};
 use forest_tests::node::Node;
-use forest_tests::stored::stored_numbers;
+use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_until;
 use futures::StreamExt;
 
@@ -33,7 +35,8 @@ pub(crate) fn scale_up_streams(client: &JetStreamClient, names: &[&'static str],
                     let _ = js.update_stream(stream::Config { num_replicas: replicas, ..config }).await;
                 }
                 let followers = stream.info().await.ok()?.cluster.clone()?.replicas;
-                (followers.len() + 1 == replicas && followers.iter().all(|replica| replica.current)).then_some(())
+                (followers.len() + 1 == replicas && followers.iter().all(|replica| replica.current))
+                    .then_some(())
             })
         });
     }

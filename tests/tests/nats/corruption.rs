@@ -5,7 +5,7 @@ use std::path::Path;
 
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 
 fn quarantined_files(share: &Path) -> Vec<std::path::PathBuf> {
@@ -27,12 +27,20 @@ fn assert_recovers_from(damage: impl Fn(&[u8]) -> Vec<u8>) {
     let registry = share.path().join("registry.json");
     let server = nats::server();
     let mut nodes: Vec<Node> = (1..=4)
-        .map(|n| node_builder(&format!("grove-node-{n}"), &server).registry(&registry).short_lease(5000).start())
+        .map(|n| {
+            node_builder(&format!("grove-node-{n}"), &server).registry(&registry).short_lease(5000).start()
+        })
         .collect();
     let expected_ids: Vec<String> = (1..=4).map(|n| format!("grove-node-{n}")).collect();
-    wait_for_value("all four nodes are registered", || registered_ids(&registry), |ids| ids.as_ref() == Some(&expected_ids));
+    wait_for_value(
+        "all four nodes are registered",
+        || registered_ids(&registry),
+        |ids| ids.as_ref() == Some(&expected_ids),
+    );
     for node in &nodes {
-        wait_until("the registry:entry check passes", || (node.check("registry:entry")["status"] == "pass").then_some(()));
+        wait_until("the registry:entry check passes", || {
+            (node.check("registry:entry")["status"] == "pass").then_some(())
+        });
     }
 
     let good = fs::read(&registry).unwrap();
@@ -56,7 +64,11 @@ fn assert_recovers_from(damage: impl Fn(&[u8]) -> Vec<u8>) {
         };
         nodes.iter().any(has_reported).then_some(())
     });
-    wait_for_value("the registry is restored from the last good copy", || registered_ids(&registry), |ids| ids.as_ref() == Some(&expected_ids));
+    wait_for_value(
+        "the registry is restored from the last good copy",
+        || registered_ids(&registry),
+        |ids| ids.as_ref() == Some(&expected_ids),
+    );
     let copies = quarantined_files(share.path());
     assert_eq!(copies.len(), 1, "expected exactly one quarantined file: {copies:?}");
     assert_eq!(fs::read(&copies[0]).unwrap(), bad);
@@ -67,7 +79,9 @@ fn assert_recovers_from(damage: impl Fn(&[u8]) -> Vec<u8>) {
     }
     fs::remove_file(&copies[0]).unwrap();
     for node in &mut nodes {
-        wait_until("the registry:entry check passes again", || (node.check("registry:entry")["status"] == "pass").then_some(()));
+        wait_until("the registry:entry check passes again", || {
+            (node.check("registry:entry")["status"] == "pass").then_some(())
+        });
         assert_eq!(node.stop(), Some(0));
     }
     assert_eq!(quarantined_files(share.path()).len(), 0, "the registry was quarantined a second time");

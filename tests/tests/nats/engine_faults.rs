@@ -7,10 +7,12 @@ use std::net::TcpListener;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::process;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 
-use crate::common::faulty_engine::{start_node_with_engine, assert_recovers, install_real_engine, write_fake_engine};
+use crate::common::faulty_engine::{
+    assert_recovers, install_real_engine, start_node_with_engine, write_fake_engine,
+};
 
 fn log_tail(node: &Node) -> String {
     let health = node.health();
@@ -44,7 +46,8 @@ fn non_executable_engine_is_reported_until_it_is_replaced() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn crash_loop_is_reported_with_exit_code_and_log_tail() {
-    let (node, engine) = start_node_with_engine(|path| write_fake_engine(path, "echo 'the moon is full' >&2; exit 3"));
+    let (node, engine) =
+        start_node_with_engine(|path| write_fake_engine(path, "echo 'the moon is full' >&2; exit 3"));
     let agent = node.agent_pid();
     let check = node.wait_for_reason("engine:process", "engine_crash_loop");
     assert_eq!(check["status"], "fail");
@@ -60,7 +63,9 @@ fn crash_loop_is_reported_with_exit_code_and_log_tail() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn engine_that_ignores_sigterm_is_reported_and_killed() {
-    let (mut node, engine) = start_node_with_engine(|path| write_fake_engine(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done"));
+    let (mut node, engine) = start_node_with_engine(|path| {
+        write_fake_engine(path, "trap '' TERM; echo ignoring-sigterm; while :; do sleep 1; done")
+    });
     wait_until("the engine is running", || log_tail(&node).contains("ignoring-sigterm").then_some(()));
     let pid = node.engine_pid();
     // Removing the node makes the agent stop the engine while the agent itself keeps running.
@@ -90,7 +95,11 @@ fn engine_that_ignores_sigterm_is_reported_and_killed() {
     // The engine is also killed at agent shutdown. Until then the agent keeps responding and reports that it is
     // stopping.
     node.signal(Signal::TERM);
-    wait_for_value("/health reports the step `stopping`", || node.health()["step"].clone(), |step| step == "stopping");
+    wait_for_value(
+        "/health reports the step `stopping`",
+        || node.health()["step"].clone(),
+        |step| step == "stopping",
+    );
     wait_for_value(
         "the engine:process check reports the stop",
         || node.check("engine:process"),

@@ -25,7 +25,9 @@ const HOSTILE_FILES: [(&str, CreateFile); 6] = [
     ("a symbolic link stands there", |path| symlink("/dev/zero", path).is_ok()),
     ("a directory stands there", |path| fs::create_dir_all(path.join("full")).is_ok()),
     ("a socket stands there", |path| UnixListener::bind(path).is_ok()),
-    ("a device stands there", |path| make_special_file(path, FileType::CharacterDevice) && fs::File::open(path).is_ok()),
+    ("a device stands there", |path| {
+        make_special_file(path, FileType::CharacterDevice) && fs::File::open(path).is_ok()
+    }),
     ("too big: ", |path| write_oversized_registry(path).is_ok()),
 ];
 
@@ -72,7 +74,9 @@ fn assert_hostile_files_are_reported(name: &str) {
                 || grove.check("registry:entry"),
                 |check| {
                     let output = check["output"].as_str().unwrap_or_default();
-                    check["reason"] == "registry_corrupt" && output.contains(expected_text) && output.contains(name)
+                    check["reason"] == "registry_corrupt"
+                        && output.contains(expected_text)
+                        && output.contains(name)
                 },
             );
             grove.wait_for_status_code("/livez", 200);

@@ -6,10 +6,10 @@ use std::net::TcpStream;
 use std::path::Path;
 use std::time::Duration;
 
-use forest_tests::bounded;
+use forest_tests::child_guard::EXIT_TIMEOUT;
+use forest_tests::command;
 use forest_tests::node::{agent_binary, node_builder};
-use forest_tests::running::EXIT_TIMEOUT;
-use forest_tests::wait::{sleep_before_fault, wait_until, wait_for_value};
+use forest_tests::wait::{sleep_before_fault, wait_for_value, wait_until};
 use forest_tests::{http, nats, process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -56,7 +56,10 @@ fn restarted_agent_adopts_the_engine_after_sigkill() {
     grove.start();
     grove.wait_until_healthy();
     assert_eq!(grove.engine_pid(), engine);
-    assert!(fs::read_to_string(&log).unwrap().starts_with(&previous_log), "the engine log should be appended to, not truncated");
+    assert!(
+        fs::read_to_string(&log).unwrap().starts_with(&previous_log),
+        "the engine log should be appended to, not truncated"
+    );
     assert_eq!(grove.health()["engine"]["restarts"], 0);
     // The agent detects the exit of an adopted engine and restarts it.
     process::signal(engine, Signal::KILL);
@@ -126,7 +129,7 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
     grove.start_with_binary(&agent);
     let before = grove.wait_until_healthy();
     let upgrade = |args: &[&str]| {
-        let output = bounded::run_with_timeout(
+        let output = command::run_with_timeout(
             grove.command_with_binary(&agent, &[&["upgrade", "--json"], args].concat()).env("PATH", ""),
         );
         let response =
@@ -195,7 +198,9 @@ fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
         grove.start();
         let engine = grove.engine_pid();
         // The Go runtime occasionally blocks all signals for a moment.
-        wait_until("the engine has unblocked SIGHUP, SIGINT and SIGTERM", || (blocked_signals(engine) & 0x4003 == 0).then_some(()));
+        wait_until("the engine has unblocked SIGHUP, SIGINT and SIGTERM", || {
+            (blocked_signals(engine) & 0x4003 == 0).then_some(())
+        });
         grove.signal(Signal::HUP);
         sleep_before_fault(Duration::from_millis(millis));
         grove.signal(Signal::TERM);
@@ -339,7 +344,9 @@ fn engine_that_dies_before_the_agent_has_a_launch_command_is_restarted() {
     grove.wait_for_reason("engine:process", "data_dir");
     process::signal(engine, Signal::KILL);
     wait_until("the engine process has exited", || (!process::is_running(engine)).then_some(()));
-    wait_until("the agent reports the engine's exit", || (grove.health()["engine"]["last_exit"].is_object()).then_some(()));
+    wait_until("the agent reports the engine's exit", || {
+        (grove.health()["engine"]["last_exit"].is_object()).then_some(())
+    });
     // Wait for twice the first restart delay, so that a start attempt fails for lack of a command.
     sleep_before_fault(Duration::from_secs(3));
     fs::remove_file(grove.path("jetstream")).unwrap();

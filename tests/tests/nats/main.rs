@@ -3,18 +3,18 @@
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]
 
-mod begin_anew;
+mod cli_errors;
 mod corruption;
 mod engine;
 mod engine_faults;
-mod gifts;
 mod hostile_share;
+mod launch_options;
 mod lifecycle;
+mod manual_reset;
 mod morpheus;
-mod orders;
 mod outputs;
 mod ownership;
-mod refusals;
+mod peer_remove;
 mod register;
 mod rogue;
 mod state_format;

@@ -5,7 +5,7 @@ use std::panic::catch_unwind;
 
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -58,8 +58,11 @@ fn all_agent_json_output_matches_its_schema() {
     assert_metrics_match_health(&grove);
 
     forest_tests::process::signal(grove.engine_pid(), Signal::KILL);
-    let unhealthy =
-        wait_for_value("/health reports the engine's exit", || grove.health(), |health| !health["engine"]["last_exit"].is_null());
+    let unhealthy = wait_for_value(
+        "/health reports the engine's exit",
+        || grove.health(),
+        |health| !health["engine"]["last_exit"].is_null(),
+    );
     assert_matches_schema("health", &unhealthy);
     check_endpoints(&grove);
     assert_eq!(grove.stop(), Some(0));
@@ -91,7 +94,9 @@ fn assert_metrics_match_health(node: &Node) {
     });
     assert!(response.head.contains("application/openmetrics-text; version=1.0.0"), "{}", response.head);
     let samples = parse_metrics(&response.body);
-    let value = |name: &str| *samples.get(name).unwrap_or_else(|| panic!("metric {name} is missing from {}", response.body));
+    let value = |name: &str| {
+        *samples.get(name).unwrap_or_else(|| panic!("metric {name} is missing from {}", response.body))
+    };
     for (check, status) in health["checks"].as_object().unwrap() {
         assert_eq!(status[0]["status"], "pass");
         assert_eq!(value(&format!("forest_agent_check_status{{check=\"{check}\"}}")), 0.0);

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use forest_tests::node::built_binary;
 use forest_tests::process::{self, signal};
-use forest_tests::{bounded, nats, owned, programs};
+use forest_tests::{command, nats, permissions, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -24,7 +24,7 @@ fn passwords(secrets: &Value) -> Vec<String> {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn written_files_have_safe_permissions_regardless_of_umask() {
-    owned::with_own_umask(|clear_umask| {
+    permissions::with_own_umask(|clear_umask| {
         let home = tempfile::tempdir().unwrap();
         clear_umask();
         let command = |args: &[&str]| {
@@ -34,7 +34,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
             command
         };
         let run_ok = |args: &[&str]| {
-            let output = bounded::run_with_timeout(&mut command(args));
+            let output = command::run_with_timeout(&mut command(args));
             assert!(output.status.success(), "{args:?}: {output:?}");
         };
         run_ok(&["init"]);
@@ -45,14 +45,24 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
         let engine = home.path().join("nats-server");
         programs::copy_executable(&nats::server(), &engine);
         let engine = engine.to_str().unwrap();
-        run_ok(&["plant", "local", "small", "--name", "grove", "--engine-binary", engine, "--timeout", "10m"]);
+        run_ok(&[
+            "plant",
+            "local",
+            "small",
+            "--name",
+            "grove",
+            "--engine-binary",
+            engine,
+            "--timeout",
+            "10m",
+        ]);
         run_ok(&["rotate-secrets", "grove", "--yes", "--timeout", "10m"]);
 
         let secrets = fs::read(home.path().join("state/morpheus/local/secrets/grove.json")).unwrap();
         let mut secrets = passwords(&serde_json::from_slice(&secrets).unwrap());
         assert!(secrets.len() >= 2, "{}", secrets.len());
         secrets.push("t0ken-of-the-cli".to_owned());
-        let count = owned::assert_safe_permissions(home.path(), &secrets);
+        let count = permissions::assert_safe_permissions(home.path(), &secrets);
         assert!(count > 40, "{count}");
         run_ok(&["teardown", "grove", "--yes"]);
         for (pid, _) in process::processes_using(home.path()) {

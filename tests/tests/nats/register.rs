@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_tests::bounded::{self};
+use forest_tests::command::{self};
 use serde_json::{Value, json};
 
 use crate::common::registrars::{RegisterFixture, with_concurrent_reader};
@@ -17,7 +17,7 @@ fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
                 let registrars = &registrars;
                 scope.spawn(move || {
                     for n in (1..=64).filter(|n| n % 16 == worker) {
-                        let output = bounded::run_with_timeout(&mut registrars.command(n));
+                        let output = command::run_with_timeout(&mut registrars.command(n));
                         let stderr = String::from_utf8_lossy(&output.stderr);
                         assert!(output.status.success(), "node {n}: {stderr}");
                     }
@@ -27,7 +27,7 @@ fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
     });
     assert_eq!(registrars.registered_ids().len(), 64);
     assert!(reads > 0);
-    let dry_run = bounded::run_with_timeout(registrars.command(7).args(["--dry-run", "--json"]));
+    let dry_run = command::run_with_timeout(registrars.command(7).args(["--dry-run", "--json"]));
     let plan: Value = serde_json::from_slice(&dry_run.stdout).unwrap();
     assert_eq!(plan["action"], "none");
 }
@@ -36,7 +36,7 @@ fn no_entry_is_lost_when_64_nodes_register_16_at_a_time() {
 #[ignore = "needs nats-server: make test"]
 fn dry_run_prints_the_diff_and_changes_nothing() {
     let registrars = RegisterFixture::new(1);
-    let output = bounded::run_with_timeout(registrars.command(1).args(["--dry-run", "--json"]));
+    let output = command::run_with_timeout(registrars.command(1).args(["--dry-run", "--json"]));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let plan: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(plan["action"], "add");
@@ -77,7 +77,7 @@ fn unknown_keys_at_all_levels_survive_a_hundred_updates() {
         });
         let text: String = lines.collect();
         fs::write(&config, text).unwrap();
-        let output = bounded::run_with_timeout(&mut registrars.command(1));
+        let output = command::run_with_timeout(&mut registrars.command(1));
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
     let text = fs::read_to_string(registrars.registry()).unwrap();

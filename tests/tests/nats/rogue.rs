@@ -6,13 +6,13 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use forest_core::authority::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::cluster_record::{ClusterDocument, ClusterRecord};
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::{ClusterRecord, ClusterDocument};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
-use forest_tests::{http, nats, route};
+use forest_tests::{http, nats, rogue_server};
 use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -31,12 +31,16 @@ fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) ->
         "another forest's certificate" => {
             let other = CertificateAuthority::generate(&"grove".parse().unwrap(), now).unwrap();
             // The rogue trusts the forest's CA, so any rejection comes from the forest.
-            route::tls_config(&route::issue_certificate(&other, ip, now, DEFAULT_CERTIFICATE_TTL), ca, dir)
+            rogue_server::tls_config(
+                &rogue_server::issue_certificate(&other, ip, now, DEFAULT_CERTIFICATE_TTL),
+                ca,
+                dir,
+            )
         }
         "an old certificate" => {
-            route::tls_config(&route::issue_certificate(ca, ip, now - DAY * 9, DAY), ca, dir)
+            rogue_server::tls_config(&rogue_server::issue_certificate(ca, ip, now - DAY * 9, DAY), ca, dir)
         }
-        _ => route::trusted_tls_config(record, ip, dir),
+        _ => rogue_server::trusted_tls_config(record, ip, dir),
     }
 }
 
@@ -88,7 +92,10 @@ fn server_without_a_valid_password_and_certificate_cannot_join() {
         signal(rogue.id(), Signal::KILL);
         rogue.wait().unwrap();
         assert!(!routes.contains(&id), "{case}: {routes}");
-        assert_eq!(meta["meta_cluster"]["cluster_size"], 2, "{case}: the meta group should have only the node and its witness: {meta:#}");
+        assert_eq!(
+            meta["meta_cluster"]["cluster_size"], 2,
+            "{case}: the meta group should have only the node and its witness: {meta:#}"
+        );
     }
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
@@ -110,7 +117,7 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
     let text = format!(
         "server_name: grove-node-2\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\
          cluster {{ name: grove, listen: \"{ip}:6222\", {} }}\n",
-        route::trusted_tls_config(&record, other_ip, &grove.path("")),
+        rogue_server::trusted_tls_config(&record, other_ip, &grove.path("")),
     );
     let config = grove.path("rogue.conf");
     fs::write(&config, text).unwrap();
@@ -121,7 +128,9 @@ fn no_route_is_opened_to_a_server_with_another_address_in_its_certificate() {
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    wait_until("the rogue server responds on its monitoring port", || http::get((ip, 8222).into(), "/varz").ok());
+    wait_until("the rogue server responds on its monitoring port", || {
+        http::get((ip, 8222).into(), "/varz").ok()
+    });
 
     let mut registry: Value = serde_json::from_slice(&fs::read(&grove.registry).unwrap()).unwrap();
     let entry = json!({"id": "grove-node-2", "ip": ip, "forest_id": "grove"});

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use forest_core::program::Sha256;
+use forest_core::binary::Sha256;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
-use forest_tests::{bounded, nats, programs};
+use forest_tests::{command, nats, programs};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -85,7 +85,7 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
     let url = format!("file://{}", incompatible.display());
     let sha256 = Sha256::digest(fs::read(&incompatible).unwrap()).to_string();
     let args = ["upgrade", "--json", "--agent", &url, "--agent-sha256", &sha256];
-    let output = bounded::run_with_timeout(&mut grove.command_with_binary(&installed, &args));
+    let output = command::run_with_timeout(&mut grove.command_with_binary(&installed, &args));
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["error"]["reason"], "state_format", "{output:?}");
     assert!(result["error"]["message"].as_str().unwrap().contains("reads only format 9"), "{result:#}");

@@ -4,7 +4,7 @@ use std::fs;
 
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::wait_for_value;
-use forest_tests::{nats, owned};
+use forest_tests::{nats, permissions};
 use sha2::{Digest, Sha256};
 
 /// Starts a single node, which therefore runs the witness, with a `file://` download for the witness binary.
@@ -26,16 +26,19 @@ fn node_with_witness_download(sha256: &str) -> Node {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn witness_binary_is_downloaded_and_started() {
-    owned::with_own_umask(|clear_umask| {
+    permissions::with_own_umask(|clear_umask| {
         let bytes = fs::read(nats::server()).unwrap();
         let sha256: String = Sha256::digest(&bytes).iter().map(|byte| format!("{byte:02x}")).collect();
         clear_umask();
         let grove = node_with_witness_download(&sha256);
         let health = grove.wait_until_healthy();
         for name in ["bin", "jetstream", "run", "share", "state", "node-info.json"] {
-            assert!(owned::assert_safe_permissions(&grove.path(name), &[]) > 0, "{name}");
+            assert!(permissions::assert_safe_permissions(&grove.path(name), &[]) > 0, "{name}");
         }
-        assert_eq!(health["checks"]["nats:jetstream"][0]["observedValue"], 2, "the meta group should have the engine and the witness");
+        assert_eq!(
+            health["checks"]["nats:jetstream"][0]["observedValue"], 2,
+            "the meta group should have the engine and the witness"
+        );
         assert_eq!(fs::read(grove.path("bin/witness")).unwrap(), bytes);
     });
 }

@@ -89,8 +89,9 @@ fn lints_are_never_suppressed_with_allow() {
 
 #[test]
 fn files_are_locked_in_one_module() {
-    let is_elsewhere =
-        |line: &String| line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(FLOCK_MODULE);
+    let is_elsewhere = |line: &String| {
+        line.contains("/src/") && !line.starts_with("tests/") && !line.starts_with(FLOCK_MODULE)
+    };
     let matches: Vec<_> = lines_with("", "fs2::").into_iter().filter(is_elsewhere).collect();
     assert_eq!(matches, [""; 0], "file locking is allowed only in {FLOCK_MODULE}");
 }

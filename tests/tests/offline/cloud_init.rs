@@ -2,10 +2,10 @@
 
 use std::path::Path;
 
-use forest_agent::testing::settings::{AgentSettings, AllowedSources};
-use forest_cloud_init::{EngineSource, AgentDownload, LaunchOptionRefs, ShareAccess, UserData};
+use forest_agent::testing::config::{AgentSettings, AllowedSources};
+use forest_cloud_init::{AgentDownload, EngineSource, LaunchOptionRefs, ShareAccess, UserData};
 use forest_core::agent_yaml::EngineFileEntry;
-use forest_core::program::{DownloadSource, EngineKind};
+use forest_core::binary::{DownloadSource, EngineKind};
 use forest_core::secret::Secret;
 
 const DIGEST: &str = "5891b5b522d5df086d0ff0b110fbd9d21bb4fc7163af34d08286a2e846f6be03";

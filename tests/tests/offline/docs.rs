@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use forest_core::reason::Reason;
 
-const TABLE_MARKER: &str = "<!-- reasons: the table below is the code's; FOREST_WRITE_DOCS=1 make test writes it -->";
+const TABLE_MARKER: &str =
+    "<!-- reasons: the table below is the code's; FOREST_WRITE_DOCS=1 make test writes it -->";
 
 fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
@@ -15,7 +16,8 @@ fn reason_code_table_matches_the_code() {
     let path = root().join("docs/health.md");
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
-    let mut expected = format!("{before}{TABLE_MARKER}\n\n| code | what it means | what to do |\n| --- | --- | --- |\n");
+    let mut expected =
+        format!("{before}{TABLE_MARKER}\n\n| code | what it means | what to do |\n| --- | --- | --- |\n");
     for reason in Reason::ALL {
         expected.push_str(&format!("| `{reason}` | {} | {} |\n", reason.meaning().trim(), reason.remedy()));
     }
@@ -51,6 +53,9 @@ fn summary_lists_every_document() {
     for entry in std::fs::read_dir(root().join("docs")).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let is_chapter = name.ends_with(".md") && name != "SUMMARY.md";
-        assert!(!is_chapter || summary.contains(&format!("({name})")), "docs/SUMMARY.md does not list {name}");
+        assert!(
+            !is_chapter || summary.contains(&format!("({name})")),
+            "docs/SUMMARY.md does not list {name}"
+        );
     }
 }

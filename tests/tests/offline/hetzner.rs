@@ -3,19 +3,27 @@
 use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
-use forest_tests::hetzner::{FakeHetzner, ApiFault, FaultRule, TOKEN};
-use morpheus::testing::failure::CliError;
-use morpheus::testing::provider::hetzner::api::wire::{
-    ApiAction, FirewallRef, ResourceLabels, NewPublicNet, NewServer, FirewallRule as FirewallRule, ServerStatus,
+use forest_tests::fake_hetzner::{ApiFault, FakeHetzner, FaultRule, TOKEN};
+use morpheus::testing::error::CliError;
+use morpheus::testing::provider::hetzner::api::types::{
+    ApiAction, FirewallRef, FirewallRule, NewPublicNet, NewServer, ResourceLabels, ServerStatus,
 };
-use morpheus::testing::provider::hetzner::api::{ApiCredentials, ApiError, ApiErrorCode, HetznerClient, ApiTiming};
+use morpheus::testing::provider::hetzner::api::{
+    ApiCredentials, ApiError, ApiErrorCode, ApiTiming, HetznerClient,
+};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn timing() -> ApiTiming {
     let delay = Duration::from_millis(5);
     // The request timeout is long, so that a slow response under load is not mistaken for a hang.
-    ApiTiming { request_timeout: WAIT_TIMEOUT, min_retry_delay: delay, max_retry_delay: delay, poll_interval: delay, locked_retry_delay: delay }
+    ApiTiming {
+        request_timeout: WAIT_TIMEOUT,
+        min_retry_delay: delay,
+        max_retry_delay: delay,
+        poll_interval: delay,
+        locked_retry_delay: delay,
+    }
 }
 
 fn client_for(endpoint: &str, token: &str, timing: ApiTiming) -> HetznerClient {
@@ -59,7 +67,10 @@ async fn server_is_created_listed_and_deleted() {
     let created = client.create_server(&server("grove-node-1")).await.unwrap();
     assert_eq!(created.server.status, ServerStatus::Initializing);
     let finished = client.wait_for_actions(created.actions().cloned(), WAIT_TIMEOUT).await.unwrap();
-    assert!(finished.len() == 2 && finished.values().all(|action| action.failure().is_none()), "{finished:?}");
+    assert!(
+        finished.len() == 2 && finished.values().all(|action| action.failure().is_none()),
+        "{finished:?}"
+    );
     let servers = client.servers("managed-by=morpheus,forest=grove").await.unwrap();
     assert_eq!((servers.len(), servers[0].status), (1, ServerStatus::Running));
     assert!(servers[0].address().unwrap().is_ipv6());
@@ -67,7 +78,11 @@ async fn server_is_created_listed_and_deleted() {
     assert_eq!(client.server_by_name("grove-node-1").await.unwrap().unwrap().id, servers[0].id);
     let action = client.delete_server(servers[0].id).await.unwrap();
     client.wait_for_actions(action, WAIT_TIMEOUT).await.unwrap();
-    assert_eq!(client.delete_server(servers[0].id).await.unwrap(), None, "a missing resource should not be an error");
+    assert_eq!(
+        client.delete_server(servers[0].id).await.unwrap(),
+        None,
+        "a missing resource should not be an error"
+    );
     assert_eq!(fake.project().resources("servers").len(), 0);
 }
 
@@ -82,7 +97,8 @@ async fn all_pages_are_read() {
     let names: Vec<String> =
         client.servers("forest=grove").await.unwrap().into_iter().map(|server| server.name).collect();
     assert_eq!(names, (0..7).map(|n| format!("grove-node-{n}")).collect::<Vec<_>>());
-    let page_requests = fake.project().request_log.iter().filter(|request| request.query.contains("per_page=50")).count();
+    let page_requests =
+        fake.project().request_log.iter().filter(|request| request.query.contains("per_page=50")).count();
     assert_eq!(page_requests, 4);
 }
 
@@ -127,11 +143,16 @@ async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     let actions = client.detach_firewall(firewall.id, "forest=grove").await.unwrap();
     client.wait_for_actions(actions, WAIT_TIMEOUT).await.unwrap();
     client.delete_firewall(firewall.id).await.unwrap();
-    assert_eq!(client.detach_firewall(firewall.id, "forest=grove").await.unwrap(), [], "a missing resource should not be an error");
+    assert_eq!(
+        client.detach_firewall(firewall.id, "forest=grove").await.unwrap(),
+        [],
+        "a missing resource should not be an error"
+    );
     let group = client.create_placement_group("grove-1", &labels()).await.unwrap();
     assert_eq!(client.placement_groups("forest=grove").await.unwrap()[0].id, group.id);
     client.delete_placement_group(group.id).await.unwrap();
-    let remaining = ["ssh_keys", "firewalls", "placement_groups"].map(|kind| fake.project().resources(kind).len());
+    let remaining =
+        ["ssh_keys", "firewalls", "placement_groups"].map(|kind| fake.project().resources(kind).len());
     assert_eq!(remaining, [0, 0, 0]);
 }
 

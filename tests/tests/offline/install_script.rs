@@ -4,8 +4,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use forest_core::program::Sha256;
-use forest_tests::{bounded, programs};
+use forest_core::binary::Sha256;
+use forest_tests::{command, programs};
 
 /// Installs both binaries into `root/bin`. Their `check-state` exits with `check_status`.
 fn install(root: &Path, check_status: u8) -> Output {
@@ -19,7 +19,8 @@ fn install(root: &Path, check_status: u8) -> Output {
     for program in ["forest-agent", "morpheus"] {
         programs::write_script(&dist.join(&name).join(program), &binary);
     }
-    let packed = bounded::run_with_timeout(Command::new("tar").current_dir(dist).args(["-czf", &archive, &name]));
+    let packed =
+        command::run_with_timeout(Command::new("tar").current_dir(dist).args(["-czf", &archive, &name]));
     assert!(packed.status.success(), "{packed:?}");
     let digests = format!("{}  {archive}", Sha256::digest(fs::read(dist.join(&archive)).unwrap()));
     let script = dist.join("install.sh");
@@ -27,7 +28,7 @@ fn install(root: &Path, check_status: u8) -> Output {
 
     let mut command = Command::new("sh");
     command.arg(script).arg("--prefix").arg(root).args(["morpheus", "forest-agent"]);
-    bounded::run_with_timeout(command.env("FOREST_AGENT_CONFIG", root.join("agent.yaml")))
+    command::run_with_timeout(command.env("FOREST_AGENT_CONFIG", root.join("agent.yaml")))
 }
 
 #[test]

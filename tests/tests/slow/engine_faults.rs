@@ -5,7 +5,7 @@ use std::fs;
 use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 
-use crate::common::faulty_engine::{start_node_with_engine, assert_recovers, write_fake_engine};
+use crate::common::faulty_engine::{assert_recovers, start_node_with_engine, write_fake_engine};
 
 #[test]
 #[ignore = "slow: make test-full"]

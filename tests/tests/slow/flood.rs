@@ -45,7 +45,11 @@ fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
         let recovery_time = killed_at.elapsed();
         latencies.sort();
         let p90 = latencies[latencies.len() * 9 / 10];
-        println!("{limit}: recovered in {recovery_time:?}, {} responses, p90 {p90:?}, {} KiB", latencies.len(), memory >> 10);
+        println!(
+            "{limit}: recovered in {recovery_time:?}, {} responses, p90 {p90:?}, {} KiB",
+            latencies.len(),
+            memory >> 10
+        );
         assert!(memory < MAX_MEMORY_BYTES, "the agent uses {} MiB of memory", memory >> 20);
         drop(flood);
         grove.wait_until_healthy();
@@ -68,7 +72,11 @@ async fn get(to: SocketAddr, from: Ipv4Addr, path: &str) -> BufReader<TcpStream>
 }
 
 /// Waits for an event and then reloads, as the web page does. Returns the page size in bytes.
-async fn reload_page_on_event(to: SocketAddr, from: Ipv4Addr, subscribed: tokio::sync::mpsc::Sender<()>) -> usize {
+async fn reload_page_on_event(
+    to: SocketAddr,
+    from: Ipv4Addr,
+    subscribed: tokio::sync::mpsc::Sender<()>,
+) -> usize {
     let mut lines = get(to, from, "/events?follow").await.lines();
     let mut subscribed = Some(subscribed);
     while let Some(line) = lines.next_line().await.unwrap() {

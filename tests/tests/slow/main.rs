@@ -3,7 +3,6 @@
 // This attribute lets helper functions use `unwrap`, as clippy allows in tests.
 #![cfg(test)]
 
-mod ailing;
 mod cluster;
 mod engine_faults;
 mod flood;
@@ -13,6 +12,7 @@ mod nimsforest;
 mod register;
 mod ssh_forest;
 mod state_files;
+mod watchdog;
 mod webdav;
 
 #[path = "../common/mod.rs"]
@@ -23,12 +23,12 @@ mod common;
 mod webdav_common;
 
 // The WebDAV tests reuse forest-core's registry suite, which expects these modules at the crate root.
-#[path = "../../../core/tests/it/bench.rs"]
-#[expect(dead_code, reason = "other test targets use the rest")]
-mod bench;
 #[path = "../../../core/tests/it/every_call.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod every_call;
 #[path = "../../../core/tests/it/faulty.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod faulty;
+#[path = "../../../core/tests/it/fixture.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod fixture;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_tests::bounded::{self};
+use forest_tests::command::{self};
 use forest_tests::wait::sleep_random;
 
 use crate::common::registrars::{RegisterFixture, with_concurrent_reader};
@@ -36,12 +36,16 @@ fn killed_register_commands_lose_no_entries_and_leave_no_lease() {
         finished
     });
     // The next run acquires the lease immediately, even if its holder was killed, and cleans up.
-    let output = bounded::run_with_timeout(&mut registrars.command(1));
+    let output = command::run_with_timeout(&mut registrars.command(1));
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let ids = registrars.registered_ids();
     for id in &finished {
         assert!(ids.contains(id), "{id} registered successfully but is not in the registry");
     }
     assert!(!registrars.dir.path().join("share/.registry.lease").exists());
-    assert!(!finished.is_empty() && finished.len() < ROUNDS, "{} of {ROUNDS} commands finished before the kill", finished.len());
+    assert!(
+        !finished.is_empty() && finished.len() < ROUNDS,
+        "{} of {ROUNDS} commands finished before the kill",
+        finished.len()
+    );
 }

@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 
-use forest_tests::bounded::RunningCommand;
-use forest_tests::cloud::laptop::{stripped_agent_binary, run_command};
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::command::RunningCommand;
 use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::terminal::PtySession;
@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::ssh::{
-    retry_until_success, assert_uninstalled, dir_entry_names, run_plant, plant_command, read_registry, run_morpheus, machines_with_share, morpheus_command,
+    assert_uninstalled, dir_entry_names, machines_with_share, morpheus_command, plant_command, read_registry,
+    retry_until_success, run_morpheus, run_plant,
 };
 
 #[test]
@@ -25,24 +26,33 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
     let logs = run_morpheus(&machines, "logs grove grove-node-2").assert_exit_code(0).stdout;
     assert!(logs.contains("grove-node-2") && logs.contains("registry"), "{logs}");
 
-    let connect = PtySession::start(&mut morpheus_command(&machines, "connect grove grove-node-1 --port 4333"));
+    let connect =
+        PtySession::start(&mut morpheus_command(&machines, "connect grove grove-node-1 --port 4333"));
     connect.wait_for_text("grove-node-1 is at nats://127.0.0.1:4333 for as long as this runs");
-    let greeting = run_command(machines.command("bash").args(["-c", "head -n 1 </dev/tcp/127.0.0.1/4333"])).stdout;
+    let greeting =
+        run_command(machines.command("bash").args(["-c", "head -n 1 </dev/tcp/127.0.0.1/4333"])).stdout;
     assert!(greeting.starts_with("INFO {") && greeting.contains("grove-node-1"), "{greeting}");
     signal(connect.id(), Signal::INT);
     assert_eq!(connect.wait_with_output().0.code(), Some(0));
 
     let newest = nats::server();
-    let line =
-        format!("upgrade grove --engine {} --agent {} --yes --json", newest.display(), stripped_agent_binary().display());
+    let line = format!(
+        "upgrade grove --engine {} --agent {} --yes --json",
+        newest.display(),
+        stripped_agent_binary().display()
+    );
     let _ = run_morpheus(&machines, &line).assert_exit_code(0);
     let status = retry_until_success(&machines, "status grove --json").json();
     for node in status["nodes"].as_array().unwrap() {
         assert_eq!(node["health"]["engine"]["version"], "2.15.1", "{node:#}");
     }
     let verbose_log = retry_until_success(&machines, "status grove -v").stderr;
-    let is_unencrypted = verbose_log.lines().any(|line| line.contains("GET http://") && line.contains("/health"));
-    assert!(verbose_log.contains("GET https://") && !is_unencrypted, "status should query the agents over TLS: {verbose_log}");
+    let is_unencrypted =
+        verbose_log.lines().any(|line| line.contains("GET http://") && line.contains("/health"));
+    assert!(
+        verbose_log.contains("GET https://") && !is_unencrypted,
+        "status should query the agents over TLS: {verbose_log}"
+    );
     let _ = run_morpheus(&machines, "teardown grove --yes").assert_exit_code(0);
     assert_uninstalled(&machines, 2);
 
@@ -109,7 +119,8 @@ fn upgrade_and_repair_keep_the_agent_if_the_new_one_is_refused() {
     };
     let installed = inodes();
 
-    let refused = run_morpheus(&machines, "upgrade grove --agent /bin/true --json --yes").assert_exit_code(1).json();
+    let refused =
+        run_morpheus(&machines, "upgrade grove --agent /bin/true --json --yes").assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "agent_start", "{refused:#}");
     let record = &read_registry(&machines)["forests"]["grove"];
     assert_eq!(record["programs"], binaries);

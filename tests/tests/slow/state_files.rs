@@ -8,12 +8,13 @@ use std::path::PathBuf;
 
 use async_nats::jetstream::stream;
 use forest_core::registry::{
-    FsBackend, RegistryTimeouts, UpdateOutcome, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone, edit_forest, update,
+    FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions, UpdateOutcome,
+    add_tombstone, edit_forest, update,
 };
 use forest_core::time::rfc3339;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::node::{Node, node_builder};
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{http, nats};
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -66,7 +67,9 @@ type DamageFn = fn(now: &[u8], before: &[u8]) -> Option<Vec<u8>>;
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_recovers_from_truncated_state_files() {
-    assert_recovers_from(|now, _| Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() }));
+    assert_recovers_from(|now, _| {
+        Some(if now.is_empty() { b"{".to_vec() } else { now[..now.len() / 2].to_vec() })
+    });
 }
 
 #[test]
@@ -104,7 +107,11 @@ fn assert_recovers_from(damage: DamageFn) {
         fixture.wait_until_healthy(&format!("after damaging {files:?}"));
         if *recovery == Restored {
             for (file, content) in content {
-                wait_for_value(&format!("{file} is restored"), || fixture.read_normalized(&file), |current| *current == content);
+                wait_for_value(
+                    &format!("{file} is restored"),
+                    || fixture.read_normalized(&file),
+                    |current| *current == content,
+                );
             }
         }
         assert_eq!(fixture.grove.engine_pid(), engine, "damaging {files:?} restarted the engine");
@@ -154,7 +161,8 @@ impl DamageFixture {
         };
         let backend = FsBackend::open(&self.grove.path("share"), None).unwrap();
         let (owner, options) = (ProcessIdentity::current("laptop"), UpdateOptions::default());
-        let outcome = update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
+        let outcome =
+            update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
         assert_eq!(outcome, UpdateOutcome::Committed { restored: None });
         let client = JetStreamClient::connect(&[self.grove.client_address()]);
         client.run(|js| async move {
@@ -276,7 +284,8 @@ fn registry_data_dropped_by_another_program_is_restored_and_reported() {
 fn agents_start_on_registry_entries_written_by_legacy_tools() {
     let share = tempfile::tempdir().unwrap();
     let registry = share.path().join("registry.json");
-    let node = |n: u8| node_builder(&format!("grove-node-{n}"), &nats::server()).registry(&registry).prepare();
+    let node =
+        |n: u8| node_builder(&format!("grove-node-{n}"), &nats::server()).registry(&registry).prepare();
     let mut nodes = [node(1), node(2)];
     let listed: Vec<Value> = nodes
         .iter()

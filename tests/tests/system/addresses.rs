@@ -2,8 +2,8 @@
 
 use std::process::Output;
 
-use forest_tests::lab::TestNetwork;
 use forest_tests::nats;
+use forest_tests::netns::TestNetwork;
 use forest_tests::node::{Node, node_builder};
 use serde_json::Value;
 
@@ -16,7 +16,10 @@ struct AddressFixture {
 impl AddressFixture {
     fn new() -> Self {
         let network = TestNetwork::new(1).unwrap();
-        let node = node_builder("grove-node-1", &nats::server()).host(&network.namespace(1), network.address(1)).auto_address().prepare();
+        let node = node_builder("grove-node-1", &nats::server())
+            .host(&network.namespace(1), network.address(1))
+            .auto_address()
+            .prepare();
         Self { lab: network, node }
     }
 
@@ -107,7 +110,10 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
     ]);
     let (ip, explanation) = fixture.selected_address();
     assert_eq!(ip, "203.0.113.5", "{explanation}");
-    assert!(explanation.contains("of eth0: public IPv4 on the interface of the default route"), "{explanation}");
+    assert!(
+        explanation.contains("of eth0: public IPv4 on the interface of the default route"),
+        "{explanation}"
+    );
 
     fixture.run_ip(&[
         "address flush dev eth0",
@@ -132,5 +138,9 @@ fn registered_address_is_kept_while_it_exists() {
     let (ip, explanation) = fixture.selected_address();
     assert_eq!(ip, own, "{explanation}");
     fixture.run_ip(&[&format!("-6 address del {own}/64 dev eth0")]);
-    assert_eq!(fixture.selected_address().0, "2001:db8::9", "a one-off command should not wait for a removed address");
+    assert_eq!(
+        fixture.selected_address().0,
+        "2001:db8::9",
+        "a one-off command should not wait for a removed address"
+    );
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use forest_tests::bounded;
+use forest_tests::command;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
 use forest_tests::{nats, programs};
@@ -22,7 +22,10 @@ fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
     grove.start_with_binary(&binary);
     grove.wait_until_healthy();
     wait_until("`forest-agent status` succeeds", || {
-        bounded::run_with_timeout(&mut grove.command_with_binary(&binary, &["status"])).status.success().then_some(())
+        command::run_with_timeout(&mut grove.command_with_binary(&binary, &["status"]))
+            .status
+            .success()
+            .then_some(())
     });
     assert_eq!(grove.stop(), Some(0));
 }
@@ -39,7 +42,7 @@ fn install_fails_with_a_clear_error_without_systemd() {
     );
     programs::write_script(&binary, &script);
 
-    let output = bounded::run_with_timeout(&mut grove.command_with_binary(&binary, &["install"]));
+    let output = command::run_with_timeout(&mut grove.command_with_binary(&binary, &["install"]));
 
     assert_eq!(output.status.code(), Some(1));
     assert!(String::from_utf8_lossy(&output.stderr).contains("systemd"), "{output:?}");
@@ -54,7 +57,7 @@ fn systemd_rates_the_exposure_of_the_agents_unit_as_low() {
     let mut analyze = Command::new("systemd-analyze");
     analyze.args(["security", "--offline=true", "--no-pager"]).arg(unit.canonicalize().unwrap());
 
-    let output = bounded::run_with_timeout(&mut analyze);
+    let output = command::run_with_timeout(&mut analyze);
 
     assert!(output.status.success(), "systemd 250 or newer is required: {output:?}");
     let text = String::from_utf8_lossy(&output.stdout);

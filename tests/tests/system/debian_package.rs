@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use forest_tests::{bounded, programs};
+use forest_tests::{command, programs};
 use tempfile::TempDir;
 
 /// Runs dpkg with a private database, /etc, /run and /usr/sbin. The fake agent is installed into /usr/sbin because
@@ -36,7 +36,7 @@ impl PackageHost {
     fn dpkg(&self, args: &[&str]) -> Output {
         let mut command = Command::new("unshare");
         command.args(["--mount", "sh", "-c", ISOLATED_DPKG, "sh"]).args(args);
-        bounded::run_with_timeout(command.current_dir(self.0.path()))
+        command::run_with_timeout(command.current_dir(self.0.path()))
     }
 
     /// Builds and installs a package whose agent reads only the state format `format`.

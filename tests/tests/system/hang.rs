@@ -6,7 +6,7 @@ use forest_tests::hangfs::HangFs;
 use forest_tests::nats;
 use forest_tests::node::node_builder;
 use forest_tests::process;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
@@ -36,7 +36,11 @@ fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
         grove.wait_for_status_code(path, 200);
     }
     // One leaked thread per poll would add about a dozen. The margin allows for short-lived threads.
-    wait_for_value("the agent's thread count is bounded", || process::thread_count(grove.agent_pid()), |now| *now <= before + 5);
+    wait_for_value(
+        "the agent's thread count is bounded",
+        || process::thread_count(grove.agent_pid()),
+        |now| *now <= before + 5,
+    );
     assert_eq!(grove.engine_pid(), engine);
 
     fs_.resume();

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    Clock as _, FsBackend, RegistryTimeouts, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone, update,
+    Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock, UpdateOptions,
+    add_tombstone, update,
 };
 use forest_tests::hangfs::HangFs;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
@@ -44,7 +45,10 @@ impl HangFsFixture {
 }
 
 /// Runs `job` in a thread called `name`, and returns once the thread is blocked on the file system.
-fn spawn_until_blocked<T: Send + 'static>(name: &str, job: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+fn spawn_until_blocked<T: Send + 'static>(
+    name: &str,
+    job: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
     let thread = thread::Builder::new().name(name.to_owned()).spawn(job).unwrap();
     let started_at = Instant::now();
     while !is_blocked_in_fuse("/proc/self/task", name) {
@@ -102,9 +106,16 @@ fn directory_operations_and_renames_pass_through() {
     fs::write(fixture.mounted_path("b"), "b").unwrap();
     fs::rename(fixture.mounted_path("d/file-0"), fixture.mounted_path("b")).unwrap();
     assert_eq!(fs::read(fixture.backing_path("b")).unwrap(), b"x");
-    let refused = renameat_with(CWD, fixture.mounted_path("b"), CWD, fixture.mounted_path("d/file-1"), RenameFlags::NOREPLACE);
+    let refused = renameat_with(
+        CWD,
+        fixture.mounted_path("b"),
+        CWD,
+        fixture.mounted_path("d/file-1"),
+        RenameFlags::NOREPLACE,
+    );
     assert_eq!(refused.unwrap_err(), Errno::EXIST);
-    renameat_with(CWD, fixture.mounted_path("b"), CWD, fixture.mounted_path("c"), RenameFlags::NOREPLACE).unwrap();
+    renameat_with(CWD, fixture.mounted_path("b"), CWD, fixture.mounted_path("c"), RenameFlags::NOREPLACE)
+        .unwrap();
     let refused = fs::remove_dir(fixture.mounted_path("d")).unwrap_err();
     assert_eq!(refused.raw_os_error(), Some(Errno::NOTEMPTY.raw_os_error()));
     fs::rename(fixture.mounted_path("d"), fixture.mounted_path("e")).unwrap();
@@ -117,7 +128,9 @@ fn directory_operations_and_renames_pass_through() {
 #[expect(clippy::disallowed_methods, reason = "whether the file system locks is what is tested")]
 fn flock_is_exclusive() {
     let fixture = HangFsFixture::mount();
-    let open = || File::options().create(true).truncate(false).write(true).open(fixture.mounted_path("lock")).unwrap();
+    let open = || {
+        File::options().create(true).truncate(false).write(true).open(fixture.mounted_path("lock")).unwrap()
+    };
     let (first, second) = (open(), open());
     rustix::fs::flock(&first, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let refused = rustix::fs::flock(&second, rustix::fs::FlockOperation::NonBlockingLockExclusive);
@@ -183,7 +196,10 @@ fn failing_share_returns_the_configured_errno_for_every_request() {
     assert_eq!(rustix::fs::statfs(fixture.fs.path()).unwrap_err(), Errno::HOSTDOWN);
     assert_eq!(fs::read_dir(fixture.fs.path()).unwrap_err().raw_os_error(), dead);
     fixture.fs.fail_with(Errno::IO.raw_os_error());
-    assert_eq!(fs::read(fixture.mounted_path("a")).unwrap_err().raw_os_error(), Some(Errno::IO.raw_os_error()));
+    assert_eq!(
+        fs::read(fixture.mounted_path("a")).unwrap_err().raw_os_error(),
+        Some(Errno::IO.raw_os_error())
+    );
     fixture.fs.resume();
     assert_eq!(fs::read(fixture.mounted_path("a")).unwrap(), b"content");
 }
@@ -200,7 +216,11 @@ fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
     let HangFsFixture { fs: mounted, dir } = fixture;
     drop(mounted);
     assert_eq!(reader.join().unwrap(), Err(Some(Errno::IO.raw_os_error())));
-    assert_eq!(fs::read_dir(dir.path().join("front")).unwrap().count(), 0, "the file system should be unmounted");
+    assert_eq!(
+        fs::read_dir(dir.path().join("front")).unwrap().count(),
+        0,
+        "the file system should be unmounted"
+    );
     dir.close().unwrap();
 }
 

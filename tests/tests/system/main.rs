@@ -18,7 +18,7 @@ mod network;
 mod nimsforest;
 mod privilege;
 mod share;
-mod share_away;
+mod share_outage;
 mod ssh_forest;
 mod uninstall;
 mod volume;
@@ -31,12 +31,12 @@ mod common;
 mod webdav_common;
 
 // The WebDAV tests reuse forest-core's registry suite, which expects these modules at the crate root.
-#[path = "../../../core/tests/it/bench.rs"]
-#[expect(dead_code, reason = "other test targets use the rest")]
-mod bench;
 #[path = "../../../core/tests/it/every_call.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod every_call;
 #[path = "../../../core/tests/it/faulty.rs"]
 #[expect(dead_code, reason = "other test targets use the rest")]
 mod faulty;
+#[path = "../../../core/tests/it/fixture.rs"]
+#[expect(dead_code, reason = "other test targets use the rest")]
+mod fixture;

@@ -2,17 +2,18 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::lab::TestNetwork;
 use forest_tests::nats;
+use forest_tests::netns::TestNetwork;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 
 /// Returns the sorted ids of the peers that the node's `peers:reachable` check reports as unreachable.
 fn unreachable_peers(node: &Node) -> Vec<String> {
     let check = node.check("peers:reachable");
     let peers = check["peers"].as_array().cloned().unwrap_or_default();
     let unreachable_nodes = peers.iter().filter(|peer| peer["tcp"] == false || peer["route"] == false);
-    let mut names: Vec<_> = unreachable_nodes.filter_map(|peer| peer["node_id"].as_str().map(str::to_owned)).collect();
+    let mut names: Vec<_> =
+        unreachable_nodes.filter_map(|peer| peer["node_id"].as_str().map(str::to_owned)).collect();
     names.sort();
     names
 }

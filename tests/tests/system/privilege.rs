@@ -65,10 +65,16 @@ fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
         let servers = grove.processes().into_iter().filter(|(_, line)| line.contains("nats-server -c"));
         servers.filter_map(|(pid, _)| uid_and_capabilities(pid)).collect()
     };
-    wait_for_value("the engine and the witness run as the service user", servers, |servers| *servers == [(UNPRIVILEGED_UID, 0); 2]);
+    wait_for_value("the engine and the witness run as the service user", servers, |servers| {
+        *servers == [(UNPRIVILEGED_UID, 0); 2]
+    });
     assert_owned_by(&grove.path("jetstream/jetstream"), UNPRIVILEGED_UID);
     let config = fs::metadata(grove.path("run/nats-server.conf")).unwrap();
-    assert_eq!((config.uid(), config.mode() & 0o777), (0, 0o640), "the config should be readable only by root and the service group");
+    assert_eq!(
+        (config.uid(), config.mode() & 0o777),
+        (0, 0o640),
+        "the config should be readable only by root and the service group"
+    );
     assert_eq!(grove.stop(), Some(0));
     assert!(!process::is_running(engine));
     assert_eq!(grove.processes(), []);

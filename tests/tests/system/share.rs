@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use forest_agent::testing::config::ShareSettings;
 use forest_agent::testing::fault::Fault;
-use forest_agent::testing::settings::ShareSettings;
 use forest_agent::testing::share::dir::ShareDir;
 use forest_agent::testing::share::mounter::{KernelMounter, MountSyscalls};
 use forest_agent::testing::share::resolve::HostResolver;
-use forest_agent::testing::share::{ShareTimeouts, ShareProbe, ShareStep};
+use forest_agent::testing::share::{ShareProbe, ShareStep, ShareTimeouts};
 use forest_core::reason::Reason;
 use forest_tests::hangfs::HangFs;
 use forest_tests::ports;
@@ -150,7 +150,10 @@ async fn any_existing_mount_at_the_mountpoint_is_used_as_the_share() {
     drop(hangfs);
     assert_eq!(step.check().await.unwrap_err().reason, Reason::ShareNotMounted);
     assert_eq!(step.open(Path::new("")).await.unwrap_err().reason, Reason::ShareNotMounted);
-    assert!(dir.probe().is_err(), "the descriptor should refer to the dead mount, not the directory under it");
+    assert!(
+        dir.probe().is_err(),
+        "the descriptor should refer to the dead mount, not the directory under it"
+    );
 }
 
 #[tokio::test]

@@ -2,14 +2,17 @@
 
 use serde_json::json;
 
-use crate::common::ssh::{retry_until_success, assert_uninstalled, run_plant, read_registry, run_morpheus, machines_with_share};
+use crate::common::ssh::{
+    assert_uninstalled, machines_with_share, read_registry, retry_until_success, run_morpheus, run_plant,
+};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn existing_machines_are_planted_grown_shrunk_and_released() {
     let mut machines = machines_with_share(4);
-    let planted =
-        run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes").assert_exit_code(0).json();
+    let planted = run_plant(&machines, "plant ssh root@m1 root@m2 root@m3 --name grove --json --yes")
+        .assert_exit_code(0)
+        .json();
     let nodes = planted["nodes"].as_array().unwrap();
     assert!(nodes.len() == 3 && nodes.iter().all(|node| node["status"] == "pass"), "{planted:#}");
 
@@ -17,7 +20,9 @@ fn existing_machines_are_planted_grown_shrunk_and_released() {
     let status = run_morpheus(&machines, "status grove").assert_exit_code(4);
     assert!(status.stderr.contains("morpheus shrink grove grove-node-3 --force"), "{status:?}");
     let _ = retry_until_success(&machines, "shrink grove grove-node-3 --force --yes --json");
-    let grown = run_plant(&machines, "grow grove --nodes 1 --machine root@m4 --json --yes").assert_exit_code(0).json();
+    let grown = run_plant(&machines, "grow grove --nodes 1 --machine root@m4 --json --yes")
+        .assert_exit_code(0)
+        .json();
     assert_eq!(grown["added"], json!(["grove-node-4"]), "{grown:#}");
     let _ = retry_until_success(&machines, "shrink grove grove-node-2 --yes --json");
     assert_uninstalled(&machines, 2);
@@ -25,7 +30,10 @@ fn existing_machines_are_planted_grown_shrunk_and_released() {
     let _ = run_morpheus(&machines, "teardown grove --yes --json").assert_exit_code(0);
     for n in [1, 4] {
         assert_uninstalled(&machines, n);
-        assert!(machines.disk_path(n, "var-lib/nimsforest/jetstream/jetstream").exists(), "teardown should keep the store");
+        assert!(
+            machines.disk_path(n, "var-lib/nimsforest/jetstream/jetstream").exists(),
+            "teardown should keep the store"
+        );
     }
     let registry = read_registry(&machines);
     let remains = |part: &str| registry[part].get("grove").is_some();

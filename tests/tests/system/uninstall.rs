@@ -4,9 +4,9 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
-use forest_core::program::Sha256;
+use forest_core::binary::Sha256;
 use forest_tests::cloud::CapturedOutput;
-use forest_tests::cloud::laptop::stripped_agent_binary;
+use forest_tests::cloud::cli_host::stripped_agent_binary;
 use forest_tests::nats;
 use forest_tests::programs::copy_executable;
 use forest_tests::ssh::SshMachines;
@@ -53,8 +53,8 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     // A second uninstall has nothing to do, and the node can be started again.
     let result = run("forest-agent uninstall --json").assert_exit_code(0).json();
     assert_eq!(result["removed"], serde_json::json!([]), "{result:#}");
-    let _ =
-        run("setsid forest-agent run > /root/log 2>&1 < /dev/null & forest-agent status --wait 60s").assert_exit_code(0);
+    let _ = run("setsid forest-agent run > /root/log 2>&1 < /dev/null & forest-agent status --wait 60s")
+        .assert_exit_code(0);
     let _ = run("rm /var/lib/forest-agent/instance").assert_exit_code(0);
     let refused = run("forest-agent uninstall --data --json").assert_exit_code(1);
     assert!(refused.stdout.contains("already_running") && store.exists(), "{refused:?}");
@@ -66,7 +66,8 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     let _ = run("while pgrep forest-agent; do sleep 0.1; done").assert_exit_code(0);
     let _ = run(install).assert_exit_code(0);
     // Uninstall also stops an orphaned engine.
-    let _ = run("rm /run/units/forest-agent.wanted; kill -KILL $(cat /run/units/forest-agent)").assert_exit_code(0);
+    let _ = run("rm /run/units/forest-agent.wanted; kill -KILL $(cat /run/units/forest-agent)")
+        .assert_exit_code(0);
     let _ = run("forest-agent uninstall --data").assert_exit_code(0);
     assert_eq!((leftovers(), file_names(&machines.disk_path(1, "var-lib"))), (String::new(), Vec::new()));
     assert_eq!(file_names(&machines.disk_path(1, "etc/morpheus")), ["agent.yaml"]);

@@ -29,7 +29,11 @@ fn engine_is_not_started_while_its_volume_is_unmounted() {
     assert!(output.contains(&data.display().to_string()) && output.contains("mounted"), "{output}");
     let report = String::from_utf8(grove.run(&["check", "--json"]).stdout).unwrap();
     assert!(report.contains("store_missing"), "{report}");
-    assert_eq!(fs::read_dir(&data).unwrap().count(), 0, "the agent should not create a store in the empty mountpoint");
+    assert_eq!(
+        fs::read_dir(&data).unwrap().count(),
+        0,
+        "the agent should not create a store in the empty mountpoint"
+    );
     volume.mount().unwrap();
     grove.wait_until_healthy();
     assert_eq!(message_count(&grove, "ORDERS"), 1);
@@ -61,7 +65,9 @@ fn store_without_identity_files_is_adopted_and_its_absence_is_detected() {
     wait_until("the founder is a member", || is_member().then_some(()));
     // Simulate an older agent, which did not write these files. They are created even while the server runs.
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
-    wait_until("the store identity files are rewritten", || files.iter().all(|file| file.exists()).then_some(()));
+    wait_until("the store identity files are rewritten", || {
+        files.iter().all(|file| file.exists()).then_some(())
+    });
     assert_eq!(grove.stop(), Some(0));
     files.iter().for_each(|file| fs::remove_file(file).unwrap());
     volume.unmount().unwrap();

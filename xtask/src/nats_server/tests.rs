@@ -1,4 +1,4 @@
-use forest_core::program::Sha256;
+use forest_core::binary::Sha256;
 
 use super::*;
 
@@ -12,7 +12,12 @@ const TAMPERED: Source = Source {
     name: "tampered",
     fetch: |_, _| {
         let url = "https://mirror.example/archive".to_owned();
-        Err(ReleaseError::ChecksumMismatch { url, expected: Sha256::digest("a"), actual: Sha256::digest("b") }.into())
+        Err(ReleaseError::ChecksumMismatch {
+            url,
+            expected: Sha256::digest("a"),
+            actual: Sha256::digest("b"),
+        }
+        .into())
     },
 };
 

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use anyhow::{Context, bail};
 
-use super::ground::writable_dirs;
-use crate::settings::AgentSettings;
+use super::prerequisites::writable_dirs;
+use crate::config::AgentSettings;
 
 /// The unit files from the repository.
 const AGENT_UNIT: &str = include_str!("../../../../systemd/forest-agent.service");
@@ -56,10 +56,16 @@ fn set_required_mounts(unit: &str, settings: &AgentSettings) -> String {
 }
 
 /// Relaxes the unit's sandbox as far as the paths in `settings` and `readable_paths` require.
-fn relax_sandbox(mut unit: String, settings: &AgentSettings, readable_paths: &[&Path]) -> anyhow::Result<String> {
+fn relax_sandbox(
+    mut unit: String,
+    settings: &AgentSettings,
+    readable_paths: &[&Path],
+) -> anyhow::Result<String> {
     let writable = writable_dirs(settings);
-    let start = unit.find(READ_WRITE_PATHS_PREFIX).context("the embedded unit has no ReadWritePaths line")? + READ_WRITE_PATHS_PREFIX.len();
-    let end = start + unit[start..].find('\n').context("the embedded unit's ReadWritePaths line has no newline")?;
+    let start = unit.find(READ_WRITE_PATHS_PREFIX).context("the embedded unit has no ReadWritePaths line")?
+        + READ_WRITE_PATHS_PREFIX.len();
+    let end =
+        start + unit[start..].find('\n').context("the embedded unit's ReadWritePaths line has no newline")?;
     let mut list = unit[start..end].to_owned();
     for path in &writable {
         let listed = list.split(' ').any(|listed| path.starts_with(listed.trim_start_matches('-')));
@@ -69,7 +75,8 @@ fn relax_sandbox(mut unit: String, settings: &AgentSettings, readable_paths: &[&
     }
     unit.replace_range(start..end, &list);
     let binary = settings.engine.binary.as_path();
-    let all_paths: Vec<_> = writable.iter().map(AsRef::as_ref).chain(readable_paths.iter().copied()).chain([binary]).collect();
+    let all_paths: Vec<_> =
+        writable.iter().map(AsRef::as_ref).chain(readable_paths.iter().copied()).chain([binary]).collect();
     let relaxations = [
         // Needed for a share that is mounted directly under `/`.
         (writable.iter().any(|path| path == Path::new("/")), "ProtectSystem=strict", "ProtectSystem=full"),
@@ -98,8 +105,11 @@ fn format_optional_path(path: &Path) -> anyhow::Result<String> {
     }
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
     if text.chars().any(char::is_control) {
-        bail!("{} contains characters that are not allowed in a systemd unit; use a path without special \
-             characters", path.display());
+        bail!(
+            "{} contains characters that are not allowed in a systemd unit; use a path without special \
+             characters",
+            path.display()
+        );
     }
     let text = text.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%");
     Ok(format!("\"-{text}\""))
@@ -111,8 +121,10 @@ fn require_unquoted_path(path: &Path) -> anyhow::Result<&str> {
     let text = path.to_str().with_context(|| format!("{} is not UTF-8", path.display()))?;
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
     if !text.chars().all(is_allowed) {
-        bail!("{text} contains characters that are not allowed in a systemd unit; use a path without \
-             special characters");
+        bail!(
+            "{text} contains characters that are not allowed in a systemd unit; use a path without \
+             special characters"
+        );
     }
     Ok(text)
 }
@@ -134,7 +146,10 @@ mod tests {
 
     #[test]
     fn units_use_the_given_executable_and_config() {
-        assert_eq!(render_units("", DEFAULT_EXECUTABLE, DEFAULT_CONFIG), [MOUNT_SOCKET_UNIT, MOUNT_HELPER_UNIT, AGENT_UNIT]);
+        assert_eq!(
+            render_units("", DEFAULT_EXECUTABLE, DEFAULT_CONFIG),
+            [MOUNT_SOCKET_UNIT, MOUNT_HELPER_UNIT, AGENT_UNIT]
+        );
         let [_, share, agent] = render_units("", "/opt/fa/forest-agent", "/srv/a.yaml");
         assert!(agent.contains("\nExecStart=/opt/fa/forest-agent run --config /srv/a.yaml\n"), "{agent}");
         assert!(share.contains("\nExecStart=/opt/fa/forest-agent mount --config /srv/a.yaml\n"), "{share}");

@@ -3,18 +3,18 @@
 //! Only lines from the last run are considered, and only the most informative one is quoted. If no rule matches, the
 //! fault reports the exit status and the last error line.
 
-mod notice;
+mod log_patterns;
 
 use std::net::IpAddr;
 
 use forest_core::health::LastExit;
 use forest_core::reason::Reason;
 
+use crate::config::EngineKind;
 use crate::engine::ports::PortOwner;
 use crate::fault::Fault;
-use crate::settings::EngineKind;
 
-pub use notice::{classify_line, find_nimsforest_warning};
+pub use log_patterns::{classify_line, find_nimsforest_warning};
 
 /// Maximum length of a quoted log line, in characters.
 const MAX_QUOTE_CHARS: usize = 300;
@@ -56,7 +56,8 @@ pub fn diagnose(evidence: &ExitEvidence<'_>) -> Fault {
     if let Some(in_use) = parse_address_in_use(run) {
         return Fault::new(Reason::EnginePortTaken, in_use.describe(evidence.port_owner));
     }
-    match_rules(evidence.kind, run, |_| true).map_or_else(|| generic_exit_fault(evidence, run), |(fault, _)| fault)
+    match_rules(evidence.kind, run, |_| true)
+        .map_or_else(|| generic_exit_fault(evidence, run), |(fault, _)| fault)
 }
 
 /// Returns a store error from the log of a running engine, together with the log line. Probes miss these errors,
@@ -68,14 +69,19 @@ pub fn find_store_error(kind: EngineKind, tail: &[String]) -> Option<(Fault, &st
 
 /// Finds the first rule with a `is_relevant` reason that matches a line of `run`. Returns its fault and the latest matching
 /// line.
-fn match_rules(kind: EngineKind, run: &[String], is_relevant: impl Fn(Reason) -> bool) -> Option<(Fault, &str)> {
-    RULES.iter().filter(|rule| is_relevant(rule.reason) && rule.kind.is_none_or(|rule_kind| rule_kind == kind)).find_map(
-        |rule| {
+fn match_rules(
+    kind: EngineKind,
+    run: &[String],
+    is_relevant: impl Fn(Reason) -> bool,
+) -> Option<(Fault, &str)> {
+    RULES
+        .iter()
+        .filter(|rule| is_relevant(rule.reason) && rule.kind.is_none_or(|rule_kind| rule_kind == kind))
+        .find_map(|rule| {
             let line = run.iter().rev().find(|line| rule.matches(line))?;
             let fault = Fault::new(rule.reason, format!("{}: {}", rule.summary, quote_log_line(line)));
             Some((fault.with_public_message(rule.summary), line.as_str()))
-        },
-    )
+        })
 }
 
 /// A log pattern: a line that begins with `prefix` and contains all `parts` indicates `reason`. Rules are listed from
@@ -94,11 +100,19 @@ impl DiagnosisRule {
     }
 }
 
-const fn any_engine_rule(parts: &'static [&'static str], reason: Reason, summary: &'static str) -> DiagnosisRule {
+const fn any_engine_rule(
+    parts: &'static [&'static str],
+    reason: Reason,
+    summary: &'static str,
+) -> DiagnosisRule {
     DiagnosisRule { kind: None, prefix: "", parts, reason, summary }
 }
 
-const fn nimsforest_rule(parts: &'static [&'static str], reason: Reason, says: &'static str) -> DiagnosisRule {
+const fn nimsforest_rule(
+    parts: &'static [&'static str],
+    reason: Reason,
+    says: &'static str,
+) -> DiagnosisRule {
     DiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, says) }
 }
 
@@ -132,7 +146,11 @@ const RULES: &[DiagnosisRule] = &[
         Reason::NimsforestNoAddress,
         "NimsForest found no IPv6 address on this machine",
     ),
-    any_engine_rule(&["[FTL]", "cannot assign requested address"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
+    any_engine_rule(
+        &["[FTL]", "cannot assign requested address"],
+        Reason::EngineListen,
+        LISTEN_FAILED_SUMMARY,
+    ),
     any_engine_rule(&["[FTL]", "bind: permission denied"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
     any_engine_rule(&["[FTL]", "listen tcp"], Reason::EngineListen, LISTEN_FAILED_SUMMARY),
     any_engine_rule(&["no space left on device"], Reason::EngineStore, "the JetStream store is full"),
@@ -143,9 +161,17 @@ const RULES: &[DiagnosisRule] = &[
         "the store was written by a standalone server",
     ),
     // "DISABLED" alone is not enough, because a peer-remove also disables JetStream.
-    any_engine_rule(&["JetStream out of", "DISABLED"], Reason::EngineStore, "JetStream ran out of resources and was disabled"),
+    any_engine_rule(
+        &["JetStream out of", "DISABLED"],
+        Reason::EngineStore,
+        "JetStream ran out of resources and was disabled",
+    ),
     any_engine_rule(&["Critical write error"], Reason::EngineStore, "the JetStream store is not writable"),
-    any_engine_rule(&[": input/output error"], Reason::EngineStore, "I/O error on the disk of the JetStream store"),
+    any_engine_rule(
+        &[": input/output error"],
+        Reason::EngineStore,
+        "I/O error on the disk of the JetStream store",
+    ),
     any_engine_rule(&[": read-only file system"], Reason::EngineStore, "the JetStream store is not writable"),
     any_engine_rule(&[": disk quota exceeded"], Reason::EngineStore, "the JetStream store is full"),
     nimsforest_rule(&["failed to start within timeout"], Reason::NimsforestNoRoute, NO_ROUTE_SUMMARY),
@@ -224,8 +250,11 @@ fn generic_exit_fault(evidence: &ExitEvidence<'_>, run: &[String]) -> Fault {
         is_marked && !line.contains(PROBE_HANDSHAKE_ERROR)
     };
     let is_killed = matches!(evidence.exit, Some(LastExit { signal: Some(9), .. }));
-    let relevant_line =
-        run.iter().rev().find(is_error_line).or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
+    let relevant_line = run
+        .iter()
+        .rev()
+        .find(is_error_line)
+        .or_else(|| run.iter().rev().find(|line| !line.trim().is_empty()));
     let message = match relevant_line {
         // SIGKILL gives no warning, so the last ordinary line is unrelated to the exit.
         Some(line) if is_killed && !is_error_line(&line) => exit_summary.clone(),

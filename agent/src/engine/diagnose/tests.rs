@@ -11,7 +11,13 @@ fn log_tail(lines: &[&str]) -> Vec<String> {
 
 fn fault_of(kind: EngineKind, lines: &[&str]) -> Fault {
     let exit = LastExit { code: Some(1), signal: None, time: "2026-11-22T21:09:51Z".to_owned() };
-    diagnose(&ExitEvidence { kind, exit: Some(&exit), log_tail: &log_tail(lines), spawn_failure: None, port_owner: None })
+    diagnose(&ExitEvidence {
+        kind,
+        exit: Some(&exit),
+        log_tail: &log_tail(lines),
+        spawn_failure: None,
+        port_owner: None,
+    })
 }
 
 fn nats_server_fault(line: &str) -> Fault {
@@ -110,7 +116,10 @@ fn full_store_is_detected_while_the_engine_runs() {
     assert!(fault.message.starts_with("the JetStream store is full"), "{fault}");
     let previous_run = log_tail(&[disk_full_line, START_LINE]);
     assert_eq!(find_store_error(EngineKind::NatsServer, &previous_run), None);
-    assert_eq!(find_store_error(EngineKind::NatsServer, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])), None);
+    assert_eq!(
+        find_store_error(EngineKind::NatsServer, &log_tail(&[START_LINE, "[FTL] bind: permission denied"])),
+        None
+    );
 }
 
 #[test]

@@ -5,16 +5,16 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use forest_core::program::{Sha256, redact_url};
+use forest_core::binary::{Sha256, redact_url};
 use forest_core::reason::Reason;
 use reqwest::{Client, Response, StatusCode, redirect};
 use sha2::{Digest as _, Sha256 as Hasher};
 use tokio::sync::mpsc;
 use url::Url;
 
+use crate::atomic_file::{self, AtomicFile, FileError};
+use crate::config::DownloadSource;
 use crate::fault::{Fault, format_chain};
-use crate::files::{self, FileError, AtomicFile};
-use crate::settings::DownloadSource;
 
 /// Size limit and timeouts of a download.
 #[derive(Debug, Clone, Copy)]
@@ -44,7 +44,11 @@ impl Default for DownloadLimits {
 ///
 /// # Errors
 /// Fails with [`Reason::DownloadSha256`] if the digest does not match, and with [`Reason::DownloadFailed`] otherwise.
-pub async fn fetch_http(download: &DownloadSource, target: &Path, limits: DownloadLimits) -> Result<(), Fault> {
+pub async fn fetch_http(
+    download: &DownloadSource,
+    target: &Path,
+    limits: DownloadLimits,
+) -> Result<(), Fault> {
     let response = send_request(&download.url, limits).await?;
     let expected = response.content_length().unwrap_or(0);
     if expected > limits.max_bytes {
@@ -59,7 +63,8 @@ pub async fn fetch_http(download: &DownloadSource, target: &Path, limits: Downlo
     };
     let send_result = send_chunks(response, &download.url, &chunk_tx).await;
     drop(chunk_tx);
-    let write_outcome = writer.await.map_err(|err| download_fault(&download.url, format!("the write task failed: {err}")))?;
+    let write_outcome =
+        writer.await.map_err(|err| download_fault(&download.url, format!("the write task failed: {err}")))?;
     // A failed writer closes the channel, so its error is the root cause.
     match (send_result, write_outcome) {
         (_, WriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
@@ -70,7 +75,12 @@ pub async fn fetch_http(download: &DownloadSource, target: &Path, limits: Downlo
 
 /// Copies `source`, opened from the file URL of `download`, to `target` with mode 0755, and verifies its digest. This
 /// blocks whenever `source` does, so a file on the share must be copied on the share's I/O worker.
-pub fn copy(source: &mut dyn Read, download: &DownloadSource, target: &Path, limits: DownloadLimits) -> Result<(), Fault> {
+pub fn copy(
+    source: &mut dyn Read,
+    download: &DownloadSource,
+    target: &Path,
+    limits: DownloadLimits,
+) -> Result<(), Fault> {
     let mut sink = DownloadSink::create(download, target, limits.max_bytes)?;
     let mut chunk = vec![0; 64 << 10];
     loop {
@@ -102,7 +112,7 @@ async fn send_request(url: &Url, limits: DownloadLimits) -> Result<Response, Fau
 }
 
 fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
-    crate::jetstream::monitor::install_crypto_provider();
+    crate::nats::monitor::install_crypto_provider();
     Client::builder()
         .connect_timeout(limits.connect_timeout)
         .read_timeout(limits.stall_timeout)
@@ -116,9 +126,14 @@ fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
 /// A chunk of the file, or `None` as the end marker.
 type ChunkMessage = Option<Vec<u8>>;
 
-async fn send_chunks(mut response: Response, url: &Url, chunk_tx: &mpsc::Sender<ChunkMessage>) -> Result<(), Fault> {
+async fn send_chunks(
+    mut response: Response,
+    url: &Url,
+    chunk_tx: &mpsc::Sender<ChunkMessage>,
+) -> Result<(), Fault> {
     loop {
-        let chunk = response.chunk().await.map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
+        let chunk =
+            response.chunk().await.map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
         let is_last = chunk.is_none();
         let is_closed = chunk_tx.send(chunk.map(|chunk| chunk.to_vec())).await.is_err();
         if is_last || is_closed {
@@ -134,7 +149,12 @@ enum WriteOutcome {
     Failed(Fault),
 }
 
-fn write_chunks(mut chunk_rx: mpsc::Receiver<ChunkMessage>, download: &DownloadSource, target: &Path, max_bytes: u64) -> WriteOutcome {
+fn write_chunks(
+    mut chunk_rx: mpsc::Receiver<ChunkMessage>,
+    download: &DownloadSource,
+    target: &Path,
+    max_bytes: u64,
+) -> WriteOutcome {
     let mut write = || -> Result<WriteOutcome, Fault> {
         let mut sink = DownloadSink::create(download, target, max_bytes)?;
         while let Some(chunk) = chunk_rx.blocking_recv() {
@@ -159,7 +179,7 @@ struct DownloadSink<'a> {
 
 impl<'a> DownloadSink<'a> {
     fn create(download: &'a DownloadSource, target: &Path, max_bytes: u64) -> Result<Self, Fault> {
-        files::create_parent_dirs(target).map_err(disk_fault(&download.url))?;
+        atomic_file::create_parent_dirs(target).map_err(disk_fault(&download.url))?;
         Ok(Self {
             download,
             pending_file: AtomicFile::create(target, 0o755).map_err(disk_fault(&download.url))?,
@@ -171,7 +191,8 @@ impl<'a> DownloadSink<'a> {
 
     fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         let remaining = self.remaining_bytes.checked_sub(bytes.len() as u64);
-        self.remaining_bytes = remaining.ok_or_else(|| too_large_fault(&self.download.url, self.max_bytes))?;
+        self.remaining_bytes =
+            remaining.ok_or_else(|| too_large_fault(&self.download.url, self.max_bytes))?;
         self.hasher.update(bytes);
         self.pending_file.write(bytes).map_err(disk_fault(&self.download.url))
     }

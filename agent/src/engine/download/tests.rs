@@ -81,8 +81,10 @@ async fn valid_download_is_installed_as_an_executable() {
 #[tokio::test]
 async fn digest_mismatch_is_rejected_and_reports_both_digests() {
     let target_dir = TargetDir::with_existing_binary();
-    let fault =
-        target_dir.fetch(serve(http_response("200 OK", 3, b"bad")), b"good", DownloadLimits::default()).await.unwrap_err();
+    let fault = target_dir
+        .fetch(serve(http_response("200 OK", 3, b"bad")), b"good", DownloadLimits::default())
+        .await
+        .unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadSha256);
     for content in ["bad", "good"] {
         let digest = Sha256::digest(content).to_string();
@@ -138,14 +140,18 @@ async fn download_times_out_when_the_server_stalls() {
 #[test]
 fn a_file_is_copied_like_a_download() {
     let target_dir = TargetDir::with_existing_binary();
-    let mut download =
-        DownloadSource { url: "file:///mnt/forest/bin/engine".parse().unwrap(), sha256: Sha256::digest("new") };
+    let mut download = DownloadSource {
+        url: "file:///mnt/forest/bin/engine".parse().unwrap(),
+        sha256: Sha256::digest("new"),
+    };
     assert_eq!(file_path(&download.url), Some("/mnt/forest/bin/engine".into()));
-    let fault = copy(&mut &b"other"[..], &download, &target_dir.target(), DownloadLimits::default()).unwrap_err();
+    let fault =
+        copy(&mut &b"other"[..], &download, &target_dir.target(), DownloadLimits::default()).unwrap_err();
     assert_eq!(fault.reason, Reason::DownloadSha256);
     target_dir.assert_untouched();
 
-    let fault = copy(&mut FailingReader, &download, &target_dir.target(), DownloadLimits::default()).unwrap_err();
+    let fault =
+        copy(&mut FailingReader, &download, &target_dir.target(), DownloadLimits::default()).unwrap_err();
     assert!(fault.message.contains("file:///mnt/forest/bin/engine"), "{fault}");
     target_dir.assert_untouched();
 

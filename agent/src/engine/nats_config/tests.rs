@@ -1,7 +1,7 @@
 use std::ffi::OsStr;
 
+use forest_core::cluster_record::{AllowLists, ClusterDocument, ClusterRecord, UserPermissions};
 use forest_core::registry::SharedDocument;
-use forest_core::secrets::{AllowLists, UserPermissions, ClusterRecord, ClusterDocument};
 use proptest::prelude::*;
 
 use super::*;
@@ -37,7 +37,11 @@ fn render(store_dir: &Path, role: ServerRole<'_>, routes: &[SocketAddr]) -> Stri
 }
 
 fn engine_role() -> ServerRole<'static> {
-    ServerRole::Engine { monitor: "[::]:8222".parse().unwrap(), accepts_streams: true, has_client_gate: false }
+    ServerRole::Engine {
+        monitor: "[::]:8222".parse().unwrap(),
+        accepts_streams: true,
+        has_client_gate: false,
+    }
 }
 
 #[test]
@@ -121,8 +125,11 @@ fn ingress_server_config_lists_each_user_with_its_permissions() {
         limited_user("screen", &[], &["news.*"], &[]),
     ];
     let file = |name: &str| (PathBuf::from(name), Secret::from(String::new()));
-    let tls =
-        TlsFiles { cert_and_key: file("/run/routes.pem"), ca_bundle: file("/run/ca.pem"), digest: "c0ffee".to_owned() };
+    let tls = TlsFiles {
+        cert_and_key: file("/run/routes.pem"),
+        ca_bundle: file("/run/ca.pem"),
+        digest: "c0ffee".to_owned(),
+    };
     insta::assert_snapshot!(render(Path::new("/x"), ServerRole::Ingress { users: &users, tls: &tls }, &[]), @r#"
     # written by forest-agent; changes are overwritten
     server_name: "grove-node-1"
@@ -169,9 +176,16 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
         };
         let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
         let (client_listen, store_dir) = (client.parse().unwrap(), Path::new("/x"));
-        NatsConfig { name: "n", role: engine_role(), client_listen, store_dir, limits, cluster: Some(cluster) }
-            .render()
-            .text()
+        NatsConfig {
+            name: "n",
+            role: engine_role(),
+            client_listen,
+            store_dir,
+            limits,
+            cluster: Some(cluster),
+        }
+        .render()
+        .text()
     };
     let has_no_advertise = |client, ip| render(client, ip).contains("no_advertise: true");
     assert!(has_no_advertise("127.0.0.1:4222", "fd00::2"));
@@ -183,7 +197,11 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
 #[test]
 fn config_includes_the_client_gate_file_only_when_enabled() {
     let text = |has_client_gate| {
-        let role = ServerRole::Engine { monitor: "[::]:8222".parse().unwrap(), accepts_streams: true, has_client_gate };
+        let role = ServerRole::Engine {
+            monitor: "[::]:8222".parse().unwrap(),
+            accepts_streams: true,
+            has_client_gate,
+        };
         render(Path::new("/x"), role, &[])
     };
     assert!(text(true).contains("\ninclude \"client-gate.conf\"\n"));

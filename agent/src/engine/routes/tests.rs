@@ -1,7 +1,7 @@
 use std::path::Path;
 
+use forest_core::cluster_record::ClusterDocument;
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::ClusterDocument;
 use jiff::Timestamp;
 use proptest::prelude::*;
 
@@ -11,7 +11,8 @@ use crate::node::JetStreamLimits;
 
 /// Returns the cluster record at each stage of two rotations.
 fn rotation_stages() -> Vec<ClusterRecord> {
-    let mut secrets = ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
+    let mut secrets =
+        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
     let mut records = vec![secrets.record().unwrap().clone()];
     while records.len() < 7 {
         let progress = secrets.record().unwrap().rotation_progress();
@@ -40,7 +41,8 @@ fn config(record: &ClusterRecord, new_password_only: bool, nodes: u8) -> Rendere
     };
     let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
     let (name, client_listen, store_dir) = ("n1", ([127, 0, 0, 1], 4222).into(), Path::new("/s"));
-    NatsConfig { name, role: ServerRole::Witness, client_listen, store_dir, limits, cluster: Some(cluster) }.render()
+    NatsConfig { name, role: ServerRole::Witness, client_listen, store_dir, limits, cluster: Some(cluster) }
+        .render()
 }
 
 /// Model of nats-server's measured behaviour: the loaded config, and the URL that identifies each route.
@@ -97,7 +99,11 @@ fn rotation_closes_no_connected_route_and_needs_one_reload() {
         let desired = config(record, false, 3);
         reloads += usize::from(needs_reload(&model.loaded, &desired, true));
         model.reload_if_needed(&desired, true);
-        assert_eq!(model.loaded.without_routes(), desired.without_routes(), "the accepted credentials must be reloaded immediately");
+        assert_eq!(
+            model.loaded.without_routes(),
+            desired.without_routes(),
+            "the accepted credentials must be reloaded immediately"
+        );
     }
     assert_eq!(reloads, 2);
     // Add a node, then remove it.
@@ -133,7 +139,8 @@ fn route_list_is_loaded_unchanged_without_a_rotation() {
 
 #[test]
 fn witness_uses_only_the_new_credentials_once_they_are_accepted() {
-    let counts: Vec<_> = rotation_stages()[..4].iter().map(|record| witness_dial_credentials(record).len()).collect();
+    let counts: Vec<_> =
+        rotation_stages()[..4].iter().map(|record| witness_dial_credentials(record).len()).collect();
     assert_eq!(counts, [1, 2, 1, 1]);
 }
 

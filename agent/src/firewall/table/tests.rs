@@ -2,15 +2,18 @@ use std::collections::BTreeSet;
 
 use proptest::prelude::*;
 
-use super::super::packet::{PacketVerdict, SimulatedPacket, NftRuleset};
 use super::super::policy::tests::{registry, settings};
+use super::super::simulate::{NftRuleset, PacketVerdict, SimulatedPacket};
 use super::*;
-use crate::settings::AgentSettings;
+use crate::config::AgentSettings;
 
 const TABLE_NAME: &str = "forest_agent_ab";
 
 fn table(extra_config: &str, nodes: &[(&str, &str)]) -> NftTable {
-    NftTable::from_policy(TABLE_NAME, &FirewallPolicy::for_node(&settings(extra_config), Some(&registry(nodes)), None))
+    NftTable::from_policy(
+        TABLE_NAME,
+        &FirewallPolicy::for_node(&settings(extra_config), Some(&registry(nodes)), None),
+    )
 }
 
 /// Formats each rule as one line with its chain, conditions, verdict and comment.
@@ -94,7 +97,10 @@ fn transaction_adds_deletes_and_recreates_the_table() {
     assert_eq!(kinds[2], &json!({"add": table_ref}));
     assert_eq!(kinds[3]["add"]["set"]["name"], "peers4");
     assert_eq!(
-        serde_json::from_str::<Value>(&delete_transaction(TABLE_NAME)).unwrap()["nftables"].as_array().unwrap().len(),
+        serde_json::from_str::<Value>(&delete_transaction(TABLE_NAME)).unwrap()["nftables"]
+            .as_array()
+            .unwrap()
+            .len(),
         2
     );
 }

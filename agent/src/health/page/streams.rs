@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use forest_core::health::{ReplicaReport, HealthReport, JetStreamReport, StreamReport, merge_streams};
+use forest_core::health::{HealthReport, JetStreamReport, ReplicaReport, StreamReport, merge_streams};
 use forest_core::size;
 use maud::{Markup, html};
 

@@ -10,18 +10,18 @@ use forest_core::reason::Reason;
 use forest_core::version::NatsVersion;
 use jiff::{SignedDuration, Timestamp};
 
-use super::renewal::RestartReason;
+use super::desired::{DesiredEngine, EngineRunSpec};
+use super::restart::RestartReason;
 use super::swap;
-use super::wanted::{EngineRunSpec, DesiredEngine};
-use crate::cluster::marker::JoinPhase;
-use crate::cluster::renewal;
+use crate::cluster::join_marker::JoinPhase;
+use crate::cluster::restart_order;
+use crate::config::EngineKind;
+use crate::engine::launch_digest::LaunchDigest;
+use crate::engine::launch_spec::LaunchSpec;
 use crate::engine::nats_config::RenderedConfig;
-use crate::engine::planned::LaunchSpec;
 use crate::engine::routes;
-use crate::engine::started::LaunchDigest;
 use crate::fault::Fault;
 use crate::node::{ChildSummary, JetStreamLimits};
-use crate::settings::EngineKind;
 use crate::steps::Decision;
 
 /// Allowance for file timestamps, which lag behind the clock by a few milliseconds.
@@ -193,7 +193,8 @@ pub(super) fn decide(
     state: &mut EngineStepState,
 ) -> (Decision<EngineAction>, Vec<EngineStateUpdate>) {
     let child = inputs.child;
-    let drifted = |cause, message: &str| Decision::Pending(Fault::new(cause, message), EngineAction::KeepRunning);
+    let drifted =
+        |cause, message: &str| Decision::Pending(Fault::new(cause, message), EngineAction::KeepRunning);
     // Persist the version as early as possible, because it keeps older servers off the store.
     let mut updates: Vec<_> =
         inputs.version.iter().map(|(version, kind)| EngineStateUpdate::Version(*version, *kind)).collect();
@@ -202,13 +203,17 @@ pub(super) fn decide(
         DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) if is_stopped => {
             Decision::InSync(format!("stopped: {cause}"))
         }
-        DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => drifted(Reason::EngineStopped, cause),
+        DesiredEngine::Stop(cause) | DesiredEngine::LameDuckStop(cause) => {
+            drifted(Reason::EngineStopped, cause)
+        }
         DesiredEngine::IdConflict(fault) if is_stopped || child == ChildSummary::default() => {
             Decision::Waiting(fault.clone())
         }
         DesiredEngine::IdConflict(fault) => Decision::Pending(fault.clone(), EngineAction::KeepRunning),
         // Send an explicit stop, because the supervisor would otherwise restart the engine.
-        DesiredEngine::DoNotStart(fault) if matches!(state.last_request, Some(EngineRunRequest::Run(_))) && child.pid.is_none() => {
+        DesiredEngine::DoNotStart(fault)
+            if matches!(state.last_request, Some(EngineRunRequest::Run(_))) && child.pid.is_none() =>
+        {
             Decision::Pending(fault.clone(), EngineAction::KeepRunning)
         }
         DesiredEngine::DoNotStart(fault) => Decision::Waiting(fault.clone()),
@@ -224,10 +229,16 @@ pub(super) fn decide(
     (decision, updates)
 }
 
-fn decide_run(inputs: &EngineInputs<'_>, run: &EngineRunSpec, state: &mut EngineStepState, updates: &mut Vec<EngineStateUpdate>) -> Decision<EngineAction> {
+fn decide_run(
+    inputs: &EngineInputs<'_>,
+    run: &EngineRunSpec,
+    state: &mut EngineStepState,
+    updates: &mut Vec<EngineStateUpdate>,
+) -> Decision<EngineAction> {
     let (actual, spec) = (&inputs.actual, &run.server_spec);
     let process_decision = decide_process(inputs, run, state, updates);
-    let is_requested = matches!(&state.last_request, Some(EngineRunRequest::Run(request)) if **request == *spec);
+    let is_requested =
+        matches!(&state.last_request, Some(EngineRunRequest::Run(request)) if **request == *spec);
     let drift = if run.releases_join_slot {
         "the engine has joined the meta group but has not released its join slot yet"
     } else if let Some(fault) = &actual.service_user_error {
@@ -241,10 +252,15 @@ fn decide_run(inputs: &EngineInputs<'_>, run: &EngineRunSpec, state: &mut Engine
     } else {
         // Persist these again in case their files were lost.
         updates.extend([EngineStateUpdate::Limits(run.limits), EngineStateUpdate::Certificate]);
-        updates.extend(run.join_marker.iter().map(|(bootstrap_id, phase)| EngineStateUpdate::JoinPhase(bootstrap_id.clone(), *phase)));
+        updates.extend(
+            run.join_marker
+                .iter()
+                .map(|(bootstrap_id, phase)| EngineStateUpdate::JoinPhase(bootstrap_id.clone(), *phase)),
+        );
         return process_decision;
     };
-    let action = if let Decision::Pending(_, action) = process_decision { action } else { EngineAction::KeepRunning };
+    let action =
+        if let Decision::Pending(_, action) = process_decision { action } else { EngineAction::KeepRunning };
     Decision::Pending(Fault::new(Reason::EngineStarting, drift), action)
 }
 
@@ -259,7 +275,8 @@ fn decide_process(
     if actual.is_restart_complete {
         updates.push(EngineStateUpdate::RestartCompleted);
     }
-    let is_waiting = |restart: &&RestartReason| matches!(restart.action, renewal::RestartOrderAction::Wait(_));
+    let is_waiting =
+        |restart: &&RestartReason| matches!(restart.action, restart_order::RestartOrderAction::Wait(_));
     // Never stop a process that could not be started again.
     if let Some(restart) =
         actual.restart.as_ref().filter(|restart| !is_waiting(restart) && actual.start_blocker.is_none())
@@ -268,33 +285,41 @@ fn decide_process(
     }
     if let Some(pid) = inputs.child.pid {
         match &actual.launch_match {
-            LaunchOptionsMatch::Matches(digest) => updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone())),
+            LaunchOptionsMatch::Matches(digest) => {
+                updates.push(EngineStateUpdate::LaunchDigest(pid, digest.clone()))
+            }
             LaunchOptionsMatch::Differs => return Decision::Waiting(restart_needed_fault(pid)),
             LaunchOptionsMatch::NoLaunchSpec => {}
         }
     }
-    if let Some(reload_decision) = inputs.server_pid.and_then(|pid| decide_reload(inputs, spec, pid, state, updates)) {
+    if let Some(reload_decision) =
+        inputs.server_pid.and_then(|pid| decide_reload(inputs, spec, pid, state, updates))
+    {
         return reload_decision;
     }
     if let (Some(pid), Some(fault)) = (inputs.child.pid, &actual.start_blocker) {
-        let message =
-            format!("{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops", fault.message);
+        let message = format!(
+            "{}; the engine (pid {pid}) keeps running, but cannot be restarted if it stops",
+            fault.message
+        );
         return Decision::Waiting(Fault { message, ..fault.clone() });
     }
     // This comes after the reload check, so a server that is waiting to restart still learns about new peers.
     if let Some(restart) = &actual.restart {
         return Decision::Waiting(restart.fault.clone());
     }
-    let nimsforest_drift = |message, action| Decision::Pending(Fault::new(Reason::NimsforestPreparingStore, message), action);
+    let nimsforest_drift =
+        |message, action| Decision::Pending(Fault::new(Reason::NimsforestPreparingStore, message), action);
     match actual.swap.as_ref().map(|swap| swap::next_action(swap, state.last_replacement)) {
         Some(swap::SwapAction::Wait(fault)) => Decision::Waiting(fault),
         Some(swap::SwapAction::SwitchToNimsforest(pid)) => {
             let message = "NimsForest has not replaced the standby nats-server yet";
             nimsforest_drift(message.to_owned(), EngineAction::SwitchToNimsforest(pid))
         }
-        Some(swap::SwapAction::SwitchToStandby(pid, cause)) => {
-            nimsforest_drift(format!("NimsForest must be restarted: {cause}"), EngineAction::SwitchToStandby(pid, cause))
-        }
+        Some(swap::SwapAction::SwitchToStandby(pid, cause)) => nimsforest_drift(
+            format!("NimsForest must be restarted: {cause}"),
+            EngineAction::SwitchToStandby(pid, cause),
+        ),
         Some(swap::SwapAction::DoNothing) | None => {
             let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
             let (binary, file) = (active_spec.command.binary.display(), active_spec.config_path.display());
@@ -365,7 +390,8 @@ fn is_config_stale(
 
 /// Returns whether the server needs a reload because its JetStream API cannot reach the meta leader that it follows.
 fn needs_reload_for_api(inputs: &EngineInputs<'_>, state: &EngineStepState) -> bool {
-    let reloaded_recently = state.last_reload_at.is_some_and(|at| inputs.now.saturating_duration_since(at) < MIN_RELOAD_INTERVAL);
+    let reloaded_recently =
+        state.last_reload_at.is_some_and(|at| inputs.now.saturating_duration_since(at) < MIN_RELOAD_INTERVAL);
     inputs.is_api_unreachable && !reloaded_recently
 }
 

@@ -10,16 +10,16 @@ use forest_core::reason::Reason;
 use tokio::time::{sleep, timeout};
 
 use super::EngineStep;
-use super::wanted::EngineRunSpec;
-use crate::child::DesiredRun;
-use crate::engine::planned::LaunchSpec;
+use super::desired::EngineRunSpec;
+use crate::engine::launch_spec::LaunchSpec;
 use crate::fault::Fault;
-use crate::jetstream::client::NatsClient;
-use crate::jetstream::monitor::RequestError;
-use crate::jetstream::sys;
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::RequestError;
+use crate::nats::system;
 use crate::nimsforest::streams;
-use crate::node::{RunHistory, DesiredRole, ObservedState, SystemEndpoint};
-use crate::steps::disk::run_blocking;
+use crate::node::{DesiredRole, ObservedState, RunHistory, SystemEndpoint};
+use crate::steps::blocking::run_blocking;
+use crate::supervisor::DesiredRun;
 
 /// Timeout for a running NimsForest to become operational. It exits much sooner by itself if JetStream does not
 /// respond.
@@ -60,16 +60,23 @@ pub(super) enum SwapAction {
 /// Returns the next action. The second argument is the pid and time of the last request to replace a process.
 pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32, Instant)>) -> SwapAction {
     let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else { return SwapAction::DoNothing };
-    if last_replacement.is_some_and(|(last_replacement, at)| last_replacement == pid && now.saturating_duration_since(at) < REPLACE_RETRY_INTERVAL) {
+    if last_replacement.is_some_and(|(last_replacement, at)| {
+        last_replacement == pid && now.saturating_duration_since(at) < REPLACE_RETRY_INTERVAL
+    }) {
         return SwapAction::DoNothing;
     }
     if runs.pid() == Some(pid) {
         return match runs.startup() {
-            Some(startup) if startup.runtime_failure.is_some() && runs.failures < MAX_PARTIAL_START_RETRIES => {
+            Some(startup)
+                if startup.runtime_failure.is_some() && runs.failures < MAX_PARTIAL_START_RETRIES =>
+            {
                 SwapAction::SwitchToStandby(pid, startup.runtime_failure.clone().unwrap_or_default())
             }
             Some(startup) if !startup.operational && runs.uptime(now) >= STARTUP_TIMEOUT => {
-                SwapAction::SwitchToStandby(pid, format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()))
+                SwapAction::SwitchToStandby(
+                    pid,
+                    format!("NimsForest is not fully operational after {} s", STARTUP_TIMEOUT.as_secs()),
+                )
             }
             _ => SwapAction::DoNothing,
         };
@@ -89,7 +96,11 @@ pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32
 impl EngineStep {
     /// Returns the inputs of the decision, or `None` if this node should not run NimsForest or another node may be
     /// running it.
-    pub(super) fn swap_inputs<'a>(&self, observed: &'a ObservedState, run: &EngineRunSpec) -> Option<SwapInputs<'a>> {
+    pub(super) fn swap_inputs<'a>(
+        &self,
+        observed: &'a ObservedState,
+        run: &EngineRunSpec,
+    ) -> Option<SwapInputs<'a>> {
         run.nimsforest_spec.as_ref()?;
         let may_start = match observed.failover_status.desired_role() {
             // Another node may be running NimsForest, or it could not start yet.
@@ -103,12 +114,23 @@ impl EngineStep {
         }
         let view = &observed.view;
         let is_responding = view.responding_pid.is_some() && view.responding_pid == observed.engine.pid;
-        let is_jetstream_ready = is_responding && (view.reported_leader.is_some() || view.cluster_name.is_empty());
-        Some(SwapInputs { pid: observed.engine.pid, is_jetstream_ready, runs: &observed.nimsforest_runs, now: Instant::now() })
+        let is_jetstream_ready =
+            is_responding && (view.reported_leader.is_some() || view.cluster_name.is_empty());
+        Some(SwapInputs {
+            pid: observed.engine.pid,
+            is_jetstream_ready,
+            runs: &observed.nimsforest_runs,
+            now: Instant::now(),
+        })
     }
 
     /// Prepares the store through the standby server `pid`, and then replaces that server with NimsForest.
-    pub(super) async fn switch_to_nimsforest(&self, pid: u32, nimsforest_spec: &LaunchSpec, observed: &ObservedState) -> Result<String, Fault> {
+    pub(super) async fn switch_to_nimsforest(
+        &self,
+        pid: u32,
+        nimsforest_spec: &LaunchSpec,
+        observed: &ObservedState,
+    ) -> Result<String, Fault> {
         let (downgrade_guard, spec) = (self.downgrade_guard.clone(), nimsforest_spec.clone());
         run_blocking(move || {
             downgrade_guard.check_binary(&spec.command.binary)?;
@@ -117,15 +139,19 @@ impl EngineStep {
         })
         .await?;
         let to_fault = |err: RequestError| Fault::new(Reason::NimsforestPreparingStore, err.to_string());
-        let client = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
+        let client =
+            NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT).await.map_err(to_fault)?;
         let deleted_consumers = streams::delete_observers(&client).await.map_err(to_fault)?;
         wait_until_consumer_unbound(&client).await.map_err(to_fault)?;
         self.transfer_meta_leadership(observed).await;
         let cleanup_summary = match &deleted_consumers[..] {
             [] => "no stale consumers to delete".to_owned(),
-            deleted_consumers => format!("deleted stale consumers from previous runs: {}", deleted_consumers.join(", ")),
+            deleted_consumers => {
+                format!("deleted stale consumers from previous runs: {}", deleted_consumers.join(", "))
+            }
         };
-        let reason = format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
+        let reason =
+            format!("replacing the standby nats-server (pid {pid}) with NimsForest; {cleanup_summary}");
         let command = nimsforest_spec.command.clone();
         self.request_run(DesiredRun::RunOnce { replace_pid: Some(pid), command, reason: reason.clone() });
         Ok(reason)
@@ -135,11 +161,18 @@ impl EngineStep {
     /// If that fails, the next process waits for an election.
     async fn transfer_meta_leadership(&self, observed: &ObservedState) {
         let own_name = self.settings.node.as_str();
-        let Some(SystemEndpoint { address, credentials, witness: Some(_) }) = SystemEndpoint::select(&self.settings, observed) else { return };
+        let Some(SystemEndpoint { address, credentials, witness: Some(_) }) =
+            SystemEndpoint::select(&self.settings, observed)
+        else {
+            return;
+        };
         let transfer = async {
             let client = NatsClient::connect_as(address, Some(&credentials), REQUEST_TIMEOUT).await?;
-            while sys::fetch_meta_group(&client, REQUEST_TIMEOUT).await?.is_some_and(|group| group.leader == own_name) {
-                sys::step_down_meta_leader(&client, REQUEST_TIMEOUT).await?;
+            while system::fetch_meta_group(&client, REQUEST_TIMEOUT)
+                .await?
+                .is_some_and(|group| group.leader == own_name)
+            {
+                system::step_down_meta_leader(&client, REQUEST_TIMEOUT).await?;
                 sleep(POLL_INTERVAL).await;
             }
             Ok::<_, RequestError>(())
@@ -185,9 +218,19 @@ mod tests {
         let (runs, now) = (RunHistory::default(), Instant::now());
         assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::SwitchToNimsforest(7));
         assert_eq!(next_action(&SwapInputs { pid: None, ..inputs(&runs, now) }, None), SwapAction::DoNothing);
-        assert!(matches!(next_action(&SwapInputs { is_jetstream_ready: false, ..inputs(&runs, now) }, None), SwapAction::Wait(_)));
-        assert_eq!(next_action(&inputs(&runs, now), Some((7, now))), SwapAction::DoNothing, "the replacement was already requested");
-        assert_eq!(next_action(&inputs(&runs, now + REPLACE_RETRY_INTERVAL), Some((7, now))), SwapAction::SwitchToNimsforest(7));
+        assert!(matches!(
+            next_action(&SwapInputs { is_jetstream_ready: false, ..inputs(&runs, now) }, None),
+            SwapAction::Wait(_)
+        ));
+        assert_eq!(
+            next_action(&inputs(&runs, now), Some((7, now))),
+            SwapAction::DoNothing,
+            "the replacement was already requested"
+        );
+        assert_eq!(
+            next_action(&inputs(&runs, now + REPLACE_RETRY_INTERVAL), Some((7, now))),
+            SwapAction::SwitchToNimsforest(7)
+        );
         assert_eq!(next_action(&inputs(&runs, now), Some((6, now))), SwapAction::SwitchToNimsforest(7));
     }
 
@@ -196,8 +239,15 @@ mod tests {
         let (mut runs, now) = (RunHistory::default(), Instant::now());
         runs.record_running(7, NimsforestStartup::default(), now);
         assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::DoNothing);
-        assert!(matches!(next_action(&inputs(&runs, now + STARTUP_TIMEOUT), None), SwapAction::SwitchToStandby(7, _)));
-        let partial_start = || NimsforestStartup { operational: true, runtime_failure: Some("⚠️".to_owned()), ..NimsforestStartup::default() };
+        assert!(matches!(
+            next_action(&inputs(&runs, now + STARTUP_TIMEOUT), None),
+            SwapAction::SwitchToStandby(7, _)
+        ));
+        let partial_start = || NimsforestStartup {
+            operational: true,
+            runtime_failure: Some("⚠️".to_owned()),
+            ..NimsforestStartup::default()
+        };
         let exit = LastExit { code: Some(0), signal: None, time: String::new() };
         for _ in 0..MAX_PARTIAL_START_RETRIES {
             runs.record_running(7, partial_start(), now);

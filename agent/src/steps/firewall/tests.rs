@@ -45,12 +45,15 @@ impl FakeFirewallState {
                 }
                 Ok(json!({"nftables": listed}).to_string())
             }
-            ["-j", "-s", "-t", "list", "ruleset"] => Ok(json!({"nftables": self.foreign_objects}).to_string()),
+            ["-j", "-s", "-t", "list", "ruleset"] => {
+                Ok(json!({"nftables": self.foreign_objects}).to_string())
+            }
             ["-j", "-f", "-"] => {
                 let request: Value = serde_json::from_str(input).unwrap();
                 let commands = request["nftables"].as_array().unwrap();
                 let objects = commands.iter().filter_map(|command| command.get("add"));
-                let (tables, objects): (Vec<_>, Vec<_>) = objects.partition(|object| object.get("table").is_some());
+                let (tables, objects): (Vec<_>, Vec<_>) =
+                    objects.partition(|object| object.get("table").is_some());
                 let name = tables[0]["table"]["name"].as_str().unwrap().to_owned();
                 self.table = (tables.len() > 1).then(|| (name, objects.into_iter().cloned().collect()));
                 Ok(String::new())
@@ -90,8 +93,11 @@ impl FirewallTools for FakeFirewall {
                 Ok(String::new())
             }
         });
-        let to_error =
-            |stderr: &str| FirewallToolError::Failed { binary, args: args.join(" "), stderr: stderr.to_owned() };
+        let to_error = |stderr: &str| FirewallToolError::Failed {
+            binary,
+            args: args.join(" "),
+            stderr: stderr.to_owned(),
+        };
         std::future::ready(result.map_err(to_error)).boxed()
     }
 
@@ -110,7 +116,11 @@ impl FirewallFixture {
     fn new(extra_yaml: &str) -> Self {
         let fake = Arc::new(FakeFirewall::default());
         let step = FirewallStep::new(Arc::new(settings(extra_yaml)), fake.clone());
-        Self { fake, step, observed: ObservedState { address: "fd00::1".parse().ok(), ..ObservedState::default() } }
+        Self {
+            fake,
+            step,
+            observed: ObservedState { address: "fd00::1".parse().ok(), ..ObservedState::default() },
+        }
     }
 
     /// Returns the same machine with different settings.
@@ -120,7 +130,8 @@ impl FirewallFixture {
     }
 
     fn set_registry_nodes(&mut self, nodes: &[(&str, &str)]) {
-        self.observed.registry = Some(Arc::new(RegistrySnapshot::new(&self.step.settings, registry(nodes), None)));
+        self.observed.registry =
+            Some(Arc::new(RegistrySnapshot::new(&self.step.settings, registry(nodes), None)));
     }
 
     async fn check(&mut self) -> Result<StepCheck, Fault> {
@@ -134,7 +145,10 @@ impl FirewallFixture {
         let StepCheck::Drifted(fault) = self.check().await.unwrap() else { return None };
         self.step.apply(self.observed.clone()).await.unwrap();
         let second_check = self.check().await.unwrap();
-        assert!(matches!(second_check, StepCheck::InSync(_)), "step still drifted after apply: {second_check:?}");
+        assert!(
+            matches!(second_check, StepCheck::InSync(_)),
+            "step still drifted after apply: {second_check:?}"
+        );
         Some(fault)
     }
 
@@ -153,10 +167,17 @@ async fn the_rules_follow_the_registry() {
     assert_eq!(fixture.observed.firewall_rules, Some(7));
     assert_eq!(fixture.converge().await, None);
 
-    fixture.set_registry_nodes(&[("grove-node-1", "fd00::1"), ("grove-node-2", "fd00::2"), ("grove-node-3", "10.0.0.3")]);
+    fixture.set_registry_nodes(&[
+        ("grove-node-1", "fd00::1"),
+        ("grove-node-2", "fd00::2"),
+        ("grove-node-3", "10.0.0.3"),
+    ]);
     let fault = fixture.converge().await.unwrap();
     assert_eq!(fault.message, "would allow 10.0.0.3, fd00::2");
-    assert_eq!(fault.public_override.as_deref(), Some(Reason::FirewallDrifted.meaning().trim().trim_end_matches('.')));
+    assert_eq!(
+        fault.public_override.as_deref(),
+        Some(Reason::FirewallDrifted.meaning().trim().trim_end_matches('.'))
+    );
     fixture.set_registry_nodes(&[("grove-node-1", "fd00::1"), ("grove-node-3", "10.0.0.3")]);
     assert_eq!(fixture.converge().await.unwrap().message, "would block fd00::2");
 
@@ -213,7 +234,9 @@ async fn inaccessible_firewall_is_an_error_only_when_managed() {
         assert!(matches!(fault.reason, Reason::FirewallNotPermitted | Reason::NftUnsupported), "{fault}");
         let mut fixture = fixture.with_settings("firewall: { manage: false }\n");
         assert!(matches!(fixture.check().await, Ok(StepCheck::InSync(_))));
-        assert!(!remove_rules(&settings("firewall: { manage: false }\n"), fixture.fake.clone()).await.unwrap());
+        assert!(
+            !remove_rules(&settings("firewall: { manage: false }\n"), fixture.fake.clone()).await.unwrap()
+        );
         assert!(remove_rules(&settings(""), fixture.fake.clone()).await.is_err());
     }
 }

@@ -1,9 +1,9 @@
 //! Decides the next action for the witness from the membership plan and the local state. Pure.
 
+use forest_core::cluster_record::WitnessAssignment;
 use forest_core::reason::Reason;
-use forest_core::secrets::WitnessAssignment;
 
-use crate::cluster::machine::WitnessPlan;
+use crate::cluster::membership::WitnessPlan;
 use crate::fault::Fault;
 use crate::node::ChildSummary;
 use crate::steps::Decision;
@@ -69,8 +69,11 @@ pub(super) enum WitnessMetaRequest {
 }
 
 pub(super) fn decide(plan: &WitnessPlan, actual: &ActualWitness) -> Decision<WitnessAction> {
-    let pending = |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
-    let unneeded = |assignment: &WitnessAssignment, action| pending(format!("witness {} is no longer needed", assignment.name), action);
+    let pending =
+        |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
+    let unneeded = |assignment: &WitnessAssignment, action| {
+        pending(format!("witness {} is no longer needed", assignment.name), action)
+    };
     match plan {
         WitnessPlan::NoChange => Decision::InSync("witness assignment not checked yet".to_owned()),
         WitnessPlan::Wait(wait) => Decision::Waiting(wait.to_fault()),
@@ -80,23 +83,38 @@ pub(super) fn decide(plan: &WitnessPlan, actual: &ActualWitness) -> Decision<Wit
             let message = format!("previous witness {name} is still a member of the meta group");
             pending(message, WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, name.clone()))
         }
-        WitnessPlan::AssignHere => pending("the forest has fewer than three nodes again and needs a witness".to_owned(), WitnessAction::AssignToSelf),
-        WitnessPlan::BootstrapWithWitness(bootstrap_peer) => {
-            pending("no peer is available to bootstrap the meta group with".to_owned(), WitnessAction::BootstrapWithWitness(bootstrap_peer.clone()))
+        WitnessPlan::AssignHere => pending(
+            "the forest has fewer than three nodes again and needs a witness".to_owned(),
+            WitnessAction::AssignToSelf,
+        ),
+        WitnessPlan::BootstrapWithWitness(bootstrap_peer) => pending(
+            "no peer is available to bootstrap the meta group with".to_owned(),
+            WitnessAction::BootstrapWithWitness(bootstrap_peer.clone()),
+        ),
+        WitnessPlan::MarkRetiring(assignment) => {
+            unneeded(assignment, WitnessAction::Retire(assignment.name.clone()))
         }
-        WitnessPlan::MarkRetiring(assignment) => unneeded(assignment, WitnessAction::Retire(assignment.name.clone())),
-        WitnessPlan::StepDown(assignment) => unneeded(assignment, WitnessAction::SendMetaRequest(WitnessMetaRequest::StepDown, assignment.name.clone())),
+        WitnessPlan::StepDown(assignment) => unneeded(
+            assignment,
+            WitnessAction::SendMetaRequest(WitnessMetaRequest::StepDown, assignment.name.clone()),
+        ),
         // Move streams first, because one whose only replica is on the witness would be lost.
         WitnessPlan::PeerRemove(assignment) if !actual.streams_on_witness.is_empty() => {
             unneeded(assignment, WitnessAction::MoveReplicas(assignment.name.clone()))
         }
-        WitnessPlan::PeerRemove(assignment) => unneeded(assignment, WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, assignment.name.clone())),
+        WitnessPlan::PeerRemove(assignment) => unneeded(
+            assignment,
+            WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, assignment.name.clone()),
+        ),
         // Delete the assignment first, because a witness whose store is gone must never be started again under that
         // name. The store is then deleted like that of any unneeded witness.
-        WitnessPlan::Unassign(assignment) if actual.child.stopped => unneeded(assignment, WitnessAction::Unassign(assignment.name.clone())),
-        WitnessPlan::Stop(assignment) | WitnessPlan::Unassign(assignment) => {
-            unneeded(assignment, WitnessAction::Stop(format!("{} was removed from the meta group", assignment.name)))
+        WitnessPlan::Unassign(assignment) if actual.child.stopped => {
+            unneeded(assignment, WitnessAction::Unassign(assignment.name.clone()))
         }
+        WitnessPlan::Stop(assignment) | WitnessPlan::Unassign(assignment) => unneeded(
+            assignment,
+            WitnessAction::Stop(format!("{} was removed from the meta group", assignment.name)),
+        ),
     }
 }
 
@@ -113,7 +131,8 @@ pub(super) fn decide_absent(actual: &ActualWitness, cause: &str) -> Decision<Wit
 
 fn decide_run(assignment: &WitnessAssignment, actual: &ActualWitness) -> Decision<WitnessAction> {
     let (name, run) = (&assignment.name, &actual.run_state);
-    let pending = |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
+    let pending =
+        |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
     if let Some(fault) = &run.binary_problem {
         return Decision::Pending(fault.clone(), WitnessAction::Run(assignment.clone()));
     }
@@ -122,15 +141,22 @@ fn decide_run(assignment: &WitnessAssignment, actual: &ActualWitness) -> Decisio
         return pending(message, WitnessAction::Stop(format!("replaced by witness {name}")));
     }
     if !run.is_prepared {
-        return pending(format!("witness {name} is not running with the current configuration yet"), WitnessAction::Run(assignment.clone()));
+        return pending(
+            format!("witness {name} is not running with the current configuration yet"),
+            WitnessAction::Run(assignment.clone()),
+        );
     }
     if let Some(pid) = run.restart_pid {
         return pending(format!("witness {name} needs a restart"), WitnessAction::Restart(pid));
     }
     if !actual.streams_on_witness.is_empty() {
         let streams = actual.streams_on_witness.join(", ");
-        let message = format!("witness {name} must not hold data, but has replicas of these streams: {streams}");
-        return Decision::Pending(Fault::new(Reason::StreamOnWitness, message), WitnessAction::MoveReplicas(name.clone()));
+        let message =
+            format!("witness {name} must not hold data, but has replicas of these streams: {streams}");
+        return Decision::Pending(
+            Fault::new(Reason::StreamOnWitness, message),
+            WitnessAction::MoveReplicas(name.clone()),
+        );
     }
     Decision::InSync(format!("set to run witness {name}"))
 }
@@ -157,7 +183,10 @@ mod tests {
         let mut actual = ActualWitness { has_store: true, ..ActualWitness::default() };
         assert!(matches!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::Stop(_))));
         actual.is_stop_requested = true;
-        assert!(matches!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::Stop(_))), "the witness has not exited yet");
+        assert!(
+            matches!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::Stop(_))),
+            "the witness has not exited yet"
+        );
         actual.child = EXITED;
         assert_eq!(action_of(&WitnessPlan::Absent, &actual), Some(WitnessAction::DeleteStores));
         actual.has_store = false;
@@ -166,22 +195,41 @@ mod tests {
 
     #[test]
     fn witness_is_peer_removed_after_its_streams_move_and_unassigned_after_it_stops() {
-        let mut actual = ActualWitness { streams_on_witness: vec!["ORDERS".to_owned()], ..ActualWitness::default() };
+        let mut actual =
+            ActualWitness { streams_on_witness: vec!["ORDERS".to_owned()], ..ActualWitness::default() };
         let name = test_assignment().name;
-        assert_eq!(action_of(&WitnessPlan::PeerRemove(test_assignment()), &actual), Some(WitnessAction::MoveReplicas(name.clone())));
+        assert_eq!(
+            action_of(&WitnessPlan::PeerRemove(test_assignment()), &actual),
+            Some(WitnessAction::MoveReplicas(name.clone()))
+        );
         actual.streams_on_witness.clear();
         let request = WitnessAction::SendMetaRequest(WitnessMetaRequest::PeerRemove, name.clone());
         assert_eq!(action_of(&WitnessPlan::PeerRemove(test_assignment()), &actual), Some(request));
-        assert!(matches!(action_of(&WitnessPlan::Unassign(test_assignment()), &actual), Some(WitnessAction::Stop(_))));
+        assert!(matches!(
+            action_of(&WitnessPlan::Unassign(test_assignment()), &actual),
+            Some(WitnessAction::Stop(_))
+        ));
         actual.child = EXITED;
-        assert_eq!(action_of(&WitnessPlan::Unassign(test_assignment()), &actual), Some(WitnessAction::Unassign(name)));
+        assert_eq!(
+            action_of(&WitnessPlan::Unassign(test_assignment()), &actual),
+            Some(WitnessAction::Unassign(name))
+        );
     }
 
     #[test]
     fn witness_is_configured_before_it_is_restarted_or_its_streams_are_moved() {
         let fault = Fault::new(Reason::DownloadFailed, "not found");
-        let run_state = WitnessRunState { binary_problem: Some(fault), is_other_witness: true, is_prepared: false, restart_pid: Some(7) };
-        let mut actual = ActualWitness { streams_on_witness: vec!["ORDERS".to_owned()], run_state, ..ActualWitness::default() };
+        let run_state = WitnessRunState {
+            binary_problem: Some(fault),
+            is_other_witness: true,
+            is_prepared: false,
+            restart_pid: Some(7),
+        };
+        let mut actual = ActualWitness {
+            streams_on_witness: vec!["ORDERS".to_owned()],
+            run_state,
+            ..ActualWitness::default()
+        };
         let next_action = |actual: &ActualWitness| action_of(&WitnessPlan::Run(test_assignment()), actual);
         assert_eq!(next_action(&actual), Some(WitnessAction::Run(test_assignment())));
         actual.run_state.binary_problem = None;

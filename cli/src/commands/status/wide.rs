@@ -12,10 +12,21 @@ const MAX_STREAM_NAME_CHARS: usize = 40;
 
 /// Renders the node table, followed by the stream table if there are streams.
 pub(super) fn render_tables(probes: &[NodeProbe]) -> String {
-    let reports = || probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
+    let reports =
+        || probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report);
     let leader = reports().find_map(|report| report.leader.as_deref());
-    let headers =
-        ["node", "roles", "agent", "server", "cpu %", "MB", "clients", "streams", "stored", "certificate expiry"];
+    let headers = [
+        "node",
+        "roles",
+        "agent",
+        "server",
+        "cpu %",
+        "MB",
+        "clients",
+        "streams",
+        "stored",
+        "certificate expiry",
+    ];
     let nodes = render_table(&headers, probes.iter().map(|probe| node_row(probe, leader)));
     let streams = merge_streams(reports());
     let jetstream_reports = || reports().filter_map(|report| report.jetstream.as_ref());
@@ -28,7 +39,8 @@ pub(super) fn render_tables(probes: &[NodeProbe]) -> String {
     let unreachable: Vec<_> =
         probes.iter().filter(|probe| probe.health.is_err()).map(|probe| &probe.target.node).collect();
     let headers = ["stream", "leader", "other replicas", "messages", "size"];
-    let streams = render_table(&headers, streams.iter().map(|stream_report| stream_row(stream_report, &unreachable)));
+    let streams =
+        render_table(&headers, streams.iter().map(|stream_report| stream_row(stream_report, &unreachable)));
     let footer = if is_complete { "" } else { "\nonly the largest streams are shown" };
     format!("{nodes}\n\n{streams}{footer}")
 }
@@ -100,7 +112,12 @@ mod tests {
             leader: None,
             messages: 7,
             bytes: 3_400_000,
-            replicas: vec![replica("a", true, 0), replica("b", false, 12), replica("c", false, 0), replica("d", true, 0)],
+            replicas: vec![
+                replica("a", true, 0),
+                replica("b", false, 12),
+                replica("c", false, 0),
+                replica("d", true, 0),
+            ],
         };
         let row = stream_row(&row, &[&"d".parse().unwrap()]);
         assert_eq!(

@@ -3,12 +3,12 @@
 use std::fmt::Display;
 
 use clap::Args;
+use forest_core::cluster_record::{AllowLists, ExternalUser, InboxPrefix, NatsSubject, UserPermissions};
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::secrets::{AllowLists, InboxPrefix, UserPermissions, NatsSubject, ExternalUser};
 
-use crate::failure::CliError;
-use crate::shell;
+use crate::error::CliError;
+use crate::shell_quote;
 
 /// Requested changes to a user's permissions.
 #[derive(Debug, Args)]
@@ -153,7 +153,7 @@ fn find_by_first_token<'a>(subjects: &'a [NatsSubject], tokens: &[&str]) -> Opti
 pub(super) fn add_command(forest: &ForestId, user: &ExternalUser) -> String {
     let mut args = vec![format!("morpheus user add {forest} {}", user.name)];
     // Subjects come from the share, which nodes can write, so they are quoted before an operator pastes them.
-    let flag = |name: &str, value: &str| format!("--{name}={}", shell::quote(value));
+    let flag = |name: &str, value: &str| format!("--{name}={}", shell_quote::quote(value));
     match &user.permissions {
         UserPermissions::Unrestricted => args.push("--unrestricted".to_owned()),
         UserPermissions::Limited(lists) if *lists == AllowLists::default() => {

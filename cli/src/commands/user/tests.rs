@@ -1,11 +1,11 @@
 use clap::Parser;
+use forest_core::cluster_record::UserPermissions;
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::UserPermissions;
 use nkeys::KeyPair;
 use serde_json::Value;
 
 use super::*;
-use crate::failure::ExitKind;
+use crate::error::ExitKind;
 
 const UNRESTRICTED: &str = "unrestricted (every subject, including the JetStream API)";
 
@@ -223,7 +223,7 @@ fn missing_ca_advises_waiting_only_before_the_bootstrap() {
     let id: ForestId = "grove".parse().unwrap();
     let now = jiff::Timestamp::now();
     let without_ca = ClusterDocument::empty().bootstrap(&"grove-node-1".parse().unwrap(), "id", now).unwrap();
-    let ca = forest_core::authority::CertificateAuthority::generate(&id, now).unwrap();
+    let ca = forest_core::ca::CertificateAuthority::generate(&id, now).unwrap();
 
     assert!(missing_ca_message(&id, &ClusterDocument::empty()).unwrap().contains("wait until"));
     let message = missing_ca_message(&id, &without_ca).unwrap();

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use crate::forest::probe::{NodeEvent, HealthResponse, ProbeClient, NodeProbe, ProbeTarget};
+use crate::forest::probe::{HealthResponse, NodeEvent, NodeProbe, ProbeClient, ProbeTarget};
 use crate::forest::report::AbsentNode;
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,7 +80,10 @@ async fn follow_events(http: ProbeClient, target: ProbeTarget, sender: mpsc::Sen
 }
 
 /// Returns whether the set of nodes in the health reports differs from the watched and `absent` nodes.
-pub(super) fn has_membership_changed<'a>(probes: impl IntoIterator<Item = &'a NodeProbe>, absent: &[AbsentNode]) -> bool {
+pub(super) fn has_membership_changed<'a>(
+    probes: impl IntoIterator<Item = &'a NodeProbe>,
+    absent: &[AbsentNode],
+) -> bool {
     let mut watched: BTreeSet<_> = absent.iter().map(|absent| absent.node_id.as_str()).collect();
     let mut reported = BTreeSet::new();
     for probe in probes {
@@ -117,9 +120,9 @@ impl EventHistory {
     /// Returns the latest `limit` events of each node.
     pub(super) fn latest(&self, limit: usize) -> impl Iterator<Item = (&str, &NodeEvent)> {
         let first_index = move |events: &'_ [NodeEvent]| events.len().saturating_sub(limit);
-        self.0
-            .iter()
-            .flat_map(move |(node, events)| events[first_index(events)..].iter().map(|event| (node.as_str(), event)))
+        self.0.iter().flat_map(move |(node, events)| {
+            events[first_index(events)..].iter().map(|event| (node.as_str(), event))
+        })
     }
 }
 

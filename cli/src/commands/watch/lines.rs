@@ -8,11 +8,11 @@ use forest_core::id::NodeId;
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
-use super::feed::{LiveFeed, EventHistory, FeedUpdate, has_membership_changed};
+use super::feed::{EventHistory, FeedUpdate, LiveFeed, has_membership_changed};
 use super::{WatchSource, WatchedNodes};
 use crate::commands::events::{event_json, format_event};
 use crate::commands::status::node_health_summary;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::probe::{NodeEvent, NodeProbe};
 use crate::ui::Ui;
 
@@ -27,7 +27,8 @@ pub(super) async fn print_changes(
 ) -> Result<(), CliError> {
     let mut interrupted = pin!(interrupted);
     let mut feed = LiveFeed::spawn(source.http(), &nodes.targets);
-    let (mut history, mut health_tracker, mut probe_count) = (EventHistory::default(), HealthChangeTracker::default(), 0);
+    let (mut history, mut health_tracker, mut probe_count) =
+        (EventHistory::default(), HealthChangeTracker::default(), 0);
     loop {
         let update = tokio::select! {
             () = &mut interrupted => return Ok(()),

@@ -1,6 +1,6 @@
 //! Draws the dashboard. Text that comes from nodes is sanitized first.
 
-use forest_core::health::{HealthCheck, CheckName, HealthStatus};
+use forest_core::health::{CheckName, HealthCheck, HealthStatus};
 use forest_core::reason::ReasonCode;
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
@@ -8,10 +8,10 @@ use ratatui::style::{Color, Style, Stylize as _};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Paragraph, RenderDirection, Sparkline, Wrap};
 
-use super::board::{DashboardState, DashboardPage, LoadSample, WatchedNode};
+use super::state::{DashboardPage, DashboardState, LoadSample, WatchedNode};
 use crate::commands::events::format_event;
-use crate::commands::status::{status_label, node_health_summary};
-use crate::plain;
+use crate::commands::status::{node_health_summary, status_label};
+use crate::sanitize;
 
 /// The header and width of each column. On a narrow terminal, columns are dropped from the right.
 const COLUMNS: [(&str, u16); 8] = [
@@ -64,7 +64,7 @@ fn visible_log_lines(dashboard: &DashboardState, area: Rect) -> Vec<Line<'static
 
 /// Sanitizes untrusted text and joins it into one line.
 fn sanitize_line(text: &str) -> String {
-    plain::text(&plain::line(text)).into_owned()
+    sanitize::text(&sanitize::line(text)).into_owned()
 }
 
 fn colored_status(status: &str) -> Span<'static> {
@@ -81,12 +81,14 @@ fn header_line(dashboard: &DashboardState) -> Line<'static> {
     let statuses = nodes.iter().map(|node| node.report().map_or(HealthStatus::Fail, |report| report.status));
     let healthy_count = statuses.filter(|status| *status == HealthStatus::Pass).count();
     let leader = nodes.iter().filter_map(|node| node.report()?.leader.clone()).next();
-    let leader = leader.map(|leader| format!("   meta leader: {}", sanitize_line(&leader))).unwrap_or_default();
+    let leader =
+        leader.map(|leader| format!("   meta leader: {}", sanitize_line(&leader))).unwrap_or_default();
     let breadcrumb = match dashboard.page {
         DashboardPage::Forest => String::new(),
-        DashboardPage::Node | DashboardPage::Log => {
-            nodes.get(dashboard.selected()).map(|node| format!(" > {}", node.probe.target.node)).unwrap_or_default()
-        }
+        DashboardPage::Node | DashboardPage::Log => nodes
+            .get(dashboard.selected())
+            .map(|node| format!(" > {}", node.probe.target.node))
+            .unwrap_or_default(),
     };
     Line::from(vec![
         Span::from(format!("{}{breadcrumb}", dashboard.forest)).bold(),
@@ -103,8 +105,12 @@ fn draw_forest_page(dashboard: &DashboardState, frame: &mut Frame<'_>, area: Rec
     });
     let absent: Vec<_> = absent.collect();
     let absent_height = u16::try_from(absent.len()).unwrap_or(u16::MAX).min(area.height / 4);
-    let rows =
-        [Constraint::Length(height), Constraint::Length(absent_height), Constraint::Length(2), Constraint::Fill(1)];
+    let rows = [
+        Constraint::Length(height),
+        Constraint::Length(absent_height),
+        Constraint::Length(2),
+        Constraint::Fill(1),
+    ];
     let [table, absent_area, detail, events] = Layout::vertical(rows).areas(area);
     frame.render_widget(Paragraph::new(absent), absent_area);
     draw_node_table(dashboard, &nodes, frame, table);
@@ -144,7 +150,9 @@ fn draw_node_table(dashboard: &DashboardState, nodes: &[&WatchedNode], frame: &m
     for ((index, node), row) in nodes.iter().enumerate().skip(first).zip(rows) {
         for (column, cell) in layout.split(row).iter().enumerate() {
             match column.checked_sub(1) {
-                Some(SPARKLINE_COLUMN) => frame.render_widget(sparkline(node, *cell, |sample| sample.cpu_percent, 10.0), *cell),
+                Some(SPARKLINE_COLUMN) => {
+                    frame.render_widget(sparkline(node, *cell, |sample| sample.cpu_percent, 10.0), *cell)
+                }
                 column => frame.render_widget(cell_text(node, column), *cell),
             }
         }
@@ -175,11 +183,20 @@ fn cell_text(node: &WatchedNode, column: Option<usize>) -> Span<'static> {
 
 /// Builds a sparkline with the newest sample on the right and a dot for each missing one. It is scaled to the largest
 /// visible value, but at least to `min_scale`.
-fn sparkline(node: &WatchedNode, area: Rect, metric: impl Fn(&LoadSample) -> Option<f64>, min_scale: f64) -> Sparkline<'static> {
+fn sparkline(
+    node: &WatchedNode,
+    area: Rect,
+    metric: impl Fn(&LoadSample) -> Option<f64>,
+    min_scale: f64,
+) -> Sparkline<'static> {
     let values = node.samples.iter().rev().take(usize::from(area.width));
     let values: Vec<_> = values.map(|sample| metric(sample).map(to_thousandths)).collect();
     let max = values.iter().flatten().copied().max().unwrap_or_default().max(to_thousandths(min_scale));
-    Sparkline::default().data(values).max(max).direction(RenderDirection::RightToLeft).absent_value_symbol("·")
+    Sparkline::default()
+        .data(values)
+        .max(max)
+        .direction(RenderDirection::RightToLeft)
+        .absent_value_symbol("·")
 }
 
 /// Converts a value to thousandths, because a sparkline takes only integers.
@@ -207,15 +224,19 @@ fn draw_node_page(node: &WatchedNode, frame: &mut Frame<'_>, area: Rect) {
     let rows = [Constraint::Fill(1), Constraint::Length(8)];
     let [checks, charts] = Layout::vertical(rows).areas(area);
     let check_lines = match node.report() {
-        Some(report) => report.checks.iter().into_iter().map(|(name, check)| check_line(name, check)).collect(),
+        Some(report) => {
+            report.checks.iter().into_iter().map(|(name, check)| check_line(name, check)).collect()
+        }
         None => vec![Line::from(sanitize_line(&node_health_summary(&node.probe).1))],
     };
     frame.render_widget(Paragraph::new(check_lines).wrap(Wrap { trim: false }), checks);
     for ((name, metric, min_scale), chart_area) in
         CHARTS.into_iter().zip(Layout::vertical([Constraint::Length(2); 4]).split(charts).iter())
     {
-        let [label, line] = Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(*chart_area);
-        let current = metric(&node.latest_sample()).map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"));
+        let [label, line] =
+            Layout::horizontal([Constraint::Length(28), Constraint::Fill(1)]).areas(*chart_area);
+        let current =
+            metric(&node.latest_sample()).map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"));
         frame.render_widget(Line::from(format!("{name}: {current}")), label);
         frame.render_widget(sparkline(node, line, metric, min_scale), line);
     }
@@ -237,7 +258,7 @@ mod tests {
     use ratatui::Terminal;
     use ratatui::backend::TestBackend;
 
-    use super::super::board::tests::sample_dashboard;
+    use super::super::state::tests::sample_dashboard;
     use super::*;
 
     fn render_to_string(dashboard: &DashboardState, width: u16, height: u16) -> String {

@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::registry::{Registry, add_tombstone as add_tombstone, edit_forest, remove_entry};
+use forest_core::registry::{Registry, add_tombstone, edit_forest, remove_entry};
 use forest_core::time::rfc3339;
 use jiff::Timestamp;
 
-use super::{LaunchOptions, MonitoringAccess, LoopbackNetwork, ForestRecord, RecordedBinaries, ForestStatus, RecordWriter, size_name, name_taken_error};
-use crate::failure::CliError;
+use super::{
+    ForestRecord, ForestStatus, LaunchOptions, LoopbackNetwork, MonitoringAccess, RecordWriter,
+    RecordedBinaries, name_taken_error, size_name,
+};
+use crate::error::CliError;
 
 /// The result of a change: the new registry, the forest record, and the nodes to provision.
 pub type ForestRecordChange<P> = (Option<Registry>, ForestRecord<P>, Vec<NodeId>);
@@ -75,14 +78,25 @@ pub fn plant<P: RecordedBinaries>(
                 && record.provider == request.provider
                 && record.members.len() == usize::from(request.count) =>
         {
-            let launch_options = if request.launch_options.is_empty() { record.launch_options } else { request.launch_options.clone() };
-            ForestRecord { binaries: record.binaries.merge_on_resume(&request.binaries), launch_options, ..record }
+            let launch_options = if request.launch_options.is_empty() {
+                record.launch_options
+            } else {
+                request.launch_options.clone()
+            };
+            ForestRecord {
+                binaries: record.binaries.merge_on_resume(&request.binaries),
+                launch_options,
+                ..record
+            }
         }
         existing => return Err(name_taken_error(forest, existing.as_ref())),
     };
     let next = edit_forest(registry, forest, writer.now, |stored| {
-        let defaults =
-            [("provider", request.provider), ("location", &request.location), ("size", size_name(request.count))];
+        let defaults = [
+            ("provider", request.provider),
+            ("location", &request.location),
+            ("size", size_name(request.count)),
+        ];
         for (key, text) in defaults {
             stored.entry(key).or_insert_with(|| text.into());
         }
@@ -132,17 +146,24 @@ pub fn mark_for_recreation<P: RecordedBinaries>(
     // Local nodes only need to be started, so they do not become pending.
     if record.network.is_none() {
         record.pending.retain(|pending| !missing.contains(pending.id()));
-        let reassigned: Vec<_> = missing.iter().map(|node| record.pending_entry(node.clone(), writer)).collect();
+        let reassigned: Vec<_> =
+            missing.iter().map(|node| record.pending_entry(node.clone(), writer)).collect();
         record.pending.extend(reassigned);
     }
     Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, missing))
 }
 
 /// Reassigns these pending nodes to `writer`.
-fn reassign_pending<P: RecordedBinaries>(record: &mut ForestRecord<P>, nodes: &[NodeId], writer: &RecordWriter) {
+fn reassign_pending<P: RecordedBinaries>(
+    record: &mut ForestRecord<P>,
+    nodes: &[NodeId],
+    writer: &RecordWriter,
+) {
     let pending = std::mem::take(&mut record.pending).into_iter();
     record.pending = pending
-        .map(|entry| if nodes.contains(entry.id()) { record.pending_entry(entry.id().clone(), writer) } else { entry })
+        .map(|entry| {
+            if nodes.contains(entry.id()) { record.pending_entry(entry.id().clone(), writer) } else { entry }
+        })
         .collect();
 }
 
@@ -222,7 +243,10 @@ pub fn set_launch_options<P: RecordedBinaries>(
     launch_options: &LaunchOptions,
     now: Timestamp,
 ) -> Option<Registry> {
-    let record = ForestRecord::<P> { launch_options: launch_options.clone(), ..ForestRecord::require_live(registry, forest).ok()? };
+    let record = ForestRecord::<P> {
+        launch_options: launch_options.clone(),
+        ..ForestRecord::require_live(registry, forest).ok()?
+    };
     edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
@@ -233,18 +257,28 @@ pub fn tombstone_and_remove_entries(
     nodes: &[NodeId],
     now: Timestamp,
 ) -> Option<Registry> {
-    let tombstoned =
-        apply_to_each_node(registry, None, nodes.iter().cloned(), |registry, node| add_tombstone(registry, forest, node, now));
-    apply_to_each_node(registry, tombstoned, nodes.iter().cloned(), |registry, node| remove_entry(registry, forest, node, now))
+    let tombstoned = apply_to_each_node(registry, None, nodes.iter().cloned(), |registry, node| {
+        add_tombstone(registry, forest, node, now)
+    });
+    apply_to_each_node(registry, tombstoned, nodes.iter().cloned(), |registry, node| {
+        remove_entry(registry, forest, node, now)
+    })
 }
 
 /// Marks the forest as being torn down, and adds a tombstone for every node so that none can register again.
-pub fn mark_removing<P: RecordedBinaries>(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
+pub fn mark_removing<P: RecordedBinaries>(
+    registry: &Registry,
+    forest: &ForestId,
+    now: Timestamp,
+) -> Option<Registry> {
     let mut record = ForestRecord::<P>::find(registry, forest)?;
     record.status = ForestStatus::Removing;
-    let tombstoned: BTreeSet<NodeId> = record.members.iter().cloned().chain(registered_nodes(registry, forest)).collect();
+    let tombstoned: BTreeSet<NodeId> =
+        record.members.iter().cloned().chain(registered_nodes(registry, forest)).collect();
     let removing = edit_forest(registry, forest, now, |stored| record.write_into(stored));
-    apply_to_each_node(registry, removing, tombstoned, |registry, node| add_tombstone(registry, forest, node, now))
+    apply_to_each_node(registry, removing, tombstoned, |registry, node| {
+        add_tombstone(registry, forest, node, now)
+    })
 }
 
 /// Removes all node entries of the forest, but keeps its record.

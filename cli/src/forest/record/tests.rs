@@ -4,13 +4,13 @@ use forest_core::registry::{SharedDocument as _, remove_forest};
 use proptest::prelude::*;
 
 use super::*;
-use crate::forest::gifts::EngineFile;
-use crate::forest::shelf;
+use crate::forest::artifacts;
+use crate::forest::launch_options::EngineFile;
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-type TestBinaries = Option<shelf::Binaries>;
-type TestRecord = super::ForestRecord<TestBinaries>;
+type TestBinaries = Option<artifacts::Binaries>;
+type TestRecord = ForestRecord<TestBinaries>;
 
 fn grow(registry: &Registry, count: u8, writer: &RecordWriter) -> ForestRecordChange<TestBinaries> {
     super::grow(registry, &grove(), count, writer).unwrap()
@@ -26,7 +26,11 @@ fn mark_removing(registry: &Registry) -> Option<Registry> {
 
 /// Returns a worker on another host, whose process cannot be checked for liveness.
 fn writer_on(host: &str, now: Timestamp) -> RecordWriter {
-    let owner = ProcessIdentity { host: host.to_owned(), boot_id: host.to_owned(), ..ProcessIdentity::current("morpheus") };
+    let owner = ProcessIdentity {
+        host: host.to_owned(),
+        boot_id: host.to_owned(),
+        ..ProcessIdentity::current("morpheus")
+    };
     RecordWriter { owner, now }
 }
 
@@ -64,7 +68,8 @@ fn active_registry(count: u8) -> Registry {
 #[test]
 fn resumed_plant_keeps_its_instance_id_and_conflicting_plants_are_refused() {
     let registry = provisioning_registry(2);
-    let resumed = PlantRequest { provisioning_id: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
+    let resumed =
+        PlantRequest { provisioning_id: "p2".to_owned(), location: "hel1".to_owned(), ..request(2) };
     let (next, record, nodes) = plant(&registry, &grove(), &resumed, &writer_on("b", NOW)).unwrap();
     assert_eq!((next, record.provisioning_id.as_str()), (None, "p1"));
     assert_eq!(names(&nodes), ["grove-node-1", "grove-node-2"]);
@@ -105,7 +110,11 @@ fn concurrent_grows_add_separate_nodes_and_abandoned_nodes_are_resumed() {
     let later = NOW + SignedDuration::from_hours(3);
     let (third, record, resumed) = grow(&second.unwrap(), 3, &writer_on("c", later));
     assert_eq!(names(&resumed), ["grove-node-2", "grove-node-3", "grove-node-4", "grove-node-5"]);
-    assert_eq!(record.members.len(), 5, "all four abandoned nodes are resumed, although only three were requested");
+    assert_eq!(
+        record.members.len(),
+        5,
+        "all four abandoned nodes are resumed, although only three were requested"
+    );
     assert!(third.unwrap().render().contains("\"c\""));
 }
 
@@ -121,7 +130,8 @@ fn pending_nodes_of_a_dead_process_are_resumed() {
 #[test]
 fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
     let text = r#"{"id":"grove-node-9","ip":"::9","forest_id":"grove"}"#;
-    let with_entry = active_registry(2).render().replace("\"nodes\": {", &format!("\"nodes\": {{\"grove\": [{text}]"));
+    let with_entry =
+        active_registry(2).render().replace("\"nodes\": {", &format!("\"nodes\": {{\"grove\": [{text}]"));
     let registry = Registry::parse(with_entry.as_bytes()).unwrap();
     let removing = mark_removing(&registry).unwrap();
     for n in [1, 2, 9] {
@@ -152,7 +162,7 @@ fn stored_record_matches_the_golden_file() {
     let writer = RecordWriter { owner, now: NOW };
     let artifact = |name: &str| Artifact { file: name.to_owned(), sha256: "a".repeat(64) };
     let binaries = |agent| -> TestBinaries {
-        Some(shelf::Binaries {
+        Some(artifacts::Binaries {
             architecture: "x86_64".to_owned(),
             agent: artifact(agent),
             engine_kind: EngineKind::NatsServer,
@@ -189,7 +199,8 @@ fn stored_record_matches_the_golden_file() {
     record_step("shrunk", &mut registry, next);
     let engine_file = EngineFile { path: "forest.yaml".to_owned(), artifact: artifact("engine-file-a") };
     let launch_options = LaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![engine_file] };
-    let plant_request = PlantRequest { monitoring: MonitoringAccess::Closed, launch_options, ..plant_request };
+    let plant_request =
+        PlantRequest { monitoring: MonitoringAccess::Closed, launch_options, ..plant_request };
     let next = plant(&registry, &"elm".parse().unwrap(), &plant_request, &writer).unwrap().0;
     record_step("second forest with closed monitoring and launch options", &mut registry, next);
     let next = mark_removing(&registry);

@@ -1,5 +1,5 @@
+use forest_core::cluster_record::rotation::RotationStage;
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::rotation::RotationStage;
 use proptest::prelude::*;
 use serde_json::{Value, json};
 
@@ -58,10 +58,7 @@ fn rotation_starts_only_when_every_node_is_healthy_and_supported() {
         let mut reports = three_reports(Some(none));
         change(&mut reports[1]);
         let error = start_blocker(&grove(), &parse_reports(&reports), none).unwrap();
-        assert!(
-            error.message.contains("n2") && error.message.contains("nothing was changed"),
-            "{error}"
-        );
+        assert!(error.message.contains("n2") && error.message.contains("nothing was changed"), "{error}");
         error.reason
     };
     assert_eq!(reason(&|report| report["engine"]["kind"] = "nimsforest".into()), Reason::NotSupported);

@@ -15,11 +15,11 @@ use forest_core::secret::Secret;
 use jiff::{SignedDuration, Timestamp};
 use sha2::{Digest as _, Sha256};
 
-use super::api::storage::{StorageBoxClient, StorageBox, AccessSettings};
+use super::api::storage::{AccessSettings, StorageBox, StorageBoxClient};
 use super::api::subaccounts::{NewSubaccount, Subaccount};
-use super::api::wire::{ApiAction, ResourceLabels, CloudServer};
-use super::api::{ApiError, calls};
-use super::labels::{MANAGED_BY_LABEL, ForestLabels};
+use super::api::types::{ApiAction, CloudServer, ResourceLabels};
+use super::api::{ApiError, endpoints};
+use super::labels::{ForestLabels, MANAGED_BY_LABEL};
 use super::storage_box::generate_password;
 use crate::config::registry::{SmbShare, smb_source};
 use crate::webdav::WebDavLocation;
@@ -32,7 +32,8 @@ const CLI_HOST_LABEL: &str = "cli-host";
 const ACCOUNT_CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Access settings for node accounts. Nodes are inside Hetzner's network, so their passwords need not work from outside
 /// it.
-const NODE_ACCESS_SETTINGS: AccessSettings = AccessSettings { reachable_externally: false, ..AccessSettings::REQUIRED };
+const NODE_ACCESS_SETTINGS: AccessSettings =
+    AccessSettings { reachable_externally: false, ..AccessSettings::REQUIRED };
 
 /// The subaccounts for one directory of a Storage Box.
 pub struct SubaccountManager {
@@ -57,18 +58,26 @@ pub struct ShareAccount {
 impl SubaccountManager {
     /// Finds the accounts for the directory that `username` sees at `dir_segments`. Returns `None` if the box is not in
     /// the token's project, or if the directory is the root of the box, which only the main account can access.
-    pub async fn find(api: StorageBoxClient, username: &str, dir_segments: &[String]) -> Result<Option<Self>, ApiError> {
+    pub async fn find(
+        api: StorageBoxClient,
+        username: &str,
+        dir_segments: &[String],
+    ) -> Result<Option<Self>, ApiError> {
         let main = main_account_name(username);
         let boxes = api.list_boxes().await?;
-        let Some(candidate) = boxes.into_iter().find(|candidate| candidate.username.as_deref() == Some(main)) else {
+        let Some(candidate) = boxes.into_iter().find(|candidate| candidate.username.as_deref() == Some(main))
+        else {
             return Ok(None);
         };
         let mut home = Vec::new();
         if main != username {
             let subaccounts = api.subaccounts(candidate.id, "").await?;
-            let own_account = subaccounts.into_iter().find(|account| account.username.as_deref() == Some(username));
+            let own_account =
+                subaccounts.into_iter().find(|account| account.username.as_deref() == Some(username));
             let Some(own_account) = own_account else { return Ok(None) };
-            home.extend(own_account.home_directory.split('/').filter(|part| !part.is_empty()).map(str::to_owned));
+            home.extend(
+                own_account.home_directory.split('/').filter(|part| !part.is_empty()).map(str::to_owned),
+            );
         }
         home.extend(dir_segments.iter().cloned());
         let home = home.join("/");
@@ -92,13 +101,19 @@ impl SubaccountManager {
     ///
     /// # Errors
     /// Returns an [`ApiError`] if a request fails. The account may have been created anyway.
-    pub async fn ensure_node_account(&self, forest_labels: &ForestLabels, node: &NodeId) -> Result<ShareAccount, ApiError> {
+    pub async fn ensure_node_account(
+        &self,
+        forest_labels: &ForestLabels,
+        node: &NodeId,
+    ) -> Result<ShareAccount, ApiError> {
         let created = self.created.borrow().get(node).cloned();
         if let Some(account) = created {
             return Ok(account);
         }
-        let (labels, description) = (forest_labels.node_labels(node), format!("node {node} of forest {}", forest_labels.forest));
-        let account = self.create_account(labels, description, generate_password(), NODE_ACCESS_SETTINGS).await?;
+        let (labels, description) =
+            (forest_labels.node_labels(node), format!("node {node} of forest {}", forest_labels.forest));
+        let account =
+            self.create_account(labels, description, generate_password(), NODE_ACCESS_SETTINGS).await?;
         self.created.borrow_mut().insert(node.clone(), account.clone());
         Ok(account)
     }
@@ -110,20 +125,30 @@ impl SubaccountManager {
     /// Fails in the same cases as [`Self::ensure_node_account`].
     pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, ApiError> {
         let host_digest = const_hex::encode(Sha256::digest(password.expose()));
-        let (host_labels, started_at) = ([MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])], Instant::now());
+        let (host_labels, started_at) =
+            ([MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])], Instant::now());
         loop {
-            let existing = self.api.subaccounts(self.storage_box.id, &calls::label_selector(&host_labels)).await?;
+            let existing =
+                self.api.subaccounts(self.storage_box.id, &endpoints::label_selector(&host_labels)).await?;
             match existing.into_iter().next() {
                 Some(existing) if existing.username.is_some() && existing.server.is_some() => {
                     return self.to_share_account(existing, password.clone());
                 }
-                Some(_) if started_at.elapsed() < ACCOUNT_CREATE_TIMEOUT => tokio::time::sleep(self.api.poll_interval()).await,
-                Some(_) => return Err(self.invalid_response_error("timed out waiting for a subaccount to become ready")),
+                Some(_) if started_at.elapsed() < ACCOUNT_CREATE_TIMEOUT => {
+                    tokio::time::sleep(self.api.poll_interval()).await
+                }
+                Some(_) => {
+                    return Err(
+                        self.invalid_response_error("timed out waiting for a subaccount to become ready")
+                    );
+                }
                 None => {
                     let labels = host_labels.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
                     let description =
                         format!("morpheus on {}", rustix::system::uname().nodename().to_string_lossy());
-                    return self.create_account(labels, description, password.clone(), AccessSettings::REQUIRED).await;
+                    return self
+                        .create_account(labels, description, password.clone(), AccessSettings::REQUIRED)
+                        .await;
                 }
             }
         }
@@ -137,7 +162,8 @@ impl SubaccountManager {
         access_settings: AccessSettings,
     ) -> Result<ShareAccount, ApiError> {
         let (home_directory, storage_box) = (self.home_dir.as_str(), self.storage_box.id);
-        let params = NewSubaccount { home_directory, description, password: &password, labels, access_settings };
+        let params =
+            NewSubaccount { home_directory, description, password: &password, labels, access_settings };
         let (id, action) = self.api.create_subaccount(storage_box, &params).await?;
         self.wait_for_action(Some(action)).await?;
         let subaccounts = self.api.subaccounts(storage_box, "").await?;
@@ -162,19 +188,27 @@ impl SubaccountManager {
     /// Deletes the accounts that this command created but no server references, because another command created the
     /// server first or no server was created. For each server that does use this command's account, also deletes the
     /// node's previous accounts listed in `previous`.
-    pub async fn delete_unused(&self, servers: &[CloudServer], previous: &[Subaccount]) -> Result<(), ApiError> {
+    pub async fn delete_unused(
+        &self,
+        servers: &[CloudServer],
+        previous: &[Subaccount],
+    ) -> Result<(), ApiError> {
         let is_referenced =
             |id: u64| servers.iter().any(|server| server.labels.get(ACCOUNT_LABEL) == Some(&id.to_string()));
         let created: BTreeMap<String, u64> =
             self.created.borrow().iter().map(|(node, account)| (node.to_string(), account.id)).collect();
         let unused = created.values().copied().filter(|id| !is_referenced(*id));
-        let is_replaced = |account: &&Subaccount| created.get(account.node()).is_some_and(|id| is_referenced(*id));
+        let is_replaced =
+            |account: &&Subaccount| created.get(account.node()).is_some_and(|id| is_referenced(*id));
         let replaced = previous.iter().filter(is_replaced).map(|account| account.id);
         self.delete_accounts(unused.chain(replaced).collect()).await
     }
 
     /// Lists the node accounts of one forest instance.
-    pub async fn list_node_accounts(&self, forest_labels: &ForestLabels) -> Result<Vec<Subaccount>, ApiError> {
+    pub async fn list_node_accounts(
+        &self,
+        forest_labels: &ForestLabels,
+    ) -> Result<Vec<Subaccount>, ApiError> {
         let subaccounts = self.api.subaccounts(self.storage_box.id, &forest_labels.forest_selector()).await?;
         Ok(subaccounts
             .into_iter()

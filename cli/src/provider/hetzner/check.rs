@@ -7,24 +7,28 @@ use std::time::Duration;
 use forest_core::reason::Reason;
 
 use super::api::HetznerClient;
-use super::api::calls::label_selector;
+use super::api::endpoints::label_selector;
+use super::context::{self, HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::{ServerCatalogue, rank_offers};
-use super::site::{self, MAX_SHARE_CONNECTIONS, HetznerProvider};
 use super::storage_box::check_access_settings;
-use super::{key, ssh};
-use crate::config::{CliConfig, MachineConfig, ProviderKind, locate_config, load_machine_config, registry};
-use crate::failure::CliError;
+use super::{ssh, ssh_key};
+use crate::config::{CliConfig, MachineConfig, ProviderKind, load_machine_config, locate_config, registry};
+use crate::error::CliError;
+use crate::forest::artifacts;
 use crate::forest::probe::has_ipv6;
-use crate::forest::shelf;
-use crate::provider::checks::{SetupChecks, CheckArea};
+use crate::provider::checks::{CheckArea, SetupChecks};
 use crate::ui::pluralize;
 
 /// Timeout for API checks. It is short because an operator who is troubleshooting should not have to wait.
 const API_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Runs the selected checks. With `fix`, also enables the Storage Box access settings that forests require.
-pub(in crate::provider) async fn check_setup(checks: &mut SetupChecks<'_>, is_selected: impl Fn(CheckArea) -> bool, fix: bool) {
+pub(in crate::provider) async fn check_setup(
+    checks: &mut SetupChecks<'_>,
+    is_selected: impl Fn(CheckArea) -> bool,
+    fix: bool,
+) {
     if is_selected(CheckArea::Config) {
         check_config(checks);
     }
@@ -35,7 +39,7 @@ pub(in crate::provider) async fn check_setup(checks: &mut SetupChecks<'_>, is_se
         check_ssh(checks).await;
     }
     if is_selected(CheckArea::Storage) {
-        check_access_settings(checks, fix).await;
+        record_access_settings_check(checks, fix).await;
         check_storage(checks);
     }
 }
@@ -56,7 +60,8 @@ fn check_config(checks: &mut SetupChecks<'_>) {
             "config",
             "machine.provider",
             "not set to hetzner, so `morpheus plant` does not use the cloud unless you run `morpheus plant \
-             cloud`".to_owned(),
+             cloud`"
+                .to_owned(),
         ),
     }
     checks.check_file_permissions(&path);
@@ -84,17 +89,24 @@ async fn check_network(checks: &mut SetupChecks<'_>) {
             checks.record("network", "ipv6", Ok(detail.to_owned()));
         }
         (false, true) => {
-            checks.record("network", "ipv6", Ok(
-                "this machine has no IPv6 connectivity, so the nodes' IPv4 addresses are used".to_owned()));
+            checks.record(
+                "network",
+                "ipv6",
+                Ok("this machine has no IPv6 connectivity, so the nodes' IPv4 addresses are used".to_owned()),
+            );
         }
         (false, false) => {
-            let message = format!("this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}", Reason::NoIpv6.remedy());
+            let message = format!(
+                "this machine has no IPv6 connectivity, and the nodes are IPv6-only; {}",
+                Reason::NoIpv6.remedy()
+            );
             checks.record("network", "ipv6", Err(CliError::new(Reason::NoIpv6, message)));
         }
     }
     // This check needs no share, and no configuration if the token is in the environment.
     let result = async {
-        let (api, machine) = (site::open_cloud_client(path.as_deref(), checks.env)?, machine?.unwrap_or_default());
+        let (api, machine) =
+            (context::open_cloud_client(path.as_deref(), checks.env)?, machine?.unwrap_or_default());
         with_check_timeout(check_api(&api, &machine)).await
     };
     let result = result.await;
@@ -105,8 +117,12 @@ async fn check_network(checks: &mut SetupChecks<'_>) {
 async fn check_ssh(checks: &mut SetupChecks<'_>) {
     let binary = ssh::find_ssh_binary(checks.env).map(|path| path.display().to_string());
     checks.record("ssh", "binary", binary);
-    let machine = checks.find_config_file().ok().and_then(|path| load_machine_config(&path, checks.env).ok()).unwrap_or_default();
-    let key = key::find_public_key(&machine, checks.env).and_then(|key| {
+    let machine = checks
+        .find_config_file()
+        .ok()
+        .and_then(|path| load_machine_config(&path, checks.env).ok())
+        .unwrap_or_default();
+    let key = ssh_key::find_public_key(&machine, checks.env).and_then(|key| {
         let missing = || {
             let message = format!("no SSH public key found; {}", Reason::SshNoKey.remedy());
             CliError::new(Reason::SshNoKey, message)
@@ -119,7 +135,9 @@ async fn check_ssh(checks: &mut SetupChecks<'_>) {
                       in ssh-agent";
         checks.warn("ssh", "private key", detail.to_owned());
     }
-    let (Ok(key), Ok(provider)) = (key, HetznerProvider::open(checks.config_path, checks.env)) else { return };
+    let (Ok(key), Ok(provider)) = (key, HetznerProvider::open(checks.config_path, checks.env)) else {
+        return;
+    };
     let Ok(api) = provider.api() else { return };
     let keys = with_check_timeout(async { Ok(api.ssh_keys().await?) }).await;
     let key_status = keys.map(|keys| match key.find_in(&keys) {
@@ -131,7 +149,7 @@ async fn check_ssh(checks: &mut SetupChecks<'_>) {
 
 /// Checks the Storage Box's access settings through the API. If the API does not list the box, the other storage checks
 /// suffice.
-async fn check_access_settings(checks: &mut SetupChecks<'_>, fix: bool) {
+async fn record_access_settings_check(checks: &mut SetupChecks<'_>, fix: bool) {
     let (path, env) = (locate_config(checks.config_path, checks.env).path, checks.env);
     let Some((path, username)) = path.and_then(|path| {
         let (_, credentials, _) = registry::load_storage_box(&path, env).ok().flatten()?;
@@ -139,15 +157,23 @@ async fn check_access_settings(checks: &mut SetupChecks<'_>, fix: bool) {
     }) else {
         return;
     };
-    let Ok(api) = site::open_storage_client(&path, env) else { return };
+    let Ok(api) = context::open_storage_client(&path, env) else { return };
     match with_check_timeout(check_access_settings(&api, &username, fix)).await {
         Ok(Some(disabled)) if disabled.is_empty() => {
             let detail = "WebDAV, SMB and external reachability are enabled";
             checks.record("storage", "access settings", Ok(detail.to_owned()));
         }
         Ok(Some(disabled)) => {
-            let message = format!("disabled on the Storage Box: {}; {}", disabled.join(", "), Reason::StorageboxAccessDisabled.remedy());
-            checks.record("storage", "access settings", Err(CliError::new(Reason::StorageboxAccessDisabled, message)));
+            let message = format!(
+                "disabled on the Storage Box: {}; {}",
+                disabled.join(", "),
+                Reason::StorageboxAccessDisabled.remedy()
+            );
+            checks.record(
+                "storage",
+                "access settings",
+                Err(CliError::new(Reason::StorageboxAccessDisabled, message)),
+            );
         }
         // The token may be limited to servers, or the box may be in another project.
         Ok(None) | Err(_) => {}
@@ -166,16 +192,21 @@ fn check_storage(checks: &mut SetupChecks<'_>) {
             check_write_access(checks, &provider);
         }
         Ok(false) => {
-            let detail = format!("{} does not exist yet; `morpheus plant` creates it", provider.artifact_store.url(""));
+            let detail = format!(
+                "{} does not exist yet; `morpheus plant` creates it",
+                provider.artifact_store.url("")
+            );
             checks.warn("storage", "directory", detail);
         }
         Err(err) => return checks.record("storage", "directory", Err(err)),
     }
     let registry = provider.read_registry();
     if let Ok(registry) = &registry {
-        let nodes = shelf::share_connection_count(registry);
-        let detail =
-            format!("{} and the CLI use one connection each, out of about {MAX_SHARE_CONNECTIONS}", pluralize(nodes, "node"));
+        let nodes = artifacts::share_connection_count(registry);
+        let detail = format!(
+            "{} and the CLI use one connection each, out of about {MAX_SHARE_CONNECTIONS}",
+            pluralize(nodes, "node")
+        );
         match nodes + 1 > MAX_SHARE_CONNECTIONS {
             true => checks.warn(
                 "storage",
@@ -202,10 +233,16 @@ fn check_write_access(checks: &mut SetupChecks<'_>, provider: &HetznerProvider) 
         result => {
             let detail = |supports_if_match| match supports_if_match {
                 true => "the share is writable, and the server detects concurrent changes (If-Match)",
-                false => "the share is writable; the server ignores If-Match, so only the lease prevents \
-                          concurrent updates",
+                false => {
+                    "the share is writable; the server ignores If-Match, so only the lease prevents \
+                          concurrent updates"
+                }
             };
-            checks.record("storage", "write access", result.map(|supports_if_match| detail(supports_if_match).to_owned()));
+            checks.record(
+                "storage",
+                "write access",
+                result.map(|supports_if_match| detail(supports_if_match).to_owned()),
+            );
         }
     }
 }
@@ -220,8 +257,11 @@ fn describe_machine_config(machine: &MachineConfig) -> String {
 async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     tokio::time::timeout(API_CHECK_TIMEOUT, future).await.unwrap_or_else(|_| {
         let reason = Reason::HetznerUnreachable;
-        let message =
-            format!("Hetzner Cloud: no response within {} s; {}", API_CHECK_TIMEOUT.as_secs(), reason.remedy());
+        let message = format!(
+            "Hetzner Cloud: no response within {} s; {}",
+            API_CHECK_TIMEOUT.as_secs(),
+            reason.remedy()
+        );
         Err(CliError::new(reason, message))
     })
 }

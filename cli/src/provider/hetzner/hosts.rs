@@ -1,6 +1,6 @@
 //! Maps nodes to the server addresses that the API reports.
 
-use super::api::wire::{CloudServer, ServerStatus};
+use super::api::types::{CloudServer, ServerStatus};
 use super::labels::ForestLabels;
 use crate::forest::hosts::{TrustedHost, TrustedHosts};
 
@@ -42,9 +42,13 @@ mod tests {
         let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
         let servers = [server("grove-node-1", "p1"), server("grove-node-2", "p0")];
         let node = |n: u8| -> NodeId { format!("grove-node-{n}").parse().unwrap() };
-        let ip = |has_ipv6| node_hosts(&servers, &forest_labels, has_ipv6).get(&node(1)).unwrap().ip().to_string();
+        let ip =
+            |has_ipv6| node_hosts(&servers, &forest_labels, has_ipv6).get(&node(1)).unwrap().ip().to_string();
         assert_eq!((ip(true).as_str(), ip(false).as_str()), ("2001:db8:1::1", "192.0.2.1"));
-        assert_eq!(node_hosts(&servers, &forest_labels, true).get(&node(2)), None,
-            "a server of another forest instance must be ignored");
+        assert_eq!(
+            node_hosts(&servers, &forest_labels, true).get(&node(2)),
+            None,
+            "a server of another forest instance must be ignored"
+        );
     }
 }

@@ -12,10 +12,10 @@ use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::logs::LogLine;
 use crate::forest::provider::LogQuery;
-use crate::plain;
+use crate::sanitize;
 
 /// Default number of lines per node without `--since`.
 const DEFAULT_TAIL_LINES: &str = "1000";
@@ -94,7 +94,12 @@ fn parse_entry(text: &str) -> Option<(Option<Timestamp>, String)> {
     Some((time, message))
 }
 
-async fn stream_node_journal(mut command: Command, node: NodeId, ip: IpAddr, sender: mpsc::Sender<JournalEvent>) {
+async fn stream_node_journal(
+    mut command: Command,
+    node: NodeId,
+    ip: IpAddr,
+    sender: mpsc::Sender<JournalEvent>,
+) {
     let result = async {
         let mut child =
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|err| err.to_string())?;
@@ -118,7 +123,9 @@ async fn stream_node_journal(mut command: Command, node: NodeId, ip: IpAddr, sen
         let status = child.wait().await.map_err(|err| err.to_string())?;
         match status.success() {
             true => Ok(()),
-            false => Err(format!("ssh root@{ip} failed with {status}: {}", plain::line(stderr_text.trim()))),
+            false => {
+                Err(format!("ssh root@{ip} failed with {status}: {}", sanitize::line(stderr_text.trim())))
+            }
         }
     }
     .await;
@@ -132,7 +139,8 @@ mod tests {
 
     #[test]
     fn journalctl_arguments_follow_since_and_tail() {
-        let remote_args = |from: Option<Timestamp>, tail| journalctl_args(LogQuery { from, follow: false, tail }).join(" ");
+        let remote_args =
+            |from: Option<Timestamp>, tail| journalctl_args(LogQuery { from, follow: false, tail }).join(" ");
         assert!(remote_args(None, None).ends_with("--quiet --lines=1000"));
         assert!(remote_args(Some(Timestamp::UNIX_EPOCH), None).ends_with("--quiet --since=@0"));
         assert!(remote_args(Some(Timestamp::UNIX_EPOCH), Some(5)).ends_with("--quiet --since=@0 --lines=5"));

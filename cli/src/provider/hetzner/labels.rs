@@ -3,7 +3,7 @@
 
 use forest_core::id::{ForestId, NodeId};
 
-use super::api::wire::{ResourceLabels, FirewallRule};
+use super::api::types::{FirewallRule, ResourceLabels};
 use crate::forest::record::node_number;
 
 /// Label on every resource that morpheus manages.
@@ -50,12 +50,15 @@ impl ForestLabels {
 
     /// Returns a selector for the resources of every forest with this name, including other instances.
     pub fn forest_selector(&self) -> String {
-        crate::provider::hetzner::api::calls::label_selector(&[MANAGED_BY_LABEL, ("forest", self.forest.as_str())])
+        crate::provider::hetzner::api::endpoints::label_selector(&[
+            MANAGED_BY_LABEL,
+            ("forest", self.forest.as_str()),
+        ])
     }
 
     /// Returns the selector for the current and future servers that the firewall applies to.
     pub fn firewall_selector(&self) -> String {
-        crate::provider::hetzner::api::calls::label_selector(&[
+        crate::provider::hetzner::api::endpoints::label_selector(&[
             ("forest", self.forest.as_str()),
             ("instance", &self.instance_id),
         ])

@@ -9,10 +9,10 @@ use forest_core::suggest::closest_match;
 use futures::try_join;
 use jiff::Timestamp;
 
-use super::api::wire::{DeprecationNotice, OsImage, DatacenterLocation, PriceAmount, ServerType};
+use super::api::types::{DatacenterLocation, DeprecationNotice, OsImage, PriceAmount, ServerType};
 use super::api::{ApiError, HetznerClient};
 use crate::config::MachineConfig;
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// Minimum cores and GB of memory if no type is configured. The cheapest type that meets them is preferred.
 const MIN_CORES_AND_MEMORY_GB: (u32, f64) = (2, 4.0);
@@ -59,7 +59,11 @@ impl ServerCatalogue {
 ///
 /// # Errors
 /// Returns a [`CliError`] that names the configuration value that matches nothing, and suggests alternatives.
-pub fn rank_offers(config: &MachineConfig, catalogue: &ServerCatalogue, now: Timestamp) -> Result<Vec<ServerOffer>, CliError> {
+pub fn rank_offers(
+    config: &MachineConfig,
+    catalogue: &ServerCatalogue,
+    now: Timestamp,
+) -> Result<Vec<ServerOffer>, CliError> {
     let locations = candidate_locations(config, catalogue)?;
     let types = candidate_types(config, catalogue, now)?;
     let architecture = &types[0].architecture;
@@ -83,7 +87,10 @@ pub fn rank_offers(config: &MachineConfig, catalogue: &ServerCatalogue, now: Tim
 }
 
 /// Returns the preferred location, followed by the others in its network zone.
-fn candidate_locations<'a>(config: &MachineConfig, catalogue: &'a ServerCatalogue) -> Result<Vec<&'a str>, CliError> {
+fn candidate_locations<'a>(
+    config: &MachineConfig,
+    catalogue: &'a ServerCatalogue,
+) -> Result<Vec<&'a str>, CliError> {
     let location_names = || catalogue.locations.iter().map(|location| location.name.as_str());
     let Some(preferred) = catalogue.locations.iter().find(|location| location.name == config.location) else {
         return Err(unknown_value_error("location", &config.location, location_names()));
@@ -119,7 +126,9 @@ fn candidate_types<'a>(
         }
     }
     if candidates.is_empty() {
-        return Err(invalid_config_error(format!("machine.hetzner.server_type: {preferred} has been retired; choose another type")));
+        return Err(invalid_config_error(format!(
+            "machine.hetzner.server_type: {preferred} has been retired; choose another type"
+        )));
     }
     Ok(candidates)
 }
@@ -140,9 +149,12 @@ fn cheapest_types<'a>(
         let local_price = server_type.prices.iter().find(|price| price.location == config.location)?;
         local_price.price_monthly.net.parse().ok()
     };
-    let is_offered = |server_type: &ServerType| offer_in_location(server_type, &config.location, 0, now).is_some();
-    let candidates = catalogue.types.iter().filter(is_large_enough).filter(|server_type| is_offered(server_type));
-    let mut candidates: Vec<(f64, &ServerType)> = candidates.filter_map(|server_type| Some((price(server_type)?, server_type))).collect();
+    let is_offered =
+        |server_type: &ServerType| offer_in_location(server_type, &config.location, 0, now).is_some();
+    let candidates =
+        catalogue.types.iter().filter(is_large_enough).filter(|server_type| is_offered(server_type));
+    let mut candidates: Vec<(f64, &ServerType)> =
+        candidates.filter_map(|server_type| Some((price(server_type)?, server_type))).collect();
     candidates.sort_by(|(one, _), (other, _)| one.total_cmp(other));
     if candidates.is_empty() {
         return Err(invalid_config_error(format!(
@@ -155,7 +167,12 @@ fn cheapest_types<'a>(
 }
 
 /// Returns the offer for a type in a location, if the type is offered there.
-fn offer_in_location(server_type: &ServerType, location_name: &str, image_id: u64, now: Timestamp) -> Option<ServerOffer> {
+fn offer_in_location(
+    server_type: &ServerType,
+    location_name: &str,
+    image_id: u64,
+    now: Timestamp,
+) -> Option<ServerOffer> {
     let price = server_type.prices.iter().find(|price| price.location == location_name)?;
     // If the API lists no locations for the type, its prices imply them.
     let availability = server_type.locations.iter().find(|location| location.name == location_name);
@@ -174,11 +191,17 @@ fn offer_in_location(server_type: &ServerType, location_name: &str, image_id: u6
     })
 }
 
-fn find_image_id(config: &MachineConfig, catalogue: &ServerCatalogue, architecture: &str) -> Result<u64, CliError> {
+fn find_image_id(
+    config: &MachineConfig,
+    catalogue: &ServerCatalogue,
+    architecture: &str,
+) -> Result<u64, CliError> {
     let matching_image = catalogue.images.iter().find(|image| image.architecture == architecture);
     matching_image.map(|image| image.id).ok_or_else(|| {
         let name = &config.image;
-        invalid_config_error(format!("machine.hetzner.image: no image {name} exists for {architecture}; use debian-12"))
+        invalid_config_error(format!(
+            "machine.hetzner.image: no image {name} exists for {architecture}; use debian-12"
+        ))
     })
 }
 
@@ -190,7 +213,8 @@ pub fn is_retired(deprecation: Option<&DeprecationNotice>, now: Timestamp) -> bo
 
 fn unknown_value_error<'a>(key: &str, name: &str, known: impl Iterator<Item = &'a str>) -> CliError {
     let known: Vec<&str> = known.collect();
-    let suggestion = closest_match(name, known.iter().copied()).map(|suggestion| format!(" (did you mean {suggestion}?)"));
+    let suggestion =
+        closest_match(name, known.iter().copied()).map(|suggestion| format!(" (did you mean {suggestion}?)"));
     invalid_config_error(format!(
         "machine.hetzner.{key}: unknown value `{}`{}; valid values: {}",
         name.escape_default(),

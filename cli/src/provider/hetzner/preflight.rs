@@ -7,23 +7,23 @@ use forest_core::registry::Registry;
 use jiff::Timestamp;
 
 use super::accounts::SubaccountManager;
-use super::api::wire::CloudServer;
-use super::handout::select_trusted_binaries;
-use super::key;
+use super::api::types::CloudServer;
+use super::artifacts::trust::select_trusted_binaries;
+use super::artifacts::{BinarySet, SHARE_BIN_DIR, TargetPlatform};
+use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
+use super::create::plan::SshPublicKey;
 use super::labels::ForestLabels;
 use super::offers::{ServerCatalogue, ServerOffer, rank_offers};
-use super::plan::SshPublicKey;
-use super::programs::{SHARE_BIN_DIR, BinarySet, TargetPlatform};
 use super::record::HetznerForestPlan;
-use super::site::{MAX_SHARE_CONNECTIONS, HetznerProvider};
+use super::ssh_key;
 use crate::args;
 use crate::config::EngineKind;
 use crate::elf::CpuArchitecture;
-use crate::failure::CliError;
+use crate::error::CliError;
+use crate::forest::artifacts::{self, Binaries};
 use crate::forest::probe::has_ipv6;
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::{self, Binaries};
-use crate::plain;
+use crate::sanitize;
 use crate::ui::pluralize;
 
 /// Results of the preflight checks.
@@ -69,7 +69,7 @@ impl HetznerProvider {
             );
             return Err(CliError::new(Reason::NoIpv6, message));
         }
-        let Some(key) = key::find_public_key(&self.machine, &self.env)? else {
+        let Some(key) = ssh_key::find_public_key(&self.machine, &self.env)? else {
             let message =
                 format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
             return Err(CliError::new(Reason::SshNoKey, message));
@@ -81,7 +81,7 @@ impl HetznerProvider {
                 let message = format!(
                     "machine.hetzner.server_type: the nodes of this forest are {} machines; choose a type \
                      with that architecture",
-                    plain::line(&binaries.architecture)
+                    sanitize::line(&binaries.architecture)
                 );
                 return Err(CliError::new(Reason::ConfigInvalid, message));
             }
@@ -92,10 +92,21 @@ impl HetznerProvider {
         let total_nodes = count + plan.map_or(0, |plan| plan.members.len());
         let accounts = self.accounts().await?;
         let account_warning = accounts.is_none().then(|| self.shared_account_warning());
-        let notes = connection_limit_warning(registry, count).into_iter().chain(nimsforest_note(binaries.engine_kind, total_nodes));
+        let notes = connection_limit_warning(registry, count)
+            .into_iter()
+            .chain(nimsforest_note(binaries.engine_kind, total_nodes));
         let notes = notes.chain(account_warning).collect();
         let currency = catalogue.currency;
-        Ok(HetznerPreflight { offers, currency, key, binaries, recorded_binaries: recorded, binary_set, accounts, notes })
+        Ok(HetznerPreflight {
+            offers,
+            currency,
+            key,
+            binaries,
+            recorded_binaries: recorded,
+            binary_set,
+            accounts,
+            notes,
+        })
     }
 
     /// Returns the warning that all nodes will share the configured account.
@@ -117,7 +128,9 @@ impl HetznerProvider {
         args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
     ) -> Result<(Binaries, Option<BinarySet>), CliError> {
-        let existing = existing.map(|(recorded, forest_labels)| (recorded, self.deployment_records.deployed_binaries(forest_labels)));
+        let existing = existing.map(|(recorded, forest_labels)| {
+            (recorded, self.deployment_records.deployed_binaries(forest_labels))
+        });
         if let Some((recorded, deployed)) = &existing
             && deployed.contains_all(recorded)
             && self.share_has_binaries(recorded).await?
@@ -142,7 +155,9 @@ impl HetznerProvider {
             // If a specified file is invalid, that error is more useful than one about a missing binary.
             (Err(_), Err(search_result)) if args.has_binary_path() => Err(search_result),
             // A checksum mismatch must be reported. A download that merely failed must not hide an untrusted binary.
-            (Err(_), Err(search_result)) if search_result.reason == Reason::DownloadSha256 => Err(search_result),
+            (Err(_), Err(search_result)) if search_result.reason == Reason::DownloadSha256 => {
+                Err(search_result)
+            }
             (Err(untrusted), _) => Err(untrusted),
             (Ok(binaries), search_result) => Ok((binaries, Some(search_result?))),
         }
@@ -161,7 +176,11 @@ impl HetznerProvider {
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the conflicting server.
-    pub async fn check_names_available(&self, forest_labels: &ForestLabels, nodes: &[NodeId]) -> Result<(), CliError> {
+    pub async fn check_names_available(
+        &self,
+        forest_labels: &ForestLabels,
+        nodes: &[NodeId],
+    ) -> Result<(), CliError> {
         let servers = self.api()?.servers("").await?;
         let is_owned = |server: &CloudServer| forest_labels.matches(&server.labels);
         let conflict = servers
@@ -196,7 +215,7 @@ fn nimsforest_note(kind: EngineKind, total_nodes: usize) -> Option<String> {
 }
 
 fn connection_limit_warning(registry: &Registry, new_nodes: usize) -> Option<String> {
-    let planned = shelf::share_connection_count(registry) + new_nodes;
+    let planned = artifacts::share_connection_count(registry) + new_nodes;
     // The CLI needs one connection too.
     (planned + 1 > MAX_SHARE_CONNECTIONS).then(|| {
         format!(

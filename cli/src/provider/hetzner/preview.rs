@@ -3,25 +3,30 @@
 use forest_core::id::NodeId;
 use serde_json::{Value, json};
 
-use super::api::wire::PriceAmount;
+use super::api::types::PriceAmount;
+use super::artifacts::SHARE_BIN_DIR;
+use super::context::HetznerProvider;
 use super::offers::ServerOffer;
 use super::preflight::HetznerPreflight;
-use super::programs::SHARE_BIN_DIR;
 use super::record::HetznerForestPlan;
-use super::site::HetznerProvider;
-use super::told::{MASK, UserDataInputs};
+use super::user_data::{MASK, UserDataInputs};
 use crate::config::registry::SmbShare;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::pluralize;
 use crate::ui::table::render_table;
 
 /// Returns the preview as JSON and as text.
-pub(super) fn render(provider: &HetznerProvider, plan: &HetznerForestPlan, preflight: &HetznerPreflight) -> Result<(Value, String), CliError> {
+pub(super) fn render(
+    provider: &HetznerProvider,
+    plan: &HetznerForestPlan,
+    preflight: &HetznerPreflight,
+) -> Result<(Value, String), CliError> {
     let binaries = &preflight.binaries;
     let (launch_options, monitoring) = (&plan.launch_options, plan.monitoring);
     let inputs = UserDataInputs { forest: &plan.id, binaries, launch_options, monitoring };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
-    let configured_account = || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
+    let configured_account =
+        || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
     let (share, location) = example.unwrap_or_else(configured_account);
     let mut node_user_data = Vec::new();
     for node in &plan.members {
@@ -47,7 +52,12 @@ pub(super) fn render(provider: &HetznerProvider, plan: &HetznerForestPlan, prefl
     Ok((json, render_text(provider, plan, preflight, &node_user_data)))
 }
 
-fn render_text(provider: &HetznerProvider, plan: &HetznerForestPlan, preflight: &HetznerPreflight, node_user_data: &[(&NodeId, String)]) -> String {
+fn render_text(
+    provider: &HetznerProvider,
+    plan: &HetznerForestPlan,
+    preflight: &HetznerPreflight,
+    node_user_data: &[(&NodeId, String)],
+) -> String {
     let offer = &preflight.offers[0];
     let currency = &preflight.currency;
     let rows = plan.members.iter().map(|node| {
@@ -78,14 +88,20 @@ fn render_text(provider: &HetznerProvider, plan: &HetznerForestPlan, preflight: 
     }
     let alternatives: Vec<String> = preflight.offers[1..]
         .iter()
-        .map(|offer| format!("{} in {} ({})", offer.server_type, offer.location, round_price(&offer.monthly.net)))
+        .map(|offer| {
+            format!("{} in {} ({})", offer.server_type, offer.location, round_price(&offer.monthly.net))
+        })
         .collect();
     if !alternatives.is_empty() {
         text.push_str(&format!("\nalternatives if sold out: {}", alternatives.join(", ")));
     }
     if let Some(binary_set) = &preflight.binary_set {
         for binary in binary_set.all() {
-            text.push_str(&format!("\nbinary: {SHARE_BIN_DIR}/{} from {}", binary.artifact.file, binary.describe_source()));
+            text.push_str(&format!(
+                "\nbinary: {SHARE_BIN_DIR}/{} from {}",
+                binary.artifact.file,
+                binary.describe_source()
+            ));
         }
     }
     text.push_str(&format!("\nSSH key: {}", preflight.key.name));
@@ -96,8 +112,10 @@ fn render_text(provider: &HetznerProvider, plan: &HetznerForestPlan, preflight: 
         text.push_str(&format!("\n\nuser data of {node} (secrets masked):\n{}", user_data.trim_end()));
     }
     if node_user_data.len() > 1 {
-        text.push_str("\n\nthe other nodes get the same user data except for node_id; use --json to see \
-                       each one");
+        text.push_str(
+            "\n\nthe other nodes get the same user data except for node_id; use --json to see \
+                       each one",
+        );
     }
     text
 }

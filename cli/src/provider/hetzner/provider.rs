@@ -10,36 +10,39 @@ use forest_core::secret::Secret;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::api::wire::CloudServer;
-use super::fell::delete_servers;
-use super::forest::{ServerProvisioner, ServerTemplate};
-use super::hosts::{server_host, node_hosts};
-use super::instruct::UserDataBuilder;
+use super::api::types::CloudServer;
+use super::artifacts::upload::HetznerUpgrade;
+use super::context::HetznerProvider;
+use super::destroy::delete_servers;
+use super::hosts::{node_hosts, server_host};
+use super::inventory::CloudInventory;
+use super::node_accounts::UserDataBuilder;
 use super::preflight::HetznerPreflight;
-use super::record::{PROVIDER_NAME, HetznerForestPlan};
+use super::record::{HetznerForestPlan, PROVIDER_NAME};
 use super::repair::ForestDrift;
-use super::seen::CloudInventory;
-use super::site::HetznerProvider;
-use super::ssh::{self, REMOTE_AGENT_PATH, CloudSshClient};
-use super::supply::HetznerUpgrade;
-use super::told::UserDataInputs;
+use super::servers::{ServerProvisioner, ServerTemplate};
+use super::ssh::{self, CloudSshClient, REMOTE_AGENT_PATH};
+use super::user_data::UserDataInputs;
 use super::{journal, preview};
 use crate::args::{self, MonitoringAccess};
-use crate::failure::CliError;
-use crate::forest::bill::MonthlyCost;
-use crate::forest::engines;
-use crate::forest::gifts::{LaunchInputs, LaunchOptions, restart_instructions};
+use crate::error::CliError;
+use crate::forest::artifacts::Binaries;
+use crate::forest::cost::MonthlyCost;
 use crate::forest::hosts::TrustedHost;
+use crate::forest::launch_options::{LaunchInputs, LaunchOptions, restart_instructions};
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{ProbeClient, ProbeTarget, has_ipv6};
-use crate::forest::provider::{UpgradePaths, LocatedForest, RegistryAccess as _, LocatedNodes, Provider, RestartOptions, LogQuery, DestroyOptions};
-use crate::forest::ready::AwaitedNode;
+use crate::forest::provider::{
+    DestroyOptions, LocatedForest, LocatedNodes, LogQuery, Provider, RegistryAccess as _, RestartOptions,
+    UpgradePaths,
+};
 use crate::forest::record::{PlantRequest, RecordWriter};
 use crate::forest::report::{AbsentNode, OrphanedResource};
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::Binaries;
 use crate::forest::teardown::NodeOutcome;
-use crate::store::RegistryClient;
+use crate::forest::upgrade_check;
+use crate::forest::wait::AwaitedNode;
+use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
@@ -100,7 +103,8 @@ impl Provider for HetznerProvider {
         let (mut targets, mut absent) = (Vec::new(), Vec::new());
         let entries = registry.entries(&plan.id);
         for node in &plan.members {
-            let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
+            let entry =
+                entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
                 (Some(target), Ok(Some(host))) => targets.push(ProbeTarget { ip: host.ip(), ..target }),
                 // The self-reported address is used only for health queries.
@@ -109,18 +113,34 @@ impl Provider for HetznerProvider {
             }
         }
         let listed_servers = servers.as_deref().unwrap_or_default();
-        let drift = ForestDrift::detect(registry, plan, listed_servers, listed_servers, &RecordWriter::current());
-        let orphan_servers = drift.orphan_servers.into_iter().map(|(_, id)| OrphanedResource { kind: "server", id });
-        let orphan_entries = drift.orphan_entries.into_iter().map(|node| OrphanedResource { kind: "entry", id: node.to_string() });
+        let drift =
+            ForestDrift::detect(registry, plan, listed_servers, listed_servers, &RecordWriter::current());
+        let orphan_servers =
+            drift.orphan_servers.into_iter().map(|(_, id)| OrphanedResource { kind: "server", id });
+        let orphan_entries = drift
+            .orphan_entries
+            .into_iter()
+            .map(|node| OrphanedResource { kind: "entry", id: node.to_string() });
         let orphans = orphan_servers.chain(orphan_entries).collect();
         LocatedNodes { targets, absent, orphans, hosts: hosts.map_err(Clone::clone) }
     }
 
-    fn agent_command(&self, plan: &HetznerForestPlan, _: &NodeId, host: TrustedHost, cli_args: &[&str]) -> Result<Command, CliError> {
+    fn agent_command(
+        &self,
+        plan: &HetznerForestPlan,
+        _: &NodeId,
+        host: TrustedHost,
+        cli_args: &[&str],
+    ) -> Result<Command, CliError> {
         Ok(self.ssh_client(plan)?.command(host, &[], &[&[REMOTE_AGENT_PATH], cli_args, &["--json"]].concat()))
     }
 
-    fn tunnel_command(&self, plan: &HetznerForestPlan, host: TrustedHost, forward: &str) -> Result<Option<Command>, CliError> {
+    fn tunnel_command(
+        &self,
+        plan: &HetznerForestPlan,
+        host: TrustedHost,
+        forward: &str,
+    ) -> Result<Option<Command>, CliError> {
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
         Ok(Some(self.ssh_client(plan)?.command(host, &options, &[])))
     }
@@ -152,10 +172,16 @@ impl Provider for HetznerProvider {
         // An interrupted `plant` resumes from its existing record.
         let interrupted_plan = if plan.is_none() { HetznerForestPlan::find(registry, forest) } else { None };
         let new_nodes = if interrupted_plan.is_some() { 0 } else { new_nodes };
-        let preflight = self.run_preflight(registry, plan.or(interrupted_plan.as_ref()), new_nodes, binary_args, downloader).await?;
-        let is_same_engine = preflight.recorded_binaries.as_ref().is_some_and(|recorded| recorded.engine == preflight.binaries.engine);
-        if let Some(server) = binary_args.engine_binary.as_ref().filter(|_| plan.is_some() && !is_same_engine) {
-            engines::check_join_version(registry, forest, server).await?;
+        let preflight = self
+            .run_preflight(registry, plan.or(interrupted_plan.as_ref()), new_nodes, binary_args, downloader)
+            .await?;
+        let is_same_engine = preflight
+            .recorded_binaries
+            .as_ref()
+            .is_some_and(|recorded| recorded.engine == preflight.binaries.engine);
+        if let Some(server) = binary_args.engine_binary.as_ref().filter(|_| plan.is_some() && !is_same_engine)
+        {
+            upgrade_check::check_join_version(registry, forest, server).await?;
         }
         Ok(preflight)
     }
@@ -186,7 +212,11 @@ impl Provider for HetznerProvider {
         self.check_names_available(&plan.forest_labels(), nodes).await
     }
 
-    fn preview(&self, plan: &HetznerForestPlan, preflight: &HetznerPreflight) -> Result<Option<(Value, String)>, CliError> {
+    fn preview(
+        &self,
+        plan: &HetznerForestPlan,
+        preflight: &HetznerPreflight,
+    ) -> Result<Option<(Value, String)>, CliError> {
         preview::render(self, plan, preflight).map(Some)
     }
 
@@ -202,7 +232,12 @@ impl Provider for HetznerProvider {
         let binaries = &preflight.binaries;
         self.upload_missing_binaries(binaries.all(), preflight.binary_set.as_ref(), progress).await?;
         let launch_options = self.upload_launch_options(plan, launch_inputs).await?;
-        let inputs = UserDataInputs { forest: &plan.id, binaries, launch_options: &launch_options, monitoring: plan.monitoring };
+        let inputs = UserDataInputs {
+            forest: &plan.id,
+            binaries,
+            launch_options: &launch_options,
+            monitoring: plan.monitoring,
+        };
         // Detect invalid user data before any server is created.
         for node in nodes {
             inputs.render(node, &self.share, &self.location)?;
@@ -215,23 +250,38 @@ impl Provider for HetznerProvider {
         let template = ServerTemplate {
             offers: &preflight.offers,
             key: Some(preflight.key.clone()),
-            user_data_source: &UserDataBuilder { provider: self, inputs, accounts, forest_labels: plan.forest_labels() },
+            user_data_source: &UserDataBuilder {
+                provider: self,
+                inputs,
+                accounts,
+                forest_labels: plan.forest_labels(),
+            },
             ipv4: self.machine.ipv4,
         };
         let provisioner = ServerProvisioner { api: self.api()?, registry_access: self };
-        let result = provisioner.create_servers(plan, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress).await;
+        let result = provisioner
+            .create_servers(plan, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
+            .await;
         if let Some(accounts) = accounts {
             self.clean_up_unused_accounts(accounts, &plan.forest_labels(), &previous_accounts).await;
         }
         let servers = result?;
         let awaited = |server: &CloudServer| {
-            let target = ProbeTarget::with_default_ports(server.name.parse().ok()?, server_host(server, has_ipv6())?.ip());
+            let target = ProbeTarget::with_default_ports(
+                server.name.parse().ok()?,
+                server_host(server, has_ipv6())?.ip(),
+            );
             Some(AwaitedNode { target, agent: None })
         };
         Ok(servers.iter().filter_map(awaited).collect())
     }
 
-    async fn repair(&self, forest: &ForestId, _: &args::BinaryArgs, ui: &Ui) -> Result<Vec<NodeId>, CliError> {
+    async fn repair(
+        &self,
+        forest: &ForestId,
+        _: &args::BinaryArgs,
+        ui: &Ui,
+    ) -> Result<Vec<NodeId>, CliError> {
         self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
     }
 
@@ -239,17 +289,22 @@ impl Provider for HetznerProvider {
         let (api, forest_labels) = (self.api()?, plan.forest_labels());
         let with_retry_hint = |err: CliError| {
             let context = format!(
-                "{node} has left the forest, but its server was not deleted (rerun the command to retry)");
+                "{node} has left the forest, but its server was not deleted (rerun the command to retry)"
+            );
             CliError::new(err.reason, format!("{context}: {}", err.message))
         };
         let inventory = CloudInventory::fetch(api, &forest_labels).await?.owned_by(&forest_labels);
         let servers = inventory.servers.iter().filter(|server| server.name == node.as_str());
         // Delete the server even if deleting its account fails, because the server costs money.
-        let account_result = self.delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str()).await;
+        let account_result = self
+            .delete_node_accounts(&forest_labels, &inventory.servers, |other| other == node.as_str())
+            .await;
         let ids: Vec<u64> = servers.clone().map(|server| server.id).collect();
         delete_servers(api, &ids, SERVER_DELETE_TIMEOUT).await.map_err(|err| with_retry_hint(err.into()))?;
         let ssh = self.ssh_client(plan)?;
-        servers.filter_map(|server| server_host(server, has_ipv6())).for_each(|host| ssh.remove_host_key(host.ip()));
+        servers
+            .filter_map(|server| server_host(server, has_ipv6()))
+            .for_each(|host| ssh.remove_host_key(host.ip()));
         account_result.map_err(|err| {
             let context = format!(
                 "{node} was removed, but its Storage Box subaccount was not deleted (run `morpheus repair \
@@ -302,7 +357,11 @@ impl Provider for HetznerProvider {
         Ok(restart_instructions(&plan.launch_options, values))
     }
 
-    async fn inspect_upgrade(&self, plan: &HetznerForestPlan, files: UpgradePaths<'_>) -> Result<HetznerUpgrade, CliError> {
+    async fn inspect_upgrade(
+        &self,
+        plan: &HetznerForestPlan,
+        files: UpgradePaths<'_>,
+    ) -> Result<HetznerUpgrade, CliError> {
         self.inspect_upgrade_binaries(plan, files)
     }
 
@@ -373,8 +432,10 @@ impl HetznerProvider {
             Ok(api) => api.servers(&plan.forest_labels().forest_selector()).await.map_err(CliError::from),
             Err(err) => Err(err),
         };
-        listed_servers.inspect_err(|err| tracing::info!(%err,
-            "failed to list the forest's servers from the Hetzner API"))
+        listed_servers.inspect_err(|err| {
+            tracing::info!(%err,
+            "failed to list the forest's servers from the Hetzner API")
+        })
     }
 }
 

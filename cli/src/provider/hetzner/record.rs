@@ -4,13 +4,13 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 
 use super::labels::ForestLabels;
-use crate::forest::{record, shelf};
+use crate::forest::{artifacts, record};
 
 /// Provider name in the records of Hetzner forests.
 pub const PROVIDER_NAME: &str = "hetzner";
 
 /// Desired state of a cloud forest.
-pub type HetznerForestPlan = record::ForestRecord<Option<shelf::Binaries>>;
+pub type HetznerForestPlan = record::ForestRecord<Option<artifacts::Binaries>>;
 
 /// Returns a forest's desired state if it is a Hetzner forest.
 pub fn find_plan(registry: &Registry, forest: &ForestId) -> Option<HetznerForestPlan> {
@@ -35,8 +35,14 @@ pub enum MembershipStatus {
 }
 
 /// Checks whether these nodes are still members of the forest instance.
-pub fn membership_status(registry: &Registry, forest_labels: &ForestLabels, nodes: &[NodeId]) -> MembershipStatus {
-    let Ok(plan) = HetznerForestPlan::require_live(registry, &forest_labels.forest) else { return MembershipStatus::ForestRemoved };
+pub fn membership_status(
+    registry: &Registry,
+    forest_labels: &ForestLabels,
+    nodes: &[NodeId],
+) -> MembershipStatus {
+    let Ok(plan) = HetznerForestPlan::require_live(registry, &forest_labels.forest) else {
+        return MembershipStatus::ForestRemoved;
+    };
     if plan.provisioning_id != forest_labels.instance_id {
         return MembershipStatus::ForestRemoved;
     }

@@ -7,14 +7,14 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::registry::Registry;
 use jiff::Timestamp;
 
-use super::api::wire::CloudServer;
-use super::fell::delete_servers;
+use super::api::types::CloudServer;
+use super::context::HetznerProvider;
+use super::destroy::delete_servers;
 use super::hosts::server_host;
-use super::instruct::may_have_accounts;
 use super::labels::ForestLabels;
+use super::node_accounts::may_have_accounts;
 use super::record::HetznerForestPlan;
-use super::site::HetznerProvider;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::forest::probe::{ProbeTarget, has_ipv6};
 use crate::forest::record::{RecordWriter, tombstone_and_remove_entries};
 use crate::ui::{Ui, pluralize};
@@ -42,10 +42,13 @@ impl ForestDrift {
     ) -> Self {
         let forest_labels = plan.forest_labels();
         let is_member = |name: &str| plan.members.iter().any(|node| node.as_str() == name);
-        let has_machine = |node: &NodeId| owned_servers(after, &forest_labels).any(|server| server.name == node.as_str());
-        let missing = plan.members.iter().filter(|node| !has_machine(node) && !plan.is_being_created(node, worker));
+        let has_machine =
+            |node: &NodeId| owned_servers(after, &forest_labels).any(|server| server.name == node.as_str());
+        let missing =
+            plan.members.iter().filter(|node| !has_machine(node) && !plan.is_being_created(node, worker));
         let orphans = owned_servers(before, &forest_labels).filter(|server| {
-            !is_member(&server.name) && owned_servers(after, &forest_labels).any(|other| other.id == server.id)
+            !is_member(&server.name)
+                && owned_servers(after, &forest_labels).any(|other| other.id == server.id)
         });
         let entries = registry.entries(&plan.id).into_iter().filter(|entry| !is_member(&entry.id));
         Self {
@@ -66,7 +69,9 @@ impl HetznerProvider {
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let api = self.api()?;
-        let selector = HetznerForestPlan::require_live(&self.read_registry()?, forest)?.forest_labels().forest_selector();
+        let selector = HetznerForestPlan::require_live(&self.read_registry()?, forest)?
+            .forest_labels()
+            .forest_selector();
         let before = api.servers(&selector).await?;
         let registry = self.read_registry()?;
         let plan = HetznerForestPlan::require_live(&registry, forest)?;
@@ -80,15 +85,17 @@ impl HetznerProvider {
             let names: Vec<&str> = drift.orphan_servers.iter().map(|(_, name)| name.as_str()).collect();
             let (count, names) = (pluralize(names.len(), "server"), names.join(", "));
             let warning = format!(
-                "{count} not belonging to any node of {forest} will be deleted, including all data: {names}");
+                "{count} not belonging to any node of {forest} will be deleted, including all data: {names}"
+            );
             ui.confirm(&warning, forest.as_str())?;
             let orphan_servers: Vec<u64> = drift.orphan_servers.iter().map(|(id, _)| *id).collect();
             delete_servers(api, &orphan_servers, timeout).await?;
         }
         self.delete_orphan_accounts(&plan, &before, &responding).await?;
         if !drift.orphan_entries.is_empty() {
-            self.store
-                .update(|registry| Ok(tombstone_and_remove_entries(registry, forest, &drift.orphan_entries, Timestamp::now())))?;
+            self.store.update(|registry| {
+                Ok(tombstone_and_remove_entries(registry, forest, &drift.orphan_entries, Timestamp::now()))
+            })?;
         }
         Ok(drift.missing_servers)
     }
@@ -110,7 +117,9 @@ impl HetznerProvider {
         let members = HetznerForestPlan::require_live(&self.read_registry()?, &plan.id)?.members;
         let is_member = |node: &str| members.iter().any(|member| member.as_str() == node);
         let is_responding = |node: &str| responding.iter().any(|name| name == node);
-        let orphans = node_accounts.iter().filter(|account| !is_member(account.node()) && !is_responding(account.node()));
+        let orphans = node_accounts
+            .iter()
+            .filter(|account| !is_member(account.node()) && !is_responding(account.node()));
         Ok(accounts.delete_accounts(orphans.map(|account| account.id).collect()).await?)
     }
 
@@ -125,8 +134,12 @@ impl HetznerProvider {
         ui: &Ui,
     ) -> Vec<String> {
         let is_orphan = |server: &&CloudServer| orphan_servers.iter().any(|(id, _)| *id == server.id);
-        let target =
-            |server: &CloudServer| Some(ProbeTarget::with_default_ports(server.name.parse().ok()?, server_host(server, has_ipv6())?.ip()));
+        let target = |server: &CloudServer| {
+            Some(ProbeTarget::with_default_ports(
+                server.name.parse().ok()?,
+                server_host(server, has_ipv6())?.ip(),
+            ))
+        };
         let targets: Vec<ProbeTarget> = servers.iter().filter(is_orphan).filter_map(target).collect();
         let unreachable = self.http.filter_unreachable(targets.clone()).await;
         let responding = targets.into_iter().filter(|target| !unreachable.contains(target));
@@ -141,21 +154,24 @@ impl HetznerProvider {
     }
 }
 
-fn owned_servers<'a>(servers: &'a [CloudServer], forest_labels: &'a ForestLabels) -> impl Iterator<Item = &'a CloudServer> {
+fn owned_servers<'a>(
+    servers: &'a [CloudServer],
+    forest_labels: &'a ForestLabels,
+) -> impl Iterator<Item = &'a CloudServer> {
     servers.iter().filter(|server| forest_labels.matches(&server.labels))
 }
 
 #[cfg(test)]
 mod tests {
-    use forest_core::registry::{SharedDocument as _, ProcessIdentity};
+    use forest_core::registry::{ProcessIdentity, SharedDocument as _};
     use jiff::Timestamp;
     use serde_json::json;
 
     use crate::args::MonitoringAccess;
-    use crate::forest::shelf::Binaries;
+    use crate::forest::artifacts::Binaries;
 
     use super::*;
-    use crate::forest::record::{PlantRequest, plant, mark_for_recreation, mark_ready};
+    use crate::forest::record::{PlantRequest, mark_for_recreation, mark_ready, plant};
 
     const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
@@ -165,7 +181,10 @@ mod tests {
 
     /// Returns a worker whose process does not exist on this host.
     fn exited_worker() -> RecordWriter {
-        RecordWriter { owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") }, now: NOW }
+        RecordWriter {
+            owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") },
+            now: NOW,
+        }
     }
 
     fn current_worker() -> RecordWriter {
@@ -181,14 +200,15 @@ mod tests {
             network: None,
             binaries: None,
             monitoring: MonitoringAccess::Open,
-            launch_options: crate::forest::gifts::LaunchOptions::default(),
+            launch_options: crate::forest::launch_options::LaunchOptions::default(),
         };
         let (registry, plan, _) = plant(&Registry::empty(), &grove(), &request, worker).unwrap();
         (registry.unwrap(), plan)
     }
 
     fn server(id: u64, name: &str, instance_id: &str) -> CloudServer {
-        let labels = json!({"managed-by": "morpheus", "forest": "grove", "instance": instance_id, "node": name});
+        let labels =
+            json!({"managed-by": "morpheus", "forest": "grove", "instance": instance_id, "node": name});
         serde_json::from_value(json!({"id": id, "name": name, "status": "running", "labels": labels}))
             .unwrap()
     }
@@ -206,16 +226,30 @@ mod tests {
     fn member_without_a_server_is_lost_unless_it_is_being_created() {
         let one = [server(1, "grove-node-1", "p1")];
         let (registry, plan) = planted(&current_worker());
-        assert_eq!(detect_drift(&registry, &one, &one), ForestDrift::default(),
-            "a server that is being created is not missing");
+        assert_eq!(
+            detect_drift(&registry, &one, &one),
+            ForestDrift::default(),
+            "a server that is being created is not missing"
+        );
         let settled = mark_ready::<Option<Binaries>>(&registry, &grove(), &plan.members, NOW).unwrap();
         assert_eq!(detect_drift(&settled, &one, &one).missing_servers, nodes(&["grove-node-2"]));
         let both = [one[0].clone(), server(2, "grove-node-2", "p1")];
-        assert_eq!(detect_drift(&settled, &one, &both), ForestDrift::default(),
-            "a server that appears in the second listing is not missing");
-        assert_eq!(detect_drift(&planted(&exited_worker()).0, &one, &one).missing_servers, nodes(&["grove-node-2"]));
-        let (renewed, plan, missing) =
-            mark_for_recreation::<Option<Binaries>>(&settled, &grove(), &nodes(&["grove-node-2", "x"]), &current_worker()).unwrap();
+        assert_eq!(
+            detect_drift(&settled, &one, &both),
+            ForestDrift::default(),
+            "a server that appears in the second listing is not missing"
+        );
+        assert_eq!(
+            detect_drift(&planted(&exited_worker()).0, &one, &one).missing_servers,
+            nodes(&["grove-node-2"])
+        );
+        let (renewed, plan, missing) = mark_for_recreation::<Option<Binaries>>(
+            &settled,
+            &grove(),
+            &nodes(&["grove-node-2", "x"]),
+            &current_worker(),
+        )
+        .unwrap();
         assert_eq!((missing, plan.pending.len()), (nodes(&["grove-node-2"]), 1));
         assert_eq!(detect_drift(&renewed.unwrap(), &one, &one), ForestDrift::default());
     }
@@ -236,11 +270,16 @@ mod tests {
         let drift = detect_drift(&registry, &all, &all);
         assert_eq!(drift.orphan_servers, [(9, "grove-node-9".to_owned())]);
         assert_eq!((drift.orphan_entries.clone(), drift.missing_servers), (nodes(&["grove-node-9"]), vec![]));
-        assert_eq!(detect_drift(&registry, &all[..2], &all).orphan_servers, [],
-            "a server created after the registry was read is not an orphan");
+        assert_eq!(
+            detect_drift(&registry, &all[..2], &all).orphan_servers,
+            [],
+            "a server created after the registry was read is not an orphan"
+        );
         let cleaned = tombstone_and_remove_entries(&registry, &grove(), &drift.orphan_entries, NOW).unwrap();
         assert_eq!(cleaned.entries(&grove()).len(), 1);
-        assert!(cleaned.tombstone(&grove(), &drift.orphan_entries[0]).is_some(),
-            "a tombstone must prevent the node from registering again");
+        assert!(
+            cleaned.tombstone(&grove(), &drift.orphan_entries[0]).is_some(),
+            "a tombstone must prevent the node from registering again"
+        );
     }
 }

@@ -10,12 +10,12 @@ use forest_core::reason::Reason;
 use tokio::process::Command;
 
 use super::labels::ForestLabels;
+use crate::atomic_file;
 use crate::config::MachineConfig;
 use crate::environment::Environment;
-use crate::failure::CliError;
-use crate::files;
+use crate::error::CliError;
 use crate::forest::hosts::TrustedHost;
-use crate::shell;
+use crate::shell_quote;
 
 /// Path of the agent binary on a node.
 pub const REMOTE_AGENT_PATH: &str = "/usr/local/bin/forest-agent";
@@ -58,18 +58,30 @@ impl CloudSshClient {
     ///
     /// # Errors
     /// Returns a [`CliError`] if ssh is not installed or the directory for host keys cannot be created.
-    pub fn new(machine: &MachineConfig, forest_labels: &ForestLabels, env: &Environment) -> Result<Self, CliError> {
+    pub fn new(
+        machine: &MachineConfig,
+        forest_labels: &ForestLabels,
+        env: &Environment,
+    ) -> Result<Self, CliError> {
         let (binary, dir) = (find_ssh_binary(env)?, known_hosts_dir(env)?);
-        files::create_private_dir(&dir)?;
+        atomic_file::create_private_dir(&dir)?;
         let known_hosts = dir.join(known_hosts_file_name(forest_labels));
-        Ok(Self { binary, private_key: private_key_path(machine), known_hosts, hidden_env_vars: env.reserved_names() })
+        Ok(Self {
+            binary,
+            private_key: private_key_path(machine),
+            known_hosts,
+            hidden_env_vars: env.reserved_names(),
+        })
     }
 
     /// Returns an ssh command that runs `remote_args` on `host`. `extra_options` holds additional ssh options.
     pub fn command(&self, host: TrustedHost, extra_options: &[&str], remote_args: &[&str]) -> Command {
         tracing::debug!("ssh {}: {}", host.ip(), remote_args.join(" "));
         let mut command = Command::new(&self.binary);
-        command.args(self.arguments(host, extra_options, remote_args)).stdin(Stdio::null()).kill_on_drop(true);
+        command
+            .args(self.arguments(host, extra_options, remote_args))
+            .stdin(Stdio::null())
+            .kill_on_drop(true);
         for name in &self.hidden_env_vars {
             command.env_remove(name);
         }
@@ -89,7 +101,7 @@ impl CloudSshClient {
         }
         args.extend(extra_options.iter().map(|text| (*text).to_owned()));
         args.extend(["-l".to_owned(), LOGIN_USER.to_owned(), "--".to_owned(), host.ip().to_string()]);
-        args.extend(remote_args.iter().map(|arg| shell::quote(arg)));
+        args.extend(remote_args.iter().map(|arg| shell_quote::quote(arg)));
         args
     }
 }
@@ -225,7 +237,10 @@ mod tests {
         let mut command = ssh.command(host, &["-G", "-F", &config], &[]);
         let is_token_removed =
             command.as_std().get_envs().any(|(name, value)| name == "HCLOUD_TOKEN" && value.is_none());
-        assert!(is_token_removed, "the token must be removed from the environment, or SendEnv could forward it");
+        assert!(
+            is_token_removed,
+            "the token must be removed from the environment, or SendEnv could forward it"
+        );
         let output = command.output().await.unwrap();
         let stdout = String::from_utf8(output.stdout).unwrap();
         for name in forwarding_options {

@@ -8,11 +8,11 @@ use forest_core::secret::Secret;
 use jiff::Timestamp;
 
 use super::accounts::main_account_name;
-use super::api::storage::{StorageBoxType, NewStorageBox, StorageBoxClient, StorageBox};
-use super::api::wire::ApiAction;
+use super::api::storage::{NewStorageBox, StorageBox, StorageBoxClient, StorageBoxType};
+use super::api::types::ApiAction;
 use super::labels::MANAGED_BY_LABEL;
 use super::offers::is_retired;
-use crate::failure::CliError;
+use crate::error::CliError;
 use crate::ui::Ui;
 
 /// Name of the box that morpheus orders.
@@ -52,28 +52,44 @@ fn next_step(
     currency: &str,
     now: Timestamp,
 ) -> Result<StorageBoxStep, CliError> {
-    let is_managed = |storage_box: &StorageBox| storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1);
+    let is_managed = |storage_box: &StorageBox| {
+        storage_box.labels.get(MANAGED_BY_LABEL.0).is_some_and(|owner| owner == MANAGED_BY_LABEL.1)
+    };
     let storage_box = match desired.existing_name {
         Some(name) => {
-            let has_name = |storage_box: &&StorageBox| storage_box.name == *name || storage_box.username.as_deref() == Some(name);
+            let has_name = |storage_box: &&StorageBox| {
+                storage_box.name == *name || storage_box.username.as_deref() == Some(name)
+            };
             Some(boxes.iter().find(has_name).ok_or_else(|| unknown_box_error(name, boxes))?)
         }
         None => boxes.iter().find(|storage_box| is_managed(storage_box)),
     };
-    let Some(storage_box) = storage_box else { return order_cheapest(types, desired.location, currency, now) };
+    let Some(storage_box) = storage_box else {
+        return order_cheapest(types, desired.location, currency, now);
+    };
     let missing = storage_box.access_settings.disabled_names();
     Ok(match (&storage_box.username, &storage_box.server) {
         (None, _) | (_, None) => StorageBoxStep::Wait(storage_box.id),
         _ if !missing.is_empty() => {
             let question = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
-            StorageBoxStep::EnableAccess { id: storage_box.id, prompt: (!is_managed(storage_box)).then_some(question) }
+            StorageBoxStep::EnableAccess {
+                id: storage_box.id,
+                prompt: (!is_managed(storage_box)).then_some(question),
+            }
         }
-        _ if is_managed(storage_box) && !storage_box.protection.delete => StorageBoxStep::EnableDeleteProtection(storage_box.id),
+        _ if is_managed(storage_box) && !storage_box.protection.delete => {
+            StorageBoxStep::EnableDeleteProtection(storage_box.id)
+        }
         _ => StorageBoxStep::Ready(Box::new(storage_box.clone())),
     })
 }
 
-fn order_cheapest(types: &[StorageBoxType], location: &str, currency: &str, now: Timestamp) -> Result<StorageBoxStep, CliError> {
+fn order_cheapest(
+    types: &[StorageBoxType],
+    location: &str,
+    currency: &str,
+    now: Timestamp,
+) -> Result<StorageBoxStep, CliError> {
     let price = |box_type: &StorageBoxType| {
         let local_price = box_type.prices.iter().find(|price| price.location == location)?;
         local_price.price_monthly.net.parse::<f64>().ok()
@@ -82,21 +98,29 @@ fn order_cheapest(types: &[StorageBoxType], location: &str, currency: &str, now:
     let priced = orderable.filter_map(|box_type| Some((price(box_type)?, box_type)));
     let best = priced.min_by(|(one, _), (other, _)| one.total_cmp(other));
     let (price, box_type) = best.ok_or_else(|| {
-        let message =
-            format!("no Storage Box type is available in {location}; choose another location with --location");
+        let message = format!(
+            "no Storage Box type is available in {location}; choose another location with --location"
+        );
         CliError::new(Reason::ConfigInvalid, message)
     })?;
     let size = box_type.size >> 40;
     Ok(StorageBoxStep::Order {
         box_type: box_type.name.clone(),
-        price: format!("{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT", box_type.name),
+        price: format!(
+            "{} ({size} TB) in {location}, {price:.2} {currency} per month excluding VAT",
+            box_type.name
+        ),
     })
 }
 
 fn unknown_box_error(name: &str, boxes: &[StorageBox]) -> CliError {
     let known_names: Vec<&str> = boxes.iter().map(|storage_box| storage_box.name.as_str()).collect();
-    let known_names = if known_names.is_empty() { "the project has none".to_owned() } else { known_names.join(", ") };
-    CliError::new(Reason::Usage, format!("no Storage Box named {}; known: {known_names}", name.escape_default()))
+    let known_names =
+        if known_names.is_empty() { "the project has none".to_owned() } else { known_names.join(", ") };
+    CliError::new(
+        Reason::Usage,
+        format!("no Storage Box named {}; known: {known_names}", name.escape_default()),
+    )
 }
 
 /// Returns a usable box, ordering or configuring it as needed. `before_order` is called before an order. The main
@@ -116,12 +140,16 @@ pub async fn ensure_storage_box(
         let (boxes, types) = futures::try_join!(api.list_boxes(), api.list_box_types())?;
         match next_step(&desired, &boxes, &types, currency, Timestamp::now())? {
             StorageBoxStep::Order { box_type, price } => {
-                ui.confirm(&format!("this orders a Storage Box, billed until you delete it: {price}"), "order")?;
+                ui.confirm(
+                    &format!("this orders a Storage Box, billed until you delete it: {price}"),
+                    "order",
+                )?;
                 before_order()?;
                 progress.set_status(DEFAULT_BOX_NAME, "ordering the Storage Box");
                 let labels = [(MANAGED_BY_LABEL.0.to_owned(), MANAGED_BY_LABEL.1.to_owned())].into();
                 let (location, password) = (desired.location.to_owned(), generate_password());
-                let params = NewStorageBox { name: DEFAULT_BOX_NAME.to_owned(), box_type, location, password, labels };
+                let params =
+                    NewStorageBox { name: DEFAULT_BOX_NAME.to_owned(), box_type, location, password, labels };
                 wait_for_success(api, api.create_box(&params).await?).await?;
             }
             StorageBoxStep::Wait(_) => {
@@ -135,7 +163,9 @@ pub async fn ensure_storage_box(
                 progress.set_status(DEFAULT_BOX_NAME, "enabling WebDAV, SMB and external reachability");
                 wait_for_success(api, api.enable_access(id).await?).await?;
             }
-            StorageBoxStep::EnableDeleteProtection(id) => wait_for_success(api, api.enable_delete_protection(id).await?).await?,
+            StorageBoxStep::EnableDeleteProtection(id) => {
+                wait_for_success(api, api.enable_delete_protection(id).await?).await?
+            }
             StorageBoxStep::Ready(storage_box) => {
                 progress.finish(DEFAULT_BOX_NAME, "the Storage Box is ready");
                 return Ok(*storage_box);
@@ -153,7 +183,8 @@ pub async fn check_access_settings(
 ) -> Result<Option<Vec<&'static str>>, CliError> {
     let main = main_account_name(username);
     let boxes = api.list_boxes().await?;
-    let Some(storage_box) = boxes.iter().find(|storage_box| storage_box.username.as_deref() == Some(main)) else {
+    let Some(storage_box) = boxes.iter().find(|storage_box| storage_box.username.as_deref() == Some(main))
+    else {
         return Ok(None);
     };
     let accounts = if main == username { Vec::new() } else { api.subaccounts(storage_box.id, "").await? };
@@ -218,8 +249,11 @@ mod tests {
 
     fn decide(desired: &DesiredStorageBox<'_>, boxes: &[StorageBox]) -> Result<StorageBoxStep, CliError> {
         let box_type = |name: &str, net: &str, location: &str| json!({"name": name, "size": 1_u64 << 40, "prices": [{"location": location, "price_monthly": {"net": net}}]});
-        let types =
-            json!([box_type("bx21", "10.9", "fsn1"), box_type("bx11", "3.2", "fsn1"), box_type("bx01", "1", "hel1")]);
+        let types = json!([
+            box_type("bx21", "10.9", "fsn1"),
+            box_type("bx11", "3.2", "fsn1"),
+            box_type("bx01", "1", "hel1")
+        ]);
         let types: Vec<StorageBoxType> = serde_json::from_value(types).unwrap();
         next_step(desired, boxes, &types, "EUR", "2026-11-22T20:16:55Z".parse().unwrap())
     }
@@ -227,13 +261,19 @@ mod tests {
     #[test]
     fn cheapest_box_is_ordered_once_and_unmanaged_boxes_are_ignored() {
         let unmanaged = box_with(&json!({}));
-        let StorageBoxStep::Order { box_type, price } = decide(&desired_box(None), &[unmanaged]).unwrap() else { panic!() };
+        let StorageBoxStep::Order { box_type, price } = decide(&desired_box(None), &[unmanaged]).unwrap()
+        else {
+            panic!()
+        };
         assert_eq!((box_type.as_str(), price.contains("3.20 EUR per month")), ("bx11", true), "{price}");
         let managed_labels = json!({"managed-by": "morpheus"});
         let initializing = box_with(&json!({"labels": managed_labels, "server": null}));
         assert_eq!(decide(&desired_box(None), &[initializing]).unwrap(), StorageBoxStep::Wait(7));
         let unprotected = box_with(&json!({"labels": managed_labels}));
-        assert_eq!(decide(&desired_box(None), &[unprotected]).unwrap(), StorageBoxStep::EnableDeleteProtection(7));
+        assert_eq!(
+            decide(&desired_box(None), &[unprotected]).unwrap(),
+            StorageBoxStep::EnableDeleteProtection(7)
+        );
         let ready = box_with(&json!({"labels": managed_labels, "protection": {"delete": true}}));
         assert!(matches!(decide(&desired_box(None), &[ready]).unwrap(), StorageBoxStep::Ready(_)));
     }
@@ -241,16 +281,24 @@ mod tests {
     #[test]
     fn named_box_needs_confirmation_before_its_access_settings_change() {
         let restricted = box_with(&json!({"access_settings": {"samba_enabled": true}}));
-        let StorageBoxStep::EnableAccess { prompt: Some(question), .. } = decide(&desired_box(Some("files")), &[restricted]).unwrap() else {
+        let StorageBoxStep::EnableAccess { prompt: Some(question), .. } =
+            decide(&desired_box(Some("files")), &[restricted]).unwrap()
+        else {
             panic!()
         };
         assert!(
             question.contains("WebDAV, external reachability") && question.contains("files"),
             "{question}"
         );
-        assert!(matches!(decide(&desired_box(Some("u1")), &[box_with(&json!({}))]).unwrap(), StorageBoxStep::Ready(_)));
+        assert!(matches!(
+            decide(&desired_box(Some("u1")), &[box_with(&json!({}))]).unwrap(),
+            StorageBoxStep::Ready(_)
+        ));
         assert!(
-            decide(&desired_box(Some("file")), &[box_with(&json!({}))]).unwrap_err().message.contains("known: files")
+            decide(&desired_box(Some("file")), &[box_with(&json!({}))])
+                .unwrap_err()
+                .message
+                .contains("known: files")
         );
     }
 

@@ -10,14 +10,15 @@ use std::process::{Child, Command, ExitCode, Stdio};
 
 use forest_core::reason::Reason;
 
+use super::binaries::LocalBinaries;
 use super::layout::NodeDir;
-use super::programs::LocalBinaries;
-use crate::failure::CliError;
-use crate::forest::gifts::LaunchOptions;
+use crate::error::CliError;
+use crate::forest::launch_options::LaunchOptions;
 
 /// Variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration.
-const EXCLUDED_ENV_VARS: [&str; 4] = ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
+const EXCLUDED_ENV_VARS: [&str; 4] =
+    ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];
 
 /// Name of the internal subcommand that detaches and executes the remaining arguments.
 const DETACH_SUBCOMMAND: &str = "detach";
@@ -43,14 +44,19 @@ pub fn link_agent_binary(binary: &Path, node: &NodeDir) -> Result<(), CliError> 
 ///
 /// # Errors
 /// Returns a [`CliError`] if the log cannot be opened or the process cannot be spawned.
-pub fn spawn_agent(binaries: &LocalBinaries, launch_options: &LaunchOptions, node: &NodeDir) -> Result<Child, CliError> {
+pub fn spawn_agent(
+    binaries: &LocalBinaries,
+    launch_options: &LaunchOptions,
+    node: &NodeDir,
+) -> Result<Child, CliError> {
     link_agent_binary(&binaries.agent, node)?;
     let path = node.agent_log();
     let log = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
     let log = log.map_err(|err| CliError::local_io("open", &path, &err))?;
     let stderr_log = log.try_clone().map_err(|err| CliError::local_io("open", &path, &err))?;
-    let to_error =
-        |err| CliError::new(Reason::AgentStart, format!("failed to start {}: {err}", binaries.agent.display()));
+    let to_error = |err| {
+        CliError::new(Reason::AgentStart, format!("failed to start {}: {err}", binaries.agent.display()))
+    };
     let mut command = Command::new(std::env::current_exe().map_err(to_error)?);
     // Variables intended for the engines must not leak into the agent's environment.
     for name in EXCLUDED_ENV_VARS.into_iter().chain(launch_options.secrets.iter().map(String::as_str)) {
@@ -72,7 +78,9 @@ pub fn spawn_agent(binaries: &LocalBinaries, launch_options: &LaunchOptions, nod
 /// if that fails, and `None` for any other invocation.
 pub fn exec_if_detach_invocation(argv: &[OsString]) -> Option<ExitCode> {
     match argv {
-        [_, first, binary, arguments @ ..] if first == DETACH_SUBCOMMAND => Some(exec_in_new_session(binary, arguments)),
+        [_, first, binary, arguments @ ..] if first == DETACH_SUBCOMMAND => {
+            Some(exec_in_new_session(binary, arguments))
+        }
         _ => None,
     }
 }

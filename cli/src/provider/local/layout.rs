@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::registry::{SharedDocument as _, Registry};
+use forest_core::registry::{Registry, SharedDocument as _};
 
 /// Root directory of all local forests.
 #[derive(Debug, Clone)]

@@ -2,10 +2,10 @@
 
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
-use forest_core::registry::{InstanceLockError, InstanceLock};
+use forest_core::registry::{InstanceLock, InstanceLockError};
 
 use super::layout::LocalLayout;
-use crate::failure::{CliError, format_error_chain};
+use crate::error::{CliError, format_error_chain};
 
 /// Acquires the lock of `forest`. It is held until it is dropped or the process exits.
 ///
@@ -21,7 +21,8 @@ pub fn acquire(layout: &LocalLayout, forest: &ForestId) -> Result<InstanceLock, 
             Err(InstanceLockError::Held { pid, .. }) => {
                 let holder = pid.map_or_else(String::new, |pid| format!(" (process {pid})"));
                 let message = format!(
-                    "another morpheus command{holder} is working on forest {forest}; wait for it to finish");
+                    "another morpheus command{holder} is working on forest {forest}; wait for it to finish"
+                );
                 return Err(CliError::new(Reason::Busy, message));
             }
             Err(err) => return Err(CliError::new(Reason::LocalState, format_error_chain(&err))),

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use forest_core::id::{ForestId, NodeId};
-use forest_core::masks::Redactor;
+use forest_core::redact::Redactor;
 use jiff::Timestamp;
 
 use super::LocalProvider;
@@ -51,7 +51,11 @@ impl LocalProvider {
             let values: Vec<_> = secrets.env_var_names().filter_map(|name| secrets.env_var(name)).collect();
             redactor.add_secrets(&values);
         }
-        LocalLogReader { nodes: nodes.into_iter().map(with_dir).collect(), sources: BTreeMap::new(), redactor }
+        LocalLogReader {
+            nodes: nodes.into_iter().map(with_dir).collect(),
+            sources: BTreeMap::new(),
+            redactor,
+        }
     }
 }
 
@@ -87,7 +91,13 @@ impl LocalLogReader {
             let is_log = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "log");
             for path in children.filter(is_log).chain([dir.agent_log()]) {
                 let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                let source = LogFileCursor { node: node.clone(), name, offset: 0, partial_line: String::new(), last_timestamp: None };
+                let source = LogFileCursor {
+                    node: node.clone(),
+                    name,
+                    offset: 0,
+                    partial_line: String::new(),
+                    last_timestamp: None,
+                };
                 self.sources.entry(path).or_insert(source);
             }
         }
@@ -100,7 +110,10 @@ impl LogFileCursor {
         let Some(end) = self.partial_line.rfind('\n') else { return };
         let partial_line = self.partial_line.split_off(end + 1);
         let complete_lines = std::mem::replace(&mut self.partial_line, partial_line);
-        for text in complete_lines.lines().filter(|text| !(self.name == AGENT_SOURCE_NAME && is_forwarded_child_line(text))) {
+        for text in complete_lines
+            .lines()
+            .filter(|text| !(self.name == AGENT_SOURCE_NAME && is_forwarded_child_line(text)))
+        {
             self.last_timestamp = parse_timestamp(text).or(self.last_timestamp);
             lines.push(LogLine {
                 node: self.node.clone(),
@@ -150,11 +163,18 @@ mod tests {
         std::fs::write(node_dir.agent_log(), "2026-11-22T20:00:02Z b\n  of b\n2026-11-22T20:00:02Z [1] a child=\"engine\"\n2026-11-22T20:00:04Z d").unwrap();
         std::fs::write(&engine, "2026-11-22T20:00:01Z a\n2026-11-22T20:00:03Z c\n").unwrap();
         std::fs::write(node_dir.child_logs().join("engine.position"), "{}").unwrap();
-        let mut logs =
-            LocalLogReader { nodes: vec![(node, node_dir.clone())], sources: BTreeMap::new(), redactor: Redactor::default() };
+        let mut logs = LocalLogReader {
+            nodes: vec![(node, node_dir.clone())],
+            sources: BTreeMap::new(),
+            redactor: Redactor::default(),
+        };
         logs.redactor.add_secrets(&["s3cret-key".into()]);
-        let mut last_chars =
-            || logs.read_new_lines().iter().map(|line| line.text[line.text.len() - 1..].to_owned()).collect::<Vec<_>>();
+        let mut last_chars = || {
+            logs.read_new_lines()
+                .iter()
+                .map(|line| line.text[line.text.len() - 1..].to_owned())
+                .collect::<Vec<_>>()
+        };
         assert_eq!(last_chars(), ["a", "b", "b", "c"]);
         std::fs::write(&engine, "2026-11-22T20:00:05Z e\n").unwrap();
         let mut file = File::options().append(true).open(node_dir.agent_log()).unwrap();

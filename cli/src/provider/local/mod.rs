@@ -1,8 +1,8 @@
 //! The local provider. Each node is a background agent on its own loopback address, and all nodes share one registry in
 //! an ordinary directory. Only one command works on a forest at a time ([`lock`]).
 
-pub mod copies;
-pub mod end;
+pub mod binaries;
+pub mod binary_cache;
 pub mod launch;
 pub mod layout;
 pub mod lock;
@@ -10,8 +10,8 @@ pub mod logs;
 pub mod node;
 pub mod ports;
 pub mod process;
-pub mod programs;
 mod provider;
+pub mod stop;
 #[cfg(test)]
 mod tests;
 
@@ -22,19 +22,19 @@ use forest_core::id::{ForestId, NodeId};
 use forest_core::reason::Reason;
 use forest_core::registry::Registry;
 
+use crate::atomic_file;
 use crate::config::{EngineConfig, EngineKind};
 use crate::environment::Environment;
-use crate::failure::CliError;
-use crate::files;
-use crate::forest::gifts::LaunchInputs;
-use crate::forest::network::LoopbackNetwork;
+use crate::error::CliError;
+use crate::forest::launch_options::LaunchInputs;
+use crate::forest::loopback::LoopbackNetwork;
 use crate::forest::probe::{ProbeClient, ProbeTarget};
-use crate::forest::ready::AwaitedNode;
 use crate::forest::record;
-use crate::names;
-use crate::store::RegistryClient;
+use crate::forest::wait::AwaitedNode;
+use crate::name_generator;
+use crate::registry_client::RegistryClient;
+use binaries::LocalBinaries;
 use layout::{LocalLayout, NodeDir};
-use programs::LocalBinaries;
 
 /// Poll interval while an agent is being replaced.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -68,7 +68,13 @@ impl LocalProvider {
         }
         let layout = layout(env)?;
         let store = open_registry(&layout)?;
-        Ok(Self { layout, store, http: ProbeClient::new()?, env: env.clone(), engine: EngineConfig::default() })
+        Ok(Self {
+            layout,
+            store,
+            http: ProbeClient::new()?,
+            env: env.clone(),
+            engine: EngineConfig::default(),
+        })
     }
 
     /// Sets the engine for new forests.
@@ -92,7 +98,8 @@ impl LocalProvider {
 
     /// Returns whether the node's agent or any of its children is running.
     fn has_running_process(&self, forest: &ForestId, node: &NodeId) -> bool {
-        self.is_agent_running(forest, node) || !process::find_children(&self.layout.node(forest, node)).is_empty()
+        self.is_agent_running(forest, node)
+            || !process::find_children(&self.layout.node(forest, node)).is_empty()
     }
 
     /// Fails if nodes are running for a forest that is missing from the registry. Planting it again would overwrite
@@ -101,7 +108,10 @@ impl LocalProvider {
         if registry.forest(forest).is_some() {
             return Ok(());
         }
-        let nodes = self.nodes_with_directory(forest).into_iter().filter(|node| self.has_running_process(forest, node));
+        let nodes = self
+            .nodes_with_directory(forest)
+            .into_iter()
+            .filter(|node| self.has_running_process(forest, node));
         let nodes: Vec<String> = nodes.map(|node| node.to_string()).collect();
         if nodes.is_empty() {
             return Ok(());
@@ -118,11 +128,15 @@ impl LocalProvider {
     /// Picks an unused loopback network. The search is seeded from the forest's name and the state directory, so a dry
     /// run predicts the result.
     fn choose_network(&self, registry: &Registry, forest: &ForestId) -> Result<LoopbackNetwork, CliError> {
-        let taken: BTreeSet<LoopbackNetwork> =
-            LocalForestPlan::all(registry).filter_map(|plan| plan.network).chain(ports::networks_in_use()).collect();
-        LoopbackNetwork::choose(names::seed(forest, self.layout.root()), &taken).ok_or_else(|| {
-            CliError::new(Reason::NotSupported,
-                "no free loopback network is left; tear down a local forest first")
+        let taken: BTreeSet<LoopbackNetwork> = LocalForestPlan::all(registry)
+            .filter_map(|plan| plan.network)
+            .chain(ports::networks_in_use())
+            .collect();
+        LoopbackNetwork::choose(name_generator::seed(forest, self.layout.root()), &taken).ok_or_else(|| {
+            CliError::new(
+                Reason::NotSupported,
+                "no free loopback network is left; tear down a local forest first",
+            )
         })
     }
 
@@ -130,8 +144,8 @@ impl LocalProvider {
     fn store_launch_inputs(&self, forest: &ForestId, launch_inputs: &LaunchInputs) -> Result<(), CliError> {
         let dir = self.layout.engine_files_dir(forest);
         for (artifact, bytes) in &launch_inputs.contents {
-            files::create_private_dir(&dir)?;
-            files::replace_bytes(&dir.join(&artifact.file), bytes)?;
+            atomic_file::create_private_dir(&dir)?;
+            atomic_file::replace_bytes(&dir.join(&artifact.file), bytes)?;
         }
         match launch_inputs.values.is_empty() {
             true => Ok(()),
@@ -159,11 +173,16 @@ impl LocalProvider {
 
     /// Makes the running agent execute the new binary, which also reloads its configuration. An agent that was not
     /// started through the node's symlink is killed and restarted instead. Its servers keep running in both cases.
-    async fn replace_agent(&self, plan: &LocalForestPlan, node: &NodeId, dir: &NodeDir) -> Result<(), CliError> {
+    async fn replace_agent(
+        &self,
+        plan: &LocalForestPlan,
+        node: &NodeId,
+        dir: &NodeDir,
+    ) -> Result<(), CliError> {
         let binaries = &plan.binaries;
-        let signal_error =
-            |err: std::io::Error| CliError::new(Reason::AgentStart, format!(
-                "failed to signal the agent of {node}: {err}"));
+        let signal_error = |err: std::io::Error| {
+            CliError::new(Reason::AgentStart, format!("failed to signal the agent of {node}: {err}"))
+        };
         let running = process::find_agents(dir);
         launch::link_agent_binary(&binaries.agent, dir)?;
         let requested_at = Instant::now();
@@ -194,10 +213,18 @@ impl LocalProvider {
 
     /// Returns whether the agent runs the planned binary and has started since `requested_at`. If the binary is
     /// unchanged, only the uptime distinguishes it from the old agent, which has the old configuration.
-    async fn is_new_agent_running(&self, binaries: &LocalBinaries, target: &ProbeTarget, dir: &NodeDir, requested_at: Instant) -> bool {
-        let runs_new_binary = process::find_agents(dir).first().is_some_and(|agent| agent.is_running_binary(&binaries.agent));
+    async fn is_new_agent_running(
+        &self,
+        binaries: &LocalBinaries,
+        target: &ProbeTarget,
+        dir: &NodeDir,
+        requested_at: Instant,
+    ) -> bool {
+        let runs_new_binary =
+            process::find_agents(dir).first().is_some_and(|agent| agent.is_running_binary(&binaries.agent));
         let health = self.http.health(target).await;
-        runs_new_binary && health.is_ok_and(|health| health.report.uptime_seconds <= requested_at.elapsed().as_secs())
+        runs_new_binary
+            && health.is_ok_and(|health| health.report.uptime_seconds <= requested_at.elapsed().as_secs())
     }
 
     /// Checks that the ports are free for those `nodes` that have no process yet.
@@ -214,7 +241,10 @@ impl LocalProvider {
 /// Returns the address at which a node is queried.
 fn probe_target(plan: &LocalForestPlan, node: &NodeId) -> Result<ProbeTarget, CliError> {
     let ip = plan.address(node).ok_or_else(|| {
-        CliError::new(Reason::LocalState, format!("{node} has no address in the record of forest {}", plan.id))
+        CliError::new(
+            Reason::LocalState,
+            format!("{node} has no address in the record of forest {}", plan.id),
+        )
     })?;
     Ok(ProbeTarget::with_default_ports(node.clone(), ip.into()))
 }

@@ -1,26 +1,34 @@
 //! Creates a local node's directory and agent configuration.
 
-use forest_core::agent_yaml::{AgentYaml, EngineSection, EngineFileEntry, FirewallSection, ListenSection};
+use forest_core::agent_yaml::{AgentYaml, EngineFileEntry, EngineSection, FirewallSection, ListenSection};
+use forest_core::binary::ParseSha256Error;
 use forest_core::id::NodeId;
-use forest_core::program::ParseSha256Error;
 use forest_core::reason::Reason;
 
+use super::binaries::LocalBinaries;
 use super::layout::{LocalLayout, NodeDir};
-use super::programs::LocalBinaries;
 use super::{LocalForestPlan, probe_target};
-use crate::failure::CliError;
-use crate::files;
-use crate::forest::gifts::{EngineFile, LaunchOptions};
+use crate::atomic_file;
+use crate::error::CliError;
+use crate::forest::launch_options::{EngineFile, LaunchOptions};
 
 /// Creates the directory of `node` and writes its agent's configuration. The function is idempotent.
-pub fn write_node_config(layout: &LocalLayout, plan: &LocalForestPlan, node: &NodeId) -> Result<(), CliError> {
+pub fn write_node_config(
+    layout: &LocalLayout,
+    plan: &LocalForestPlan,
+    node: &NodeId,
+) -> Result<(), CliError> {
     let dir = layout.node(&plan.id, node);
-    files::create_private_dir(dir.path())?;
-    files::replace(&dir.config(), &render_agent_yaml(layout, plan, node)?)
+    atomic_file::create_private_dir(dir.path())?;
+    atomic_file::replace(&dir.config(), &render_agent_yaml(layout, plan, node)?)
 }
 
 /// Renders `agent.yaml`: standard ports on the node's own address, no firewall, and all state in the node's directory.
-fn render_agent_yaml(layout: &LocalLayout, plan: &LocalForestPlan, node: &NodeId) -> Result<String, CliError> {
+fn render_agent_yaml(
+    layout: &LocalLayout,
+    plan: &LocalForestPlan,
+    node: &NodeId,
+) -> Result<String, CliError> {
     let (forest, launch_options, ip) = (&plan.id, &plan.launch_options, probe_target(plan, node)?.ip);
     let dir = layout.node(forest, node);
     let listen = |port: u16| Some((ip, port).into());
@@ -28,9 +36,10 @@ fn render_agent_yaml(layout: &LocalLayout, plan: &LocalForestPlan, node: &NodeId
         address: Some(ip),
         registry: Some(layout.registry()),
         poll_interval: Some("1s"),
-        engine: Some(
-            engine_config(&plan.binaries, &dir).with_launch_options(&launch_options.secrets, &engine_files(launch_options, &layout.engine_files_dir(forest))?),
-        ),
+        engine: Some(engine_config(&plan.binaries, &dir).with_launch_options(
+            &launch_options.secrets,
+            &engine_files(launch_options, &layout.engine_files_dir(forest))?,
+        )),
         listen: Some(ListenSection {
             client: listen(4222),
             cluster: listen(6222),
@@ -60,12 +69,19 @@ fn engine_config(binaries: &LocalBinaries, dir: &NodeDir) -> EngineSection {
     }
 }
 
-fn engine_files(launch_options: &LaunchOptions, files_dir: &std::path::Path) -> Result<Vec<EngineFileEntry>, CliError> {
+fn engine_files(
+    launch_options: &LaunchOptions,
+    files_dir: &std::path::Path,
+) -> Result<Vec<EngineFileEntry>, CliError> {
     let file = |engine_file: &EngineFile| {
         let sha256 = engine_file.artifact.sha256.parse().map_err(|err: ParseSha256Error| {
             CliError::new(Reason::LocalState, format!("the digest of {} {err}", engine_file.path))
         })?;
-        Ok(EngineFileEntry { path: engine_file.path.clone().into(), source: files_dir.join(&engine_file.artifact.file), sha256 })
+        Ok(EngineFileEntry {
+            path: engine_file.path.clone().into(),
+            source: files_dir.join(&engine_file.artifact.file),
+            sha256,
+        })
     };
     launch_options.files.iter().map(file).collect()
 }
@@ -74,7 +90,7 @@ fn engine_files(launch_options: &LaunchOptions, files_dir: &std::path::Path) -> 
 mod tests {
     use std::path::PathBuf;
 
-    use forest_core::program::EngineKind;
+    use forest_core::binary::EngineKind;
     use forest_core::yaml::raw;
 
     use super::*;
@@ -104,7 +120,8 @@ mod tests {
             _ => String::new(),
         };
         assert_eq!(find(&entries, "registry"), "/home/me: \\x/state/registry.json");
-        let raw::YamlValue::Map(engine) = &entries.iter().find(|(key, _)| key.name == "engine").unwrap().1.kind
+        let raw::YamlValue::Map(engine) =
+            &entries.iter().find(|(key, _)| key.name == "engine").unwrap().1.kind
         else {
             panic!()
         };

@@ -7,8 +7,8 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 
-use crate::failure::CliError;
-use crate::forest::network::LoopbackNetwork;
+use crate::error::CliError;
+use crate::forest::loopback::LoopbackNetwork;
 
 /// A node's ports: client, cluster, monitoring, agent health, witness client and witness cluster.
 const NODE_PORTS: [u16; 6] = [4222, 6222, 8222, 8223, 4223, 6223];
@@ -47,9 +47,7 @@ fn try_bind(address: SocketAddr) -> Result<(), CliError> {
     let port = address.port();
     let message = if err.kind() == ErrorKind::AddrInUse {
         let service = match port {
-            4222 => {
-                ", possibly the nats-server system service (sudo systemctl disable --now nats-server)"
-            }
+            4222 => ", possibly the nats-server system service (sudo systemctl disable --now nats-server)",
             _ => "",
         };
         format!(

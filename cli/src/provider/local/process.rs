@@ -51,7 +51,8 @@ pub fn find_agent_commands(node: &NodeDir) -> Vec<ProcessHandle> {
     find_processes(|pid| {
         let arguments = command_line(pid);
         let arguments: Vec<&[u8]> = arguments.split(|byte| *byte == 0).collect();
-        let is_node_config = |window: &[&[u8]]| window == [b"--config".as_slice(), config.as_os_str().as_bytes()];
+        let is_node_config =
+            |window: &[&[u8]]| window == [b"--config".as_slice(), config.as_os_str().as_bytes()];
         arguments.windows(2).any(is_node_config) && !arguments.contains(&b"run".as_slice())
     })
 }
@@ -83,11 +84,17 @@ fn read_proc_file(pid: i32, file: &str) -> Vec<u8> {
 /// exec to finish.
 fn command_line(pid: i32) -> Vec<u8> {
     // Kernel threads and zombies never have a command line, but they have no executable either.
-    retry_during_exec(|| read_proc_file(pid, "cmdline"), || std::fs::read_link(format!("/proc/{pid}/exe")).is_ok())
+    retry_during_exec(
+        || read_proc_file(pid, "cmdline"),
+        || std::fs::read_link(format!("/proc/{pid}/exe")).is_ok(),
+    )
 }
 
 #[expect(clippy::disallowed_methods, reason = "polls a condition a limited number of times")]
-fn retry_during_exec(mut read_command_line: impl FnMut() -> Vec<u8>, has_executable: impl Fn() -> bool) -> Vec<u8> {
+fn retry_during_exec(
+    mut read_command_line: impl FnMut() -> Vec<u8>,
+    has_executable: impl Fn() -> bool,
+) -> Vec<u8> {
     for _ in 0..MAX_EXEC_POLLS {
         let arguments = read_command_line();
         if !arguments.is_empty() || !has_executable() {
@@ -210,8 +217,9 @@ mod tests {
         let leave = ["leave", "--json", "--config"].map(OsStr::new);
         let mut command = sleeper(wait, &leave).arg(config.as_os_str()).spawn().unwrap();
 
-        let pids =
-            |processes: &[ProcessHandle]| processes.iter().map(|process| process.pid.unsigned_abs()).collect::<Vec<_>>();
+        let pids = |processes: &[ProcessHandle]| {
+            processes.iter().map(|process| process.pid.unsigned_abs()).collect::<Vec<_>>()
+        };
         // A process briefly has no command line during exec.
         let deadline = Instant::now() + Duration::from_secs(60);
         let all = |node| [find_agents(node), find_children(node), find_agent_commands(node)];

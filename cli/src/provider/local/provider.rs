@@ -13,25 +13,28 @@ use jiff::Timestamp;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::programs::{self, SINGLE_NIMSFOREST_NODE_MESSAGE, LocalBinaries};
-use super::{LocalProvider, LocalForestPlan, copies, lock, process, probe_target};
+use super::binaries::{self, LocalBinaries, SINGLE_NIMSFOREST_NODE_MESSAGE};
+use super::{LocalForestPlan, LocalProvider, binary_cache, lock, probe_target, process};
 use crate::args::{self, MonitoringAccess};
+use crate::atomic_file;
 use crate::config::EngineKind;
-use crate::failure::CliError;
-use crate::files;
-use crate::forest::gifts::{LaunchInputs, LaunchOptions};
+use crate::error::CliError;
+use crate::forest::artifacts::Artifact;
 use crate::forest::hosts::TrustedHost;
+use crate::forest::launch_options::{LaunchInputs, LaunchOptions};
 use crate::forest::logs::{LogLine, keep_newest};
 use crate::forest::probe::ProbeClient;
-use crate::forest::provider::{RegistryEdit, UpgradePaths, LocatedForest, RegistryAccess, LocatedNodes, Provider, RestartOptions, LogQuery, DestroyOptions};
-use crate::forest::ready::AwaitedNode;
+use crate::forest::provider::{
+    DestroyOptions, LocatedForest, LocatedNodes, LogQuery, Provider, RegistryAccess, RegistryEdit,
+    RestartOptions, UpgradePaths,
+};
 use crate::forest::record::{self, PlantRequest};
 use crate::forest::report::OrphanedResource;
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::Artifact;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
-use crate::forest::{agent, engines};
-use crate::store::RegistryClient;
+use crate::forest::wait::AwaitedNode;
+use crate::forest::{agent_exec, upgrade_check};
+use crate::registry_client::RegistryClient;
 use crate::ui::Ui;
 use crate::ui::progress::ProgressReporter;
 
@@ -53,7 +56,7 @@ impl RegistryAccess for LocalProvider {
 
     fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[Artifact]) {
         if let Some(plan) = LocalForestPlan::find(registry, forest) {
-            copies::remove_unused(&self.layout, forest, &plan.binaries);
+            binary_cache::remove_unused(&self.layout, forest, &plan.binaries);
         }
     }
 }
@@ -101,29 +104,43 @@ impl Provider for LocalProvider {
         let directories = self.nodes_with_directory(&plan.id);
         let is_orphan = |id: &str| plan.members.iter().all(|member| member.as_str() != id);
         let orphans = entries.iter().map(|id| OrphanedResource { kind: "entry", id: id.clone() });
-        let orphans =
-            orphans.chain(directories.iter().map(|id| OrphanedResource { kind: "directory", id: id.to_string() }));
+        let orphans = orphans
+            .chain(directories.iter().map(|id| OrphanedResource { kind: "directory", id: id.to_string() }));
         // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
             registry.tombstone(&plan.id, node).is_some() && entries.iter().all(|id| id != node.as_str())
         };
         let nodes: BTreeSet<&NodeId> = plan.members.iter().chain(&directories).collect();
-        let running = nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&plan.id, node));
+        let running =
+            nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&plan.id, node));
         LocatedNodes {
             targets: plan.members.iter().filter_map(|node| probe_target(plan, node).ok()).collect(),
             absent: Vec::new(),
             orphans: orphans.filter(|orphan| is_orphan(&orphan.id)).collect(),
             hosts: Ok(running
-                .filter_map(|node| Some((node.clone(), TrustedHost::from_provider(plan.address(node)?.into()))))
+                .filter_map(|node| {
+                    Some((node.clone(), TrustedHost::from_provider(plan.address(node)?.into())))
+                })
                 .collect()),
         }
     }
 
-    fn agent_command(&self, plan: &LocalForestPlan, node: &NodeId, _: TrustedHost, agent_args: &[&str]) -> Result<Command, CliError> {
+    fn agent_command(
+        &self,
+        plan: &LocalForestPlan,
+        node: &NodeId,
+        _: TrustedHost,
+        agent_args: &[&str],
+    ) -> Result<Command, CliError> {
         Ok(self.agent_command(plan, node, agent_args))
     }
 
-    fn tunnel_command(&self, _: &LocalForestPlan, _: TrustedHost, _: &str) -> Result<Option<Command>, CliError> {
+    fn tunnel_command(
+        &self,
+        _: &LocalForestPlan,
+        _: TrustedHost,
+        _: &str,
+    ) -> Result<Option<Command>, CliError> {
         Ok(None)
     }
 
@@ -167,14 +184,16 @@ impl Provider for LocalProvider {
     ) -> Result<LocalBinaries, CliError> {
         let Some(plan) = plan else {
             self.check_no_unrecorded_nodes(registry, forest)?;
-            let binaries = programs::find_binaries(binary_args, &self.engine, new_nodes, &self.env, downloader).await?;
-            copies::verify_binaries(&binaries).await?;
+            let binaries =
+                binaries::find_binaries(binary_args, &self.engine, new_nodes, &self.env, downloader).await?;
+            binary_cache::verify_binaries(&binaries).await?;
             if !downloader.dry_run {
-                copies::check_download(&binaries, &mut downloader.ui.progress()).await?;
+                binary_cache::check_download(&binaries, &mut downloader.ui.progress()).await?;
             }
             return Ok(binaries);
         };
-        let replacements = copies::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
+        let replacements =
+            binary_cache::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
         if let Some(new_binaries) = &replacements {
             // The replacement becomes the agent of the existing members too.
             self.check_state(plan, new_binaries).await?;
@@ -184,7 +203,7 @@ impl Provider for LocalProvider {
             return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
         }
         if let Some(server) = binaries.binary.as_ref().filter(|_| new_nodes > 0) {
-            engines::check_join_version(registry, forest, server).await?;
+            upgrade_check::check_join_version(registry, forest, server).await?;
         }
         Ok(binaries.clone())
     }
@@ -205,7 +224,7 @@ impl Provider for LocalProvider {
             count: 1,
             provisioning_id: String::new(),
             network: Some(self.choose_network(registry, forest)?),
-            binaries: copies::planned_paths(&self.layout, forest, preflight)?,
+            binaries: binary_cache::planned_paths(&self.layout, forest, preflight)?,
             monitoring: MonitoringAccess::Open,
             launch_options: LaunchOptions::default(),
         })
@@ -245,13 +264,15 @@ impl Provider for LocalProvider {
         let (running, stopped): (Vec<NodeId>, Vec<NodeId>) =
             plan.members.iter().cloned().partition(|node| self.is_agent_running(forest, node));
         self.check_ports(&plan, &stopped).await?;
-        let replacements = copies::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
+        let replacements =
+            binary_cache::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
         if let Some(new_binaries) = &replacements {
             self.check_state(&plan, new_binaries).await?;
             self.install_binaries(&mut plan, new_binaries)?;
         }
         let mut progress = ui.progress();
-        let needs_binaries = |node: &&NodeId| replacements.is_some() || !self.layout.node(forest, node).agent().exists();
+        let needs_binaries =
+            |node: &&NodeId| replacements.is_some() || !self.layout.node(forest, node).agent().exists();
         for node in running.iter().filter(needs_binaries) {
             progress.set_status(node.as_str(), "restoring binaries");
             self.reconfigure_node(&plan, node).await?;
@@ -273,19 +294,19 @@ impl Provider for LocalProvider {
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let (forest, mut nodes) = (&plan.id, known_nodes(registry, plan));
         let orphans = self.nodes_with_directory(forest).into_iter().map(|node| (node, String::new()));
-        let orphans: Vec<_> =
-            orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
+        let orphans: Vec<_> = orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
         nodes.extend(orphans);
         for (node, _) in &nodes {
             progress.set_status(node.as_str(), "stopping");
         }
         let results = join_all(nodes.iter().map(|(node, _)| self.remove_node(forest, node))).await;
-        let outcomes: Vec<NodeOutcome> = nodes.into_iter().zip(results).map(|((node, ip), result)| (node, ip, result)).collect();
+        let outcomes: Vec<NodeOutcome> =
+            nodes.into_iter().zip(results).map(|((node, ip), result)| (node, ip, result)).collect();
         for (node, _, result) in &outcomes {
             progress.finish(node.as_str(), if result.is_ok() { "removed" } else { "not removed" });
         }
         if outcomes.iter().all(|(_, _, result)| result.is_ok()) {
-            files::remove_dir_if_exists(&self.layout.forest(forest))?;
+            atomic_file::remove_dir_if_exists(&self.layout.forest(forest))?;
         }
         Ok(outcomes)
     }
@@ -307,10 +328,16 @@ impl Provider for LocalProvider {
         let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
         let has_no_new_names = names.len() == existing_names.len();
         if !has_no_new_names {
-            let launch_options = LaunchOptions { secrets: names.into_iter().collect(), ..plan.launch_options.clone() };
+            let launch_options =
+                LaunchOptions { secrets: names.into_iter().collect(), ..plan.launch_options.clone() };
             let plan = LocalForestPlan { launch_options, ..plan.clone() };
             self.store.update(|registry| {
-                Ok(record::set_launch_options::<LocalBinaries>(registry, forest, &plan.launch_options, Timestamp::now()))
+                Ok(record::set_launch_options::<LocalBinaries>(
+                    registry,
+                    forest,
+                    &plan.launch_options,
+                    Timestamp::now(),
+                ))
             })?;
             for node in plan.members.iter().filter(|node| self.is_agent_running(forest, node)) {
                 progress.set_status(node.as_str(), "adding environment variables");
@@ -326,9 +353,15 @@ impl Provider for LocalProvider {
         Ok(format!("restart each engine to apply {change}{restart_hint}"))
     }
 
-    async fn inspect_upgrade(&self, plan: &LocalForestPlan, files: UpgradePaths<'_>) -> Result<LocalBinaries, CliError> {
-        let agent = files.agent.map(|path| programs::resolve_executable(path, "--agent-binary")).transpose()?;
-        let engine = files.engine.map(|path| programs::resolve_executable(path, "--engine-binary")).transpose()?;
+    async fn inspect_upgrade(
+        &self,
+        plan: &LocalForestPlan,
+        files: UpgradePaths<'_>,
+    ) -> Result<LocalBinaries, CliError> {
+        let agent =
+            files.agent.map(|path| binaries::resolve_executable(path, "--agent-binary")).transpose()?;
+        let engine =
+            files.engine.map(|path| binaries::resolve_executable(path, "--engine-binary")).transpose()?;
         let current = plan.binaries.clone();
         let new_binaries = LocalBinaries {
             agent: agent.unwrap_or(current.agent),
@@ -336,7 +369,7 @@ impl Provider for LocalProvider {
             binary: engine.or(current.binary),
             engine: current.engine,
         };
-        copies::verify_binaries(&new_binaries).await?;
+        binary_cache::verify_binaries(&new_binaries).await?;
         self.check_state(plan, &new_binaries).await?;
         Ok(new_binaries)
     }
@@ -349,7 +382,7 @@ impl Provider for LocalProvider {
         _: RestartOptions,
         _: &mut ProgressReporter,
     ) -> Result<LocalBinaries, CliError> {
-        copies::cache_binaries(&self.layout, &forest.record.id, upgrade)
+        binary_cache::cache_binaries(&self.layout, &forest.record.id, upgrade)
     }
 
     /// Upgrades a node. The agent executes its new binary without affecting its servers, and the engine drains its
@@ -372,7 +405,14 @@ impl Provider for LocalProvider {
             let seconds = format!("{}s", restart.timeout.as_secs());
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
-            agent::run(self.agent_command(plan, node, &agent_args), &agent_args, None, node.as_str(), progress).await?;
+            agent_exec::run(
+                self.agent_command(plan, node, &agent_args),
+                &agent_args,
+                None,
+                node.as_str(),
+                progress,
+            )
+            .await?;
         }
         Ok(())
     }
@@ -380,16 +420,29 @@ impl Provider for LocalProvider {
 
 impl LocalProvider {
     /// Checks that the agent in `new_binaries` can read the state of every member, before any node is changed.
-    async fn check_state(&self, plan: &LocalForestPlan, new_binaries: &LocalBinaries) -> Result<(), CliError> {
+    async fn check_state(
+        &self,
+        plan: &LocalForestPlan,
+        new_binaries: &LocalBinaries,
+    ) -> Result<(), CliError> {
         for node in &plan.members {
-            agent::check_state(&new_binaries.agent, node.as_str(), &self.layout.node(&plan.id, node).state()).await?;
+            agent_exec::check_state(
+                &new_binaries.agent,
+                node.as_str(),
+                &self.layout.node(&plan.id, node).state(),
+            )
+            .await?;
         }
         Ok(())
     }
 
     /// Copies these binaries into the forest's directory and records the copies as its binaries.
-    fn install_binaries(&self, plan: &mut LocalForestPlan, new_binaries: &LocalBinaries) -> Result<(), CliError> {
-        let cached = copies::cache_binaries(&self.layout, &plan.id, new_binaries)?;
+    fn install_binaries(
+        &self,
+        plan: &mut LocalForestPlan,
+        new_binaries: &LocalBinaries,
+    ) -> Result<(), CliError> {
+        let cached = binary_cache::cache_binaries(&self.layout, &plan.id, new_binaries)?;
         if cached != plan.binaries {
             plan.binaries = cached;
             self.store.update(|registry| {

@@ -1,12 +1,15 @@
-use forest_core::registry::{SharedDocument as _, Registry, remove_forest};
+use forest_core::registry::{Registry, SharedDocument as _, remove_forest};
 use jiff::Timestamp;
 use proptest::prelude::*;
 
 use super::*;
 use crate::args::MonitoringAccess;
-use crate::forest::gifts::{EngineFile, LaunchOptions};
-use crate::forest::record::{PlantRequest, RecordWriter, mark_removing, set_launch_options, set_binaries, grow, plant, mark_ready, remove_member};
-use crate::forest::shelf::Artifact;
+use crate::forest::artifacts::Artifact;
+use crate::forest::launch_options::{EngineFile, LaunchOptions};
+use crate::forest::record::{
+    PlantRequest, RecordWriter, grow, mark_ready, mark_removing, plant, remove_member, set_binaries,
+    set_launch_options,
+};
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 

@@ -2,11 +2,14 @@
 
 use super::SshProvider;
 use crate::forest::provider::RegistryAccess as _;
-use crate::provider::checks::{SetupChecks, CheckArea};
+use crate::provider::checks::{CheckArea, SetupChecks};
 use crate::ui::pluralize;
 
 /// Checks that the configuration is valid, each machine is reachable and the registry is readable.
-pub(in crate::provider) async fn check_setup(checks: &mut SetupChecks<'_>, is_selected: impl Fn(CheckArea) -> bool) {
+pub(in crate::provider) async fn check_setup(
+    checks: &mut SetupChecks<'_>,
+    is_selected: impl Fn(CheckArea) -> bool,
+) {
     let path = checks.find_config_file();
     let provider = match SshProvider::open(checks.config_path, checks.env) {
         Ok(provider) => provider,
@@ -17,7 +20,11 @@ pub(in crate::provider) async fn check_setup(checks: &mut SetupChecks<'_>, is_se
         checks.check_file_permissions(&path);
     }
     if is_selected(CheckArea::Ssh) {
-        provider.probe_configured_machines().await.into_iter().for_each(|result| checks.record("ssh", "machine", result));
+        provider
+            .probe_configured_machines()
+            .await
+            .into_iter()
+            .for_each(|result| checks.record("ssh", "machine", result));
     }
     if is_selected(CheckArea::Storage) {
         let forests = provider.read().map(|registry| pluralize(registry.forest_names().len(), "forest"));

@@ -3,16 +3,16 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use forest_core::agent_yaml::{AgentYaml, EngineSection, DEFAULT_SHARE_PASSWORD_FILE, ShareSection};
+use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSection, ShareSection};
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
-use super::{SshProvider, SshForestPlan, NodeRegistryAccess};
+use super::{NodeRegistryAccess, SshForestPlan, SshProvider};
 use crate::args::MonitoringAccess;
-use crate::failure::CliError;
-use crate::forest::gifts::LaunchOptions;
-use crate::forest::shelf::{Binaries, Artifact};
-use crate::plain;
+use crate::error::CliError;
+use crate::forest::artifacts::{Artifact, Binaries};
+use crate::forest::launch_options::LaunchOptions;
+use crate::sanitize;
 
 /// Directory on a machine from which its agent fetches binaries.
 pub(super) const REMOTE_ARTIFACT_DIR: &str = "/opt/nimsforest/binaries";
@@ -97,22 +97,39 @@ impl SshProvider {
             NodeRegistryAccess::SmbShare(_) => Path::new("/"),
             NodeRegistryAccess::MountedPath(registry) => registry.parent().unwrap_or(Path::new("/")),
         };
-        let text = self.ssh.run_script(destination, GATHER_FACTS_SCRIPT, &[&dir.display().to_string()], b"").await?;
-        parse_facts(&text, dir).map_err(|cause| CliError::new(Reason::NotSupported, format!("{destination}: {cause}")))
+        let text =
+            self.ssh.run_script(destination, GATHER_FACTS_SCRIPT, &[&dir.display().to_string()], b"").await?;
+        parse_facts(&text, dir)
+            .map_err(|cause| CliError::new(Reason::NotSupported, format!("{destination}: {cause}")))
     }
 
     /// Uploads a binary to the directory from which the machine's agent fetches it, unless it is already there.
-    pub(super) async fn upload_binary(&self, destination: &str, file: &str, bytes: &[u8]) -> Result<(), CliError> {
+    pub(super) async fn upload_binary(
+        &self,
+        destination: &str,
+        file: &str,
+        bytes: &[u8],
+    ) -> Result<(), CliError> {
         let exists_script = format!("test -e {REMOTE_ARTIFACT_DIR}/\"$1\" && echo yes || true");
         if self.ssh.run_script(destination, &exists_script, &[file], b"").await?.is_empty() {
-            self.write_remote_file(destination, &format!("{REMOTE_ARTIFACT_DIR}/{file}"), "755", bytes).await?;
+            self.write_remote_file(destination, &format!("{REMOTE_ARTIFACT_DIR}/{file}"), "755", bytes)
+                .await?;
         }
         Ok(())
     }
 
     /// Atomically writes a file on the machine.
-    async fn write_remote_file(&self, destination: &str, path: &str, mode: &str, bytes: &[u8]) -> Result<(), CliError> {
-        self.ssh.run_script(destination, WRITE_FILE_SCRIPT, &[path, mode, &bytes.len().to_string()], bytes).await.map(drop)
+    async fn write_remote_file(
+        &self,
+        destination: &str,
+        path: &str,
+        mode: &str,
+        bytes: &[u8],
+    ) -> Result<(), CliError> {
+        self.ssh
+            .run_script(destination, WRITE_FILE_SCRIPT, &[path, mode, &bytes.len().to_string()], bytes)
+            .await
+            .map(drop)
     }
 
     /// Installs a node on a machine, or reinstalls and starts an existing one.
@@ -124,7 +141,14 @@ impl SshProvider {
         files: &[(Artifact, Arc<Vec<u8>>)],
     ) -> Result<(), CliError> {
         if let NodeRegistryAccess::MountedPath(registry) = &self.node_access {
-            self.ssh.run_script(destination, WAIT_FOR_REGISTRY_SCRIPT, &[instance_id, &registry.display().to_string()], b"").await?;
+            self.ssh
+                .run_script(
+                    destination,
+                    WAIT_FOR_REGISTRY_SCRIPT,
+                    &[instance_id, &registry.display().to_string()],
+                    b"",
+                )
+                .await?;
         }
         for (artifact, bytes) in files {
             self.upload_binary(destination, &artifact.file, bytes).await?;
@@ -148,14 +172,22 @@ impl SshProvider {
         let message = format!(
             "{destination}: the new forest-agent cannot read the node's state ({}); the installed agent and its settings were kept: \
              pass one that reads the format with --agent-binary",
-            plain::line(cause)
+            sanitize::line(cause)
         );
         Err(CliError::new(Reason::StateFormat, message))
     }
 
     /// Uninstalls a node from its machine. With `delete_data`, also deletes its data.
-    pub(super) async fn uninstall(&self, destination: &str, node: &str, delete_data: bool) -> Result<(), CliError> {
-        self.ssh.run_script(destination, UNINSTALL_SCRIPT, &[node, if delete_data { "--data" } else { "" }], b"").await.map(drop)
+    pub(super) async fn uninstall(
+        &self,
+        destination: &str,
+        node: &str,
+        delete_data: bool,
+    ) -> Result<(), CliError> {
+        self.ssh
+            .run_script(destination, UNINSTALL_SCRIPT, &[node, if delete_data { "--data" } else { "" }], b"")
+            .await
+            .map(drop)
     }
 
     /// Builds a node's agent configuration.
@@ -166,11 +198,21 @@ impl SshProvider {
         binaries: &Binaries,
         launch_options: &LaunchOptions,
     ) -> Result<AgentYaml, CliError> {
-        let engine = EngineSection::new(binaries.engine_kind).with_launch_options(&launch_options.secrets, &launch_options.agent_yaml_files(REMOTE_ARTIFACT_DIR)?);
-        let engine = EngineSection { download: Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?), ..engine };
-        let witness = binaries.witness.as_ref().map(|artifact| artifact.to_download(REMOTE_ARTIFACT_DIR)).transpose()?;
+        let engine = EngineSection::new(binaries.engine_kind).with_launch_options(
+            &launch_options.secrets,
+            &launch_options.agent_yaml_files(REMOTE_ARTIFACT_DIR)?,
+        );
+        let engine =
+            EngineSection { download: Some(binaries.engine.to_download(REMOTE_ARTIFACT_DIR)?), ..engine };
+        let witness = binaries
+            .witness
+            .as_ref()
+            .map(|artifact| artifact.to_download(REMOTE_ARTIFACT_DIR))
+            .transpose()?;
         let (share, registry) = match &self.node_access {
-            NodeRegistryAccess::SmbShare(smb_share) => (Some(ShareSection::new(smb_share.source.clone(), smb_share.username.clone())), None),
+            NodeRegistryAccess::SmbShare(smb_share) => {
+                (Some(ShareSection::new(smb_share.source.clone(), smb_share.username.clone())), None)
+            }
             NodeRegistryAccess::MountedPath(path) => (None, Some(path.clone())),
         };
         let node = AgentYaml::new(plan.id.clone(), node.clone());
@@ -233,7 +275,8 @@ mod tests {
             engine: artifact("nats"),
             witness: None,
         };
-        let agent_yaml = provider.agent_config(&plan, &plan.members[0], &binaries, &LaunchOptions::default()).unwrap();
+        let agent_yaml =
+            provider.agent_config(&plan, &plan.members[0], &binaries, &LaunchOptions::default()).unwrap();
         let agent_yaml = agent_yaml.to_yaml().unwrap();
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",

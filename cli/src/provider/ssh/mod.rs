@@ -5,35 +5,35 @@
 //! SSH.
 
 pub(super) mod check;
-mod choice;
+mod client;
 mod install;
-mod known;
-mod login;
+mod inventory;
 mod provider;
+mod select;
 
 use std::path::{Path, PathBuf};
 
+use forest_core::cluster_record;
 use forest_core::id::ForestId;
 use forest_core::reason::Reason;
 use forest_core::registry::{Backend as _, BackendErrorKind, Registry};
-use forest_core::secrets;
 
-use self::known::InventoryStore;
-use self::login::SshClient;
+use self::client::SshClient;
+use self::inventory::InventoryStore;
 use crate::config::registry::{SmbShare, load, load_storage_box};
 use crate::config::{CliConfig, EngineConfig, RegistryConfig, locate_config};
 use crate::environment::Environment;
-use crate::failure::{CliError, format_error_chain};
+use crate::error::{CliError, format_error_chain};
 use crate::forest::probe::ProbeClient;
-use crate::forest::{record, shelf};
-use crate::store::{RegistryClient, backend_error};
-use crate::webdav::{WebDavClient, WebDavBackend, dirs};
+use crate::forest::{artifacts, record};
+use crate::registry_client::{RegistryClient, backend_error};
+use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 
 /// Provider name in the records of SSH forests.
 const PROVIDER_NAME: &str = "ssh";
 
 /// Desired state of an SSH forest.
-type SshForestPlan = record::ForestRecord<Option<shelf::Binaries>>;
+type SshForestPlan = record::ForestRecord<Option<artifacts::Binaries>>;
 
 /// Returns a forest's desired state if it is an SSH forest.
 #[must_use]
@@ -73,11 +73,16 @@ impl SshProvider {
     pub(crate) fn open(config_path: Option<&Path>, env: &Environment) -> Result<Self, CliError> {
         let path = locate_config(config_path, env).require_path()?;
         let config = CliConfig::load(&path, env)?;
-        let (registry_config, node_access, backend) = match (load_storage_box(&path, env)?, load(&path, env)?) {
+        let (registry_config, node_access, backend) = match (load_storage_box(&path, env)?, load(&path, env)?)
+        {
             (Some((location, credentials, share)), _) => {
                 let client = WebDavClient::new(&location, credentials.clone())?;
                 let backend = WebDavBackend::new(location.clone(), Box::new(client));
-                (RegistryConfig::Storagebox(location, credentials), NodeRegistryAccess::SmbShare(share), Some(backend))
+                (
+                    RegistryConfig::Storagebox(location, credentials),
+                    NodeRegistryAccess::SmbShare(share),
+                    Some(backend),
+                )
             }
             (None, Some(RegistryConfig::Directory(file))) => {
                 (RegistryConfig::Directory(file.clone()), NodeRegistryAccess::MountedPath(file), None)
@@ -109,7 +114,9 @@ impl SshProvider {
     /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
     fn read_registry(&self) -> Result<Registry, CliError> {
         match self.backend.as_ref().map(|backend| backend.list("")) {
-            Some(Err(err)) if err.kind == BackendErrorKind::NotFound => Ok(forest_core::registry::SharedDocument::empty()),
+            Some(Err(err)) if err.kind == BackendErrorKind::NotFound => {
+                Ok(forest_core::registry::SharedDocument::empty())
+            }
             Some(Err(err)) => Err(CliError::new(err.reason(), format_error_chain(&err))),
             _ => self.store.read(),
         }
@@ -120,7 +127,7 @@ impl SshProvider {
         dirs::create_dir_all(backend).map_err(|err| backend_error(&err))?;
         // Check conformance first, so that nothing is stored on a server that could lose updates.
         backend.verify_exclusion().map_err(|err| backend_error(&err))?;
-        match backend.mkdir(secrets::RECORD_DIR) {
+        match backend.mkdir(cluster_record::RECORD_DIR) {
             Err(err) if err.kind != BackendErrorKind::Exists => Err(backend_error(&err)),
             _ => Ok(()),
         }

@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use forest_core::binary::DownloadSource;
 use forest_core::id::{ForestId, NodeId};
-use forest_core::program::DownloadSource;
 use forest_core::reason::Reason;
 use forest_core::registry::{InstanceLock, Registry};
 use forest_core::secret::Secret;
@@ -13,27 +13,30 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::install::REMOTE_ARTIFACT_DIR;
-use super::known::SshMachine;
-use super::{SshProvider, PROVIDER_NAME, SshForestPlan, find_plan};
+use super::inventory::SshMachine;
+use super::{PROVIDER_NAME, SshForestPlan, SshProvider, find_plan};
 use crate::args::{self, MonitoringAccess};
 use crate::elf::CpuArchitecture;
-use crate::failure::CliError;
-use crate::forest::engines;
-use crate::forest::gifts::{LaunchInputs, LaunchOptions, restart_instructions};
+use crate::error::CliError;
+use crate::forest::artifacts::{Artifact, Binaries};
 use crate::forest::hosts::TrustedHost;
+use crate::forest::launch_options::{LaunchInputs, LaunchOptions, restart_instructions};
 use crate::forest::logs::LogLine;
 use crate::forest::probe::{ProbeClient, ProbeTarget};
-use crate::forest::provider::{RegistryEdit, UpgradePaths, LocatedForest, RegistryAccess, LocatedNodes, Provider, RestartOptions, LogQuery, DestroyOptions};
-use crate::forest::ready::AwaitedNode;
+use crate::forest::provider::{
+    DestroyOptions, LocatedForest, LocatedNodes, LogQuery, Provider, RegistryAccess, RegistryEdit,
+    RestartOptions, UpgradePaths,
+};
 use crate::forest::record::PlantRequest;
 use crate::forest::report::{AbsentNode, OrphanedResource};
 use crate::forest::server_download::ServerDownloader;
-use crate::forest::shelf::{Binaries, Artifact};
 use crate::forest::teardown::NodeOutcome;
+use crate::forest::upgrade_check;
+use crate::forest::wait::AwaitedNode;
+use crate::provider::hetzner::artifacts::{BinarySet, TargetPlatform};
 use crate::provider::hetzner::journal;
-use crate::provider::hetzner::programs::{BinarySet, TargetPlatform};
 use crate::provider::hetzner::ssh::REMOTE_AGENT_PATH;
-use crate::store::RegistryClient;
+use crate::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::{Ui, pluralize, print_stderr};
 
@@ -111,27 +114,39 @@ impl Provider for SshProvider {
         let (machines, entries) = (self.inventories.load(plan).machines, registry.entries(&plan.id));
         let (mut targets, mut absent) = (Vec::new(), Vec::new());
         for node in &plan.members {
-            let entry = entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
+            let entry =
+                entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
             match (machines.get(node.as_str()), entry) {
                 (Some(machine), Some(target)) => targets.push(ProbeTarget { ip: machine.ip, ..target }),
-                (Some(machine), None) => targets.push(ProbeTarget::with_default_ports(node.clone(), machine.ip)),
+                (Some(machine), None) => {
+                    targets.push(ProbeTarget::with_default_ports(node.clone(), machine.ip))
+                }
                 (None, Some(target)) => targets.push(target),
                 (None, None) => {
                     let error =
-                        "the node is not in this machine's SSH inventory and has not registered itself".to_owned();
+                        "the node is not in this machine's SSH inventory and has not registered itself"
+                            .to_owned();
                     absent.push(AbsentNode { node_id: node.to_string(), error });
                 }
             }
         }
         let is_orphan = |id: &String| plan.members.iter().all(|node| node.as_str() != id);
         let orphan_ids = entries.into_iter().map(|entry| entry.id).filter(is_orphan);
-        let hosts =
-            machines.iter().filter_map(|(node, machine)| Some((node.parse().ok()?, TrustedHost::from_provider(machine.ip))));
-        let (orphans, hosts) = (orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect(), Ok(hosts.collect()));
+        let hosts = machines
+            .iter()
+            .filter_map(|(node, machine)| Some((node.parse().ok()?, TrustedHost::from_provider(machine.ip))));
+        let (orphans, hosts) =
+            (orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect(), Ok(hosts.collect()));
         LocatedNodes { targets, absent, orphans, hosts }
     }
 
-    fn agent_command(&self, plan: &SshForestPlan, node: &NodeId, _: TrustedHost, agent_args: &[&str]) -> Result<Command, CliError> {
+    fn agent_command(
+        &self,
+        plan: &SshForestPlan,
+        node: &NodeId,
+        _: TrustedHost,
+        agent_args: &[&str],
+    ) -> Result<Command, CliError> {
         let machine = self.find_machine(plan, |(id, _)| id == node.as_str())?;
         Ok(self.ssh.command(
             &machine.destination,
@@ -140,7 +155,12 @@ impl Provider for SshProvider {
         ))
     }
 
-    fn tunnel_command(&self, plan: &SshForestPlan, host: TrustedHost, forward: &str) -> Result<Option<Command>, CliError> {
+    fn tunnel_command(
+        &self,
+        plan: &SshForestPlan,
+        host: TrustedHost,
+        forward: &str,
+    ) -> Result<Option<Command>, CliError> {
         let machine = self.find_machine(plan, |(_, machine)| machine.ip == host.ip())?;
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
         Ok(Some(self.ssh.command(&machine.destination, &options, &[])))
@@ -172,11 +192,13 @@ impl Provider for SshProvider {
         // An interrupted `plant` resumes with the machines that it already has.
         let interrupted_plan = if plan.is_none() { find_plan(registry, forest) } else { None };
         let nodes_to_add = if interrupted_plan.is_some() { 0 } else { new_nodes };
-        let (available, architecture) = self.select_machines(plan.or(interrupted_plan.as_ref()), nodes_to_add, binary_args).await?;
+        let (available, architecture) =
+            self.select_machines(plan.or(interrupted_plan.as_ref()), nodes_to_add, binary_args).await?;
         let platform = TargetPlatform { architecture, image: String::new() };
         let binary_set = BinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
         let recorded = plan.and_then(|plan| plan.binaries.as_ref());
-        if recorded.is_some_and(|recorded| new_nodes > 0 && recorded.engine != binary_set.to_record().engine) {
+        if recorded.is_some_and(|recorded| new_nodes > 0 && recorded.engine != binary_set.to_record().engine)
+        {
             let Some(server) = &binary_args.engine_binary else {
                 let message = format!(
                     "the nodes of {forest} run a different engine binary than the one found on this \
@@ -184,7 +206,7 @@ impl Provider for SshProvider {
                 );
                 return Err(CliError::new(Reason::BinaryMissing, message));
             };
-            engines::check_join_version(registry, forest, server).await?;
+            upgrade_check::check_join_version(registry, forest, server).await?;
         }
         Ok(SshPreflight { binary_set, available_machines: available })
     }
@@ -227,7 +249,8 @@ impl Provider for SshProvider {
         launch_inputs: &LaunchInputs,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<AwaitedNode>, CliError> {
-        let (mut inventory, mut available) = (self.inventories.load(plan), preflight.available_machines.iter());
+        let (mut inventory, mut available) =
+            (self.inventories.load(plan), preflight.available_machines.iter());
         for node in nodes {
             if !inventory.machines.contains_key(node.as_str()) {
                 let machine = available.next().ok_or_else(|| not_in_inventory_error(node))?;
@@ -255,10 +278,16 @@ impl Provider for SshProvider {
             files.push((binary.clone(), preflight.binary_set.load_contents(binary, progress).await?));
         }
         let install = async |node: &NodeId| {
-            let (machine, config) =
-                (&inventory.machines[node.as_str()], self.agent_config(plan, node, &binaries, &inventory.launch_options)?);
-            self.install(&machine.destination, (&plan.provisioning_id, &config), &binaries.agent, &files).await?;
-            Ok::<_, CliError>(AwaitedNode { target: ProbeTarget::with_default_ports(node.clone(), machine.ip), agent: None })
+            let (machine, config) = (
+                &inventory.machines[node.as_str()],
+                self.agent_config(plan, node, &binaries, &inventory.launch_options)?,
+            );
+            self.install(&machine.destination, (&plan.provisioning_id, &config), &binaries.agent, &files)
+                .await?;
+            Ok::<_, CliError>(AwaitedNode {
+                target: ProbeTarget::with_default_ports(node.clone(), machine.ip),
+                agent: None,
+            })
         };
         let task = format!("installing on {}", pluralize(nodes.len(), "machine"));
         progress.set_status(&task, "copying binaries");
@@ -312,8 +341,10 @@ impl Provider for SshProvider {
                     Ok(())
                 }
                 Err(failure) if failure.reason == Reason::SshFailed => {
-                    let message =
-                        format!("{}; if the machine is permanently down, pass --force to abandon it", failure.message);
+                    let message = format!(
+                        "{}; if the machine is permanently down, pass --force to abandon it",
+                        failure.message
+                    );
                     Err(CliError::new(failure.reason, message))
                 }
                 result => result,
@@ -342,10 +373,16 @@ impl Provider for SshProvider {
         Ok(restart_instructions(&plan.launch_options, values))
     }
 
-    async fn inspect_upgrade(&self, plan: &SshForestPlan, files: UpgradePaths<'_>) -> Result<SshUpgrade, CliError> {
+    async fn inspect_upgrade(
+        &self,
+        plan: &SshForestPlan,
+        files: UpgradePaths<'_>,
+    ) -> Result<SshUpgrade, CliError> {
         let current = plan.binaries.as_ref().ok_or_else(|| {
-            CliError::new(Reason::NotSupported, format!(
-                "the registry does not record which binaries the nodes of {} run", plan.id))
+            CliError::new(
+                Reason::NotSupported,
+                format!("the registry does not record which binaries the nodes of {} run", plan.id),
+            )
         })?;
         let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
             CliError::new(
@@ -357,7 +394,8 @@ impl Provider for SshProvider {
         let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
         let binaries = binary_set.to_record();
         let agent = files.agent.map(|_| ("agent", binaries.agent));
-        let changed_binaries = agent.into_iter().chain(files.engine.map(|_| ("engine", binaries.engine))).collect();
+        let changed_binaries =
+            agent.into_iter().chain(files.engine.map(|_| ("engine", binaries.engine))).collect();
         Ok(SshUpgrade { binary_set, changed_binaries })
     }
 
@@ -402,14 +440,23 @@ impl SshProvider {
         let destination = self.find_machine(plan, |(id, _)| id == node.as_str())?.destination;
         let mut binaries = Vec::new();
         for (option, binary) in &upgrade.changed_binaries {
-            self.upload_binary(&destination, &binary.file, &upgrade.binary_set.load_contents(binary, progress).await?).await?;
+            self.upload_binary(
+                &destination,
+                &binary.file,
+                &upgrade.binary_set.load_contents(binary, progress).await?,
+            )
+            .await?;
             binaries.push((*option, binary.to_download(REMOTE_ARTIFACT_DIR)?));
         }
         Ok(binaries)
     }
 
     /// Looks up a node's machine in the local inventory.
-    fn find_machine(&self, plan: &SshForestPlan, predicate: impl Fn(&(String, SshMachine)) -> bool) -> Result<SshMachine, CliError> {
+    fn find_machine(
+        &self,
+        plan: &SshForestPlan,
+        predicate: impl Fn(&(String, SshMachine)) -> bool,
+    ) -> Result<SshMachine, CliError> {
         let entry = self.inventories.load(plan).machines.into_iter().find(predicate);
         entry.map(|(_, machine)| machine).ok_or_else(|| {
             let message = format!(
@@ -423,13 +470,20 @@ impl SshProvider {
 }
 
 fn not_in_inventory_error(node: &NodeId) -> CliError {
-    let message =
-        format!("{node} is not in this machine's SSH inventory; run the command on the machine that planted \
-                 the forest");
+    let message = format!(
+        "{node} is not in this machine's SSH inventory; run the command on the machine that planted \
+                 the forest"
+    );
     CliError::new(Reason::AgentUnreachable, message)
 }
 
 fn warn_machine_skipped(machine: &SshMachine, error: &CliError) {
     let destination = &machine.destination;
-    print_stderr(&format!("note: {}; if {destination} comes back, run on that machine: forest-agent uninstall", error.message), "\n");
+    print_stderr(
+        &format!(
+            "note: {}; if {destination} comes back, run on that machine: forest-agent uninstall",
+            error.message
+        ),
+        "\n",
+    );
 }

@@ -25,7 +25,10 @@ fn second_acquire_reports_the_pid_of_the_holder() {
     let path = dir.path().join("agent.lock");
     let first = InstanceLock::acquire(&path).unwrap();
     let err = InstanceLock::acquire(&path).unwrap_err();
-    assert!(matches!(err, InstanceLockError::Held { pid: Some(pid), .. } if pid == std::process::id()), "{err}");
+    assert!(
+        matches!(err, InstanceLockError::Held { pid: Some(pid), .. } if pid == std::process::id()),
+        "{err}"
+    );
     drop(first);
     acquire_with_retry(&path);
 }
@@ -50,7 +53,8 @@ fn duplicated_descriptor_keeps_the_lock() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("agent.lock");
     let first = InstanceLock::acquire(&path).unwrap();
-    let copy = duplicate_if_same_file(&first.file, &path).unwrap().expect("the descriptor refers to the lock file");
+    let copy =
+        duplicate_if_same_file(&first.file, &path).unwrap().expect("the descriptor refers to the lock file");
     drop(first);
     InstanceLock::acquire(&path).unwrap_err();
     let relocked = InstanceLock::lock(copy, &path).unwrap();
@@ -65,7 +69,9 @@ fn queue_is_bypassed_for_a_while_after_a_timeout() {
     let (local, share) = (dir.path().join("local"), dir.path().join("share"));
     let (clock, timeouts) = (VirtualClock::new(Timestamp::UNIX_EPOCH), RegistryTimeouts::default());
     let queue = UpdateQueue::new(local.clone());
-    let enqueue = |queue: &UpdateQueue| queue.wait_for_head(opener(share.clone()), &clock, &timeouts, "me", &mut || false);
+    let enqueue = |queue: &UpdateQueue| {
+        queue.wait_for_head(opener(share.clone()), &clock, &timeouts, "me", &mut || false)
+    };
 
     let guard = enqueue(&UpdateQueue::new(local)).expect("the queue is free");
     let mut polls = 0..3;

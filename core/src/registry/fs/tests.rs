@@ -2,7 +2,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
 use super::*;
-use crate::registry::door::CommitBase;
+use crate::registry::backend::CommitBase;
 
 fn temp_backend() -> (tempfile::TempDir, FsBackend) {
     let dir = tempfile::tempdir().unwrap();
@@ -22,7 +22,10 @@ fn backend_never_overwrites_or_removes_a_non_empty_directory() {
     backend.write_new("a/x", b"1").unwrap();
     backend.write_new("b/x", b"2").unwrap();
     assert_eq!(backend.write_new("a/x", b"3").unwrap_err().kind, BackendErrorKind::Exists);
-    assert!(matches!(backend.move_new("a", "b").unwrap_err().kind, BackendErrorKind::Exists | BackendErrorKind::NotEmpty));
+    assert!(matches!(
+        backend.move_new("a", "b").unwrap_err().kind,
+        BackendErrorKind::Exists | BackendErrorKind::NotEmpty
+    ));
     assert_eq!(backend.move_new("a/x", "b/x").unwrap_err().kind, BackendErrorKind::Exists);
     assert_eq!(backend.rmdir("a").unwrap_err().kind, BackendErrorKind::NotEmpty);
     assert_eq!(backend.read("b/x").unwrap().0, b"2");

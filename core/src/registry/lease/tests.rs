@@ -1,10 +1,10 @@
 use jiff::Timestamp;
 
 use super::*;
+use crate::registry::cleanup::remove_leftovers;
 use crate::registry::document::join;
 use crate::registry::fs::FsBackend;
-use crate::registry::sweep::remove_leftovers;
-use crate::registry::waiter::{AcquireError, acquire};
+use crate::registry::lease::acquire::{AcquireError, acquire};
 use crate::testing::VirtualClock;
 
 struct LeaseFixture {
@@ -18,7 +18,12 @@ impl LeaseFixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let backend = FsBackend::open(dir.path(), None).unwrap();
-        Self { dir, backend, clock: VirtualClock::new(Timestamp::now()), timeouts: RegistryTimeouts::default() }
+        Self {
+            dir,
+            backend,
+            clock: VirtualClock::new(Timestamp::now()),
+            timeouts: RegistryTimeouts::default(),
+        }
     }
 
     fn cx<'a>(&'a self, owner: &'a ProcessIdentity) -> UpdateContext<'a> {
@@ -102,7 +107,10 @@ fn stale_lease_is_broken_and_its_holder_is_fenced() {
     assert!(fixture.clock.boottime() - start >= fixture.timeouts.stale_after);
 
     assert!(!stale_lease.is_held().unwrap());
-    assert_eq!(fixture.backend.stage(&stale_lease.staged_document_path(), b"x").unwrap_err().kind, BackendErrorKind::NotFound);
+    assert_eq!(
+        fixture.backend.stage(&stale_lease.staged_document_path(), b"x").unwrap_err().kind,
+        BackendErrorKind::NotFound
+    );
     stale_lease.release();
     assert!(lease.is_held().unwrap());
     assert_eq!(fixture.names(LEASE_DIR).len(), 3);
@@ -184,7 +192,8 @@ fn lease_is_invalid_after_the_hold_time() {
 
 #[test]
 fn lease_record_round_trips_through_json() {
-    let record = LeaseRecord { owner: ProcessIdentity::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
+    let record =
+        LeaseRecord { owner: ProcessIdentity::current("me"), since: "2026-11-22T20:16:55Z".to_owned() };
     let text = serde_json::to_string(&record).unwrap();
     assert!(text.starts_with(r#"{"owner":"me","host":"#), "{text}");
     assert_eq!(serde_json::from_str::<LeaseRecord>(&text).unwrap(), record);

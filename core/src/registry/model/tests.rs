@@ -40,7 +40,10 @@ fn invalid_structure_is_corrupt_and_the_error_names_the_path() {
         (r#"{"nodes":{"a":[{}]}}"#, "nodes.a[0] has no id"),
         (r#"{"nodes":{"a":[{"id":null}]}}"#, "nodes.a[0].id must be a string, but is null"),
         (r#"{"nodes":{"a":[{"id":"x","ip":1}]}}"#, "nodes.a[0].ip must be a string, but is a number"),
-        (r#"{"nodes":{"a":[{"id":"x","metadata":{"k":true}}]}}"#, "nodes.a[0].metadata.k must be a string, but is a boolean"),
+        (
+            r#"{"nodes":{"a":[{"id":"x","metadata":{"k":true}}]}}"#,
+            "nodes.a[0].metadata.k must be a string, but is a boolean",
+        ),
     ] {
         let err = parse(text).unwrap_err().to_string();
         assert!(err.contains(expected), "{text}: {err}");

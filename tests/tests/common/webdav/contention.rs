@@ -6,11 +6,12 @@ use std::thread;
 use std::time::Duration;
 
 use forest_core::registry::{
-    Clock as _, SharedDocument, Backend, DocumentPaths, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, read,
+    Backend, Clock as _, DocumentPaths, FsBackend, ProcessIdentity, Registry, RegistryTimeouts,
+    SharedDocument, SystemClock, UpdateQueue, read,
 };
-use forest_tests::apache::{ApacheServer, ApacheOptions};
+use forest_tests::apache::{ApacheOptions, ApacheServer};
 
-use crate::bench::{Bench, mark, marked};
+use crate::fixture::{RegistryFixture, has_marker, write_marker};
 use crate::webdav_common::dav::WebDavFixture;
 
 /// Delay between reads, so that the readers leave CPU time for the writers.
@@ -20,7 +21,12 @@ const READ_INTERVAL: Duration = Duration::from_millis(3);
 fn generous_timeouts() -> RegistryTimeouts {
     let long = Duration::from_secs(600);
     // Waiting writers retry more often than in production, to keep the test short.
-    RegistryTimeouts { overall: long, queue_wait: long, retry_max: Duration::from_millis(100), ..RegistryTimeouts::default() }
+    RegistryTimeouts {
+        overall: long,
+        queue_wait: long,
+        retry_max: Duration::from_millis(100),
+        ..RegistryTimeouts::default()
+    }
 }
 
 pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, updates: usize) {
@@ -29,13 +35,15 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
     let (dir, limits) = (fixture.dir(), generous_timeouts());
     let queue = Arc::new(UpdateQueue::new(dir.join("queue.lock")));
     let file_backend = || Box::new(FsBackend::open(&dir, Some(Arc::clone(&queue))).unwrap());
-    mark(&*fixture.door(), &SystemClock, &ProcessIdentity::current("first"), &limits, "first").unwrap();
+    write_marker(&*fixture.backend(), &SystemClock, &ProcessIdentity::current("first"), &limits, "first")
+        .unwrap();
 
     let (done, reads) = (AtomicBool::new(false), [AtomicUsize::new(0), AtomicUsize::new(0)]);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
-                let bytes = fixture.get("registry.json").expect("registry.json was temporarily missing");
+                let bytes =
+                    fixture.read_file("registry.json").expect("registry.json was temporarily missing");
                 Registry::parse(&bytes).expect("read a partly written registry.json");
                 reads[0].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(READ_INTERVAL);
@@ -45,7 +53,8 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
         scope.spawn(|| {
             let backend = apache.backend(&fixture.registry_path());
             while !done.load(Ordering::SeqCst) {
-                read::<Registry>(&backend, &SystemClock, &limits, &DocumentPaths::default()).expect("failed to read the registry over WebDAV");
+                read::<Registry>(&backend, &SystemClock, &limits, &DocumentPaths::default())
+                    .expect("failed to read the registry over WebDAV");
                 reads[1].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(READ_INTERVAL);
             }
@@ -54,14 +63,16 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
         let write = move |backend: Box<dyn Backend>, name: String| {
             let owner = ProcessIdentity::current(&name);
             for update in 0..updates {
-                mark(&*backend, &SystemClock, &owner, limits, &format!("{name}-{update}")).unwrap();
+                write_marker(&*backend, &SystemClock, &owner, limits, &format!("{name}-{update}")).unwrap();
             }
         };
         let writers: Vec<_> = (0..writers)
             .flat_map(|n| {
                 [
                     // Each writer has its own HTTP client, as a separate CLI host would.
-                    scope.spawn(move || write(Box::new(apache.backend(&fixture.registry_path())), format!("dav{n}"))),
+                    scope.spawn(move || {
+                        write(Box::new(apache.backend(&fixture.registry_path())), format!("dav{n}"))
+                    }),
                     scope.spawn(move || write(file_backend(), format!("file{n}"))),
                 ]
             })
@@ -75,7 +86,8 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
     let names_for = |backend: &'static str| {
         (0..writers).flat_map(move |n| (0..updates).map(move |update| format!("{backend}{n}-{update}")))
     };
-    let lost: Vec<String> = names_for("dav").chain(names_for("file")).filter(|name| !marked(&registry, name)).collect();
+    let lost: Vec<String> =
+        names_for("dav").chain(names_for("file")).filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "lost updates: {lost:?}");
     assert!(reads.iter().all(|reads| reads.load(Ordering::SeqCst) > 0), "{reads:?}");
     assert_eq!(fixture.leftovers(), [""; 0]);

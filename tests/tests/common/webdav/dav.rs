@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use forest_core::registry::{Backend, FsBackend, BackendOp};
+use forest_core::registry::{Backend, BackendOp, FsBackend};
 use forest_tests::apache::ApacheServer;
-use morpheus::testing::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpError, HttpRequest};
+use morpheus::testing::webdav::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient};
 use tempfile::TempDir;
 
-use crate::bench::Bench;
-use crate::faulty::{Fault, Faulty, FaultyDoor};
+use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
+use crate::fixture::RegistryFixture;
 
 /// A private directory on an Apache server.
 pub(crate) struct WebDavFixture<'a> {
@@ -35,7 +35,7 @@ impl<'a> WebDavFixture<'a> {
     }
 }
 
-impl Bench for WebDavFixture<'_> {
+impl RegistryFixture for WebDavFixture<'_> {
     fn backend(&self) -> Box<dyn Backend> {
         self.backend_with_transport(Arc::clone(&self.client))
     }
@@ -46,7 +46,12 @@ impl Bench for WebDavFixture<'_> {
     }
 
     /// Injects the fault into one HTTP request. A backend call may make several requests.
-    fn faulty_backend<'a>(&'a self, fault_index: usize, fault: Fault, watch: &'a (dyn Fn() + Sync)) -> Box<dyn Faulty + 'a> {
+    fn faulty_backend<'a>(
+        &'a self,
+        fault_index: usize,
+        fault: InjectedFault,
+        watch: &'a (dyn Fn() + Sync),
+    ) -> Box<dyn FaultInjector + 'a> {
         let http = Arc::new(FaultyHttp {
             inner: Arc::clone(&self.client),
             fault_index,
@@ -55,7 +60,12 @@ impl Bench for WebDavFixture<'_> {
             dead: AtomicBool::new(false),
             op: OnceLock::new(),
         });
-        let backend = FaultyDoor::new(self.backend_with_transport(Arc::clone(&http)), usize::MAX, Fault::Refused, watch);
+        let backend = FaultyBackend::new(
+            self.backend_with_transport(Arc::clone(&http)),
+            usize::MAX,
+            InjectedFault::Refused,
+            watch,
+        );
         Box::new(FaultyDav { backend, http })
     }
 
@@ -65,11 +75,11 @@ impl Bench for WebDavFixture<'_> {
 }
 
 struct FaultyDav<'a> {
-    backend: FaultyDoor<'a>,
+    backend: FaultyBackend<'a>,
     http: Arc<FaultyHttp>,
 }
 
-impl Faulty for FaultyDav<'_> {
+impl FaultInjector for FaultyDav<'_> {
     fn backend(&self) -> &dyn Backend {
         &self.backend
     }
@@ -87,7 +97,7 @@ impl Faulty for FaultyDav<'_> {
 struct FaultyHttp {
     inner: Arc<WebDavClient>,
     fault_index: usize,
-    fault: Fault,
+    fault: InjectedFault,
     calls: AtomicUsize,
     dead: AtomicBool,
     op: OnceLock<BackendOp>,
@@ -106,17 +116,22 @@ impl HttpTransport for FaultyHttp {
             return self.inner.send(request);
         }
         let _ = self.op.set(backend_op(&request));
-        self.dead.store(matches!(self.fault, Fault::DeadBefore | Fault::DeadAfter), Ordering::SeqCst);
+        self.dead.store(
+            matches!(self.fault, InjectedFault::CrashBefore | InjectedFault::CrashAfter),
+            Ordering::SeqCst,
+        );
         match self.fault {
-            Fault::Refused => status(503),
-            Fault::DeadBefore => dead(),
-            Fault::DeadAfter => self.inner.send(request).and_then(|_| dead()),
-            Fault::LostBefore => lost(),
-            Fault::LostAfter => self.inner.send(request).and_then(|_| lost()),
-            Fault::Torn if request.method == "GET" => self.inner.send(request).map(|mut response| {
-                response.body.truncate(response.body.len() / 2);
-                response
-            }),
+            InjectedFault::Refused => status(503),
+            InjectedFault::CrashBefore => dead(),
+            InjectedFault::CrashAfter => self.inner.send(request).and_then(|_| dead()),
+            InjectedFault::RequestLost => lost(),
+            InjectedFault::ResponseLost => self.inner.send(request).and_then(|_| lost()),
+            InjectedFault::TornRead if request.method == "GET" => {
+                self.inner.send(request).map(|mut response| {
+                    response.body.truncate(response.body.len() / 2);
+                    response
+                })
+            }
             _ => self.inner.send(request),
         }
     }
@@ -124,8 +139,9 @@ impl HttpTransport for FaultyHttp {
 
 /// Returns the backend operation that a request belongs to.
 fn backend_op(request: &HttpRequest) -> BackendOp {
-    let header =
-        |name: &str| request.headers.iter().find(|(header_name, _)| *header_name == name).map(|(_, text)| &**text);
+    let header = |name: &str| {
+        request.headers.iter().find(|(header_name, _)| *header_name == name).map(|(_, text)| &**text)
+    };
     match request.method {
         "PUT" if request.url.path().ends_with("/registry.json") => BackendOp::Publish,
         "PUT" if header("If-Match").is_some() => BackendOp::Stage,

@@ -4,14 +4,14 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use async_nats::jetstream::{self, Context};
-use forest_agent::testing::child::ChildCommand;
+use forest_agent::testing::supervisor::ChildCommand;
 use forest_tests::nats;
 use forest_tests::nimsforest::NimsForestEventLog;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use super::fake_nimsforest::wait_for_log_line;
 use super::nimsforest::{fake_command, start};
-use super::stand_in::wait_for_log_line;
 use super::*;
 
 /// Connects to JetStream on the server that currently runs in `fixture`.
@@ -133,7 +133,10 @@ async fn start_standby_server(fixture: &EngineFixture) -> ChildGuard {
     write(&fixture.path("plain.conf"), &config);
     let command = ChildCommand::new(nats::oldest_supported()).args(["-c".into(), fixture.path("plain.conf")]);
     let running = ChildGuard::start(&command, &fixture.path("plain.log")).unwrap();
-    probe_until(&mut probe(), &fixture.target(None), |observed| observed.round_trip.is_ok() || observed.varz.is_ok()).await;
+    probe_until(&mut probe(), &fixture.target(None), |observed| {
+        observed.round_trip.is_ok() || observed.varz.is_ok()
+    })
+    .await;
     running
 }
 
@@ -164,7 +167,11 @@ async fn forest_yaml_components_run_or_are_skipped_with_a_warning() {
     };
     let mut running = start_configured("");
     wait_for_log_line(&mut running, "fully operational").await;
-    assert!(running.log_lines().iter().any(|line| line.contains("no AI API key found")), "{:?}", running.log_lines());
+    assert!(
+        running.log_lines().iter().any(|line| line.contains("no AI API key found")),
+        "{:?}",
+        running.log_lines()
+    );
     assert!(post(webhooks, "/shop", r#"{"data":7}"#).starts_with("HTTP/1.0 200"));
     wait_until_stored_in_soil(&fixture).await;
     let health = forest_tests::http::get(api, "/health").unwrap();

@@ -1,20 +1,20 @@
 //! Tests the agent's engine module against real nats-servers and the fake NimsForest.
 
 mod application;
+mod fake_nimsforest;
 mod nats_server;
 mod nimsforest;
-mod stand_in;
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use forest_agent::testing::config::EngineKind;
 use forest_agent::testing::engine::diagnose::{ExitEvidence, diagnose};
 use forest_agent::testing::engine::probe::{EngineProbe, ProbeTarget};
 use forest_agent::testing::fault::Fault;
 use forest_agent::testing::node::EngineProbeResult;
-use forest_agent::testing::settings::EngineKind;
-use forest_tests::running::{EXIT_TIMEOUT, ChildGuard};
+use forest_tests::child_guard::{ChildGuard, EXIT_TIMEOUT};
 use tokio::time::{Instant, sleep};
 
 const CLIENT_PORT: u16 = 24222;

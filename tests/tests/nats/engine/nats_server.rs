@@ -4,15 +4,15 @@ use std::ffi::OsStr;
 use std::net::TcpListener;
 use std::os::unix::ffi::OsStrExt;
 
-use forest_agent::testing::child::ChildCommand;
 use forest_agent::testing::engine::diagnose::find_address_in_use;
 use forest_agent::testing::engine::lame_duck::shut_down;
 use forest_agent::testing::engine::nats_config::{NatsConfig, ServerRole};
 use forest_agent::testing::engine::nats_server::{CONFIG_FILE_NAME, check_config, command};
 use forest_agent::testing::engine::ports::{PortOwner, find_owner};
-use forest_agent::testing::jetstream::client::NatsClient;
+use forest_agent::testing::nats::client::NatsClient;
 use forest_agent::testing::node::JetStreamLimits;
-use forest_agent::testing::node::verdict::{check_jetstream, check_server};
+use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
+use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
 use forest_tests::nats::server;
@@ -25,7 +25,11 @@ use super::*;
 fn write_config(fixture: &EngineFixture, store: &Path) -> PathBuf {
     let config = NatsConfig {
         name: "grove-node-1",
-        role: ServerRole::Engine { monitor: fixture.address(MONITOR_PORT), accepts_streams: true, has_client_gate: false },
+        role: ServerRole::Engine {
+            monitor: fixture.address(MONITOR_PORT),
+            accepts_streams: true,
+            has_client_gate: false,
+        },
         client_listen: fixture.address(CLIENT_PORT),
         store_dir: store,
         limits: JetStreamLimits { max_memory: 32 << 20, max_file: 64 << 20 },
@@ -49,7 +53,8 @@ fn start_with(server: &Path, fixture: &EngineFixture, config: &str) -> ChildGuar
 }
 
 fn is_healthy(observed: &EngineProbeResult) -> bool {
-    check_server(observed).status == HealthStatus::Pass && check_jetstream(observed).status == HealthStatus::Pass
+    check_server(observed).status == HealthStatus::Pass
+        && check_jetstream(observed).status == HealthStatus::Pass
 }
 
 #[tokio::test]
@@ -78,7 +83,8 @@ async fn store_path_with_special_characters_cannot_inject_config() {
     let store = fixture.store().join(odd_name);
     check_config(&ChildCommand::new(&server), &write_config(&fixture, &store)).await.unwrap();
     let config = write_config(&fixture, &store);
-    let _running = ChildGuard::start(&command(&server, &config, &fixture.store()), &fixture.path("log")).unwrap();
+    let _running =
+        ChildGuard::start(&command(&server, &config, &fixture.store()), &fixture.path("log")).unwrap();
     probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;
     assert!(store.join("jetstream").is_dir());
     assert_eq!(std::fs::read_dir(fixture.store()).unwrap().count(), 1);
@@ -139,7 +145,8 @@ async fn probe_reports_a_frozen_server_as_unreachable_until_it_resumes() {
     let running = start(&server, &fixture);
     probe_until(&mut probe, &target, is_healthy).await;
     running.signal(Signal::STOP);
-    let unreachable = |observed: &EngineProbeResult| check_server(observed).reason == Some(Reason::NatsUnreachable);
+    let unreachable =
+        |observed: &EngineProbeResult| check_server(observed).reason == Some(Reason::NatsUnreachable);
     probe_until(&mut probe, &target, unreachable).await;
     running.signal(Signal::CONT);
     probe_until(&mut probe, &target, is_healthy).await;
@@ -177,7 +184,8 @@ async fn jetstream_check_distinguishes_disabled_from_leaderless() {
         let mut probe = EngineProbe::new(Duration::from_millis(500)).unwrap();
         let target = fixture.target(Some(fixture.address(CLIENT_PORT)));
         let observed = probe_until(&mut probe, &target, |observed| {
-            check_server(observed).status == HealthStatus::Pass && check_jetstream(observed).reason == Some(reason)
+            check_server(observed).status == HealthStatus::Pass
+                && check_jetstream(observed).reason == Some(reason)
         })
         .await;
         assert!(observed.api.is_err());
@@ -298,8 +306,7 @@ async fn request_is_delivered_once_when_the_subscriber_appears_late() {
         api.client().publish(chunk.reply.unwrap(), chunk.payload).await.unwrap();
         chunks
     };
-    let (response, mut chunks) =
-        tokio::join!(biased; api.request_retrying_no_responders("late", "7".into(), EXIT_TIMEOUT), late_subscriber);
+    let (response, mut chunks) = tokio::join!(biased; api.request_retrying_no_responders("late", "7".into(), EXIT_TIMEOUT), late_subscriber);
     assert_eq!(response.unwrap(), 7);
     api.client().publish("late", "end".into()).await.unwrap();
     assert_eq!(chunks.next().await.unwrap().payload, "end");

@@ -1,11 +1,11 @@
 //! Tests how the agent starts, probes and diagnoses NimsForest, using the fake NimsForest.
 
-use forest_agent::testing::child::ChildCommand;
 use forest_agent::testing::engine::nimsforest::{NimsforestPaths, command};
-use forest_agent::testing::node::verdict::{check_jetstream, check_server};
+use forest_agent::testing::node::nats_checks::{check_jetstream, check_server};
+use forest_agent::testing::supervisor::ChildCommand;
 use forest_core::health::HealthStatus;
 use forest_core::reason::Reason;
-use forest_tests::{nats, stand_in};
+use forest_tests::{fake_nimsforest, nats};
 use rustix::process::Signal;
 
 use super::*;
@@ -14,7 +14,7 @@ use super::*;
 pub(super) fn fake_command(fixture: &EngineFixture, variables: &[(&str, &str)]) -> ChildCommand {
     write(&fixture.path("node-info.json"), r#"{"forest_id":"grove","node_id":"grove-node-1"}"#);
     let mut command = command(NimsforestPaths {
-        binary: &stand_in::binary(),
+        binary: &fake_nimsforest::binary(),
         node_info: &fixture.path("node-info.json"),
         registry_view: &fixture.path("registry.json"),
         data_dir: &fixture.store(),
@@ -40,7 +40,8 @@ async fn single_node_starts_and_probe_finds_its_random_client_port() {
     let fixture = EngineFixture::new();
     let mut running = start(&fixture, &[]);
     let is_healthy = |observed: &EngineProbeResult| {
-        check_server(observed).status == HealthStatus::Pass && check_jetstream(observed).status == HealthStatus::Pass
+        check_server(observed).status == HealthStatus::Pass
+            && check_jetstream(observed).status == HealthStatus::Pass
     };
     let observed = probe_until(&mut probe(), &fixture.target(None), is_healthy).await;
     assert_ne!(observed.varz.unwrap().port, CLIENT_PORT);
@@ -72,7 +73,8 @@ async fn probe_finds_the_client_port_when_varz_reports_port_0() {
     let (fixture, running) = start_with_varz_port_zero();
     let mut probe = probe();
     probe.set_pid(Some(running.pid()));
-    let observed = probe_until(&mut probe, &fixture.target(None), |observed| observed.round_trip.is_ok()).await;
+    let observed =
+        probe_until(&mut probe, &fixture.target(None), |observed| observed.round_trip.is_ok()).await;
     assert_ne!(observed.varz.unwrap().port, 0);
 }
 

@@ -11,7 +11,7 @@ use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::laptop::LocalCli;
+use crate::common::cli_host::LocalCli;
 use crate::common::schema;
 
 /// Reruns `doctor` until it reports exactly `count` findings, and returns them.
@@ -43,7 +43,10 @@ fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
         (&findings[0]["nodes"][0], &findings[0]["reason"]),
         (&"grove-node-2".into(), &"agent_unreachable".into())
     );
-    assert!(findings[0]["next"].as_str().unwrap().starts_with("morpheus grow grove --repair"), "{findings:#?}");
+    assert!(
+        findings[0]["next"].as_str().unwrap().starts_with("morpheus grow grove --repair"),
+        "{findings:#?}"
+    );
 
     // Simulate a log into which the passwords have leaked.
     let local = cli.state.path().join("morpheus/local");
@@ -52,7 +55,9 @@ fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
     let passwords = ["route", "sys"].map(|user| secrets[user]["password"].as_str().unwrap());
     let log = local.join("forests/grove/grove-node-1/agent.log");
     let mut log = fs::File::options().append(true).open(log).unwrap();
-    passwords.iter().for_each(|password| writeln!(log, "{}  INFO canary {password}", Timestamp::now()).unwrap());
+    passwords
+        .iter()
+        .for_each(|password| writeln!(log, "{}  INFO canary {password}", Timestamp::now()).unwrap());
 
     let path = cli.state.path().join("bundle.json");
     let args = ["doctor", "grove", "--bundle", path.to_str().unwrap()];

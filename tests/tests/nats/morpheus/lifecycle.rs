@@ -2,14 +2,14 @@
 
 use std::process::Output;
 
-use forest_tests::bounded::{self};
 use forest_tests::client::JetStreamClient;
+use forest_tests::command::{self};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::laptop::{LocalCli, kill_matching, numbered_node_ids};
+use crate::common::cli_host::{LocalCli, kill_matching, numbered_node_ids};
 use crate::common::schema;
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
 
@@ -50,13 +50,14 @@ fn list_status_and_prompts_reflect_the_actual_forest_state() {
 
     // There is no confirmation prompt for an unknown node or for the last node.
     for (node, reason) in [("grove-node-7", "node_unknown"), ("grove-node-1", "leave_last_node")] {
-        let Output { stderr, .. } = bounded::run_with_timeout(&mut cli.raw_command(&["shrink", "grove", node]));
+        let Output { stderr, .. } =
+            command::run_with_timeout(&mut cli.raw_command(&["shrink", "grove", node]));
         let stderr = String::from_utf8(stderr).unwrap();
         assert!(!stderr.contains("--yes"), "{reason}: {stderr}");
         let (code, refused) = cli.run(&["shrink", "grove", node]);
         assert_eq!((code.is_some_and(|code| code > 0), &refused["error"]["reason"]), (true, &reason.into()));
     }
-    let Output { stderr, .. } = bounded::run_with_timeout(&mut cli.raw_command(&["teardown", "grove"]));
+    let Output { stderr, .. } = command::run_with_timeout(&mut cli.raw_command(&["teardown", "grove"]));
     assert!(
         String::from_utf8(stderr).unwrap().contains("the node grove-node-1"),
         "the confirmation prompt should list the nodes"
@@ -68,7 +69,7 @@ fn list_status_and_prompts_reflect_the_actual_forest_state() {
     wait_until("all processes of the forest have exited", || cli.processes().is_empty().then_some(()));
     assert_eq!(list_forests(0), (0.into(), Value::Null));
     let text = |args: &[&str]| {
-        let Output { stdout, stderr, .. } = bounded::run_with_timeout(&mut cli.raw_command(args));
+        let Output { stdout, stderr, .. } = command::run_with_timeout(&mut cli.raw_command(args));
         String::from_utf8([stdout, stderr].concat()).unwrap()
     };
     assert!(text(&["list"]).contains("stopped"));

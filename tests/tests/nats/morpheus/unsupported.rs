@@ -1,11 +1,11 @@
 //! morpheus refuses a nats-server that is older than the supported range.
 
-use forest_core::program::Sha256;
-use forest_tests::{bounded, nats};
+use forest_core::binary::Sha256;
+use forest_tests::{command, nats};
 use serde_json::{Value, json};
 
+use crate::common::cli_host::LocalCli;
 use crate::common::incompatible::assert_explains_unsupported;
-use crate::common::laptop::LocalCli;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
@@ -52,7 +52,7 @@ fn plant_refuses_an_unsupported_download_before_it_creates_anything() {
     std::fs::write(cli.config_path(), config).unwrap();
 
     let mut plant = cli.raw_command(&["plant", "local", "small", "--name", "grove", "--json", "--yes"]);
-    let output = bounded::run_with_timeout(plant.args(["--config", &cli.config_path()]));
+    let output = command::run_with_timeout(plant.args(["--config", &cli.config_path()]));
 
     let result: Value = serde_json::from_slice(&output.stdout).unwrap();
     assert_eq!(result["error"]["reason"], "engine_unsupported", "{result:#}");

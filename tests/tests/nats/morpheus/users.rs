@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 
-use crate::common::laptop::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalCli, numbered_node_ids};
 use crate::common::schema;
 
 const WAIT_TIMEOUT: Duration = forest_tests::wait::WAIT_TIMEOUT;
@@ -166,7 +166,8 @@ fn user_add_without_flags_keeps_the_key_and_the_permissions() {
 /// Publishes to `news` and `hello` as `limited`, and returns the first of these subjects that `client` receives.
 async fn first_delivered_subject(client: &Client, limited: &Client) -> String {
     // The wildcard also matches server advisories and replies to other clients.
-    let is_test_subject = |message: &Message| future::ready(["news", "hello"].contains(&message.subject.as_str()));
+    let is_test_subject =
+        |message: &Message| future::ready(["news", "hello"].contains(&message.subject.as_str()));
     let mut messages = client.subscribe(">").await.unwrap().filter(is_test_subject);
     client.flush().await.unwrap();
     // Publish repeatedly, because interest takes a moment to reach the other servers.
@@ -215,7 +216,11 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         let (client, limited) = (app.connect(true).await.unwrap(), shop.connect(true).await.unwrap());
         publish(&client, "orders.new").await;
         publish(&limited, "orders.new").await;
-        assert_eq!(first_delivered_subject(&client, &limited).await, "hello", "a publish to a forbidden subject should not be delivered");
+        assert_eq!(
+            first_delivered_subject(&client, &limited).await,
+            "hello",
+            "a publish to a forbidden subject should not be delivered"
+        );
         // The limited user cannot receive other users' replies either.
         let mut foreign_inboxes = limited.subscribe("_INBOX.>").await.unwrap();
         limited.flush().await.unwrap();
@@ -228,7 +233,9 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
             signal(pid, Signal::KILL);
             publish(&client, "orders.new").await;
         }
-        wait_until("all three ingress servers are running again", || (ingress_pids(&cli).len() == 3).then_some(()));
+        wait_until("all three ingress servers are running again", || {
+            (ingress_pids(&cli).len() == 3).then_some(())
+        });
         cli.run_ok(&["rotate-secrets", "grove"]);
         publish(&client, "orders.new").await;
 

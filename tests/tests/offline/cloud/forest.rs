@@ -5,17 +5,18 @@ use std::path::PathBuf;
 
 use forest_core::id::ForestId;
 use forest_core::registry::{
-    DocumentPaths, FsBackend, RegistryTimeouts, ProcessIdentity, DocumentReadError, Registry, SystemClock, UpdateError, UpdateOptions, read, update,
+    DocumentPaths, DocumentReadError, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SystemClock,
+    UpdateError, UpdateOptions, read, update,
 };
 use morpheus::testing::args::MonitoringAccess;
-use morpheus::testing::forest::gifts::LaunchOptions;
-use morpheus::testing::forest::provider::{RegistryEdit, RegistryAccess, update_record};
+use morpheus::testing::forest::artifacts::{Artifact, Binaries};
+use morpheus::testing::forest::launch_options::LaunchOptions;
+use morpheus::testing::forest::provider::{RegistryAccess, RegistryEdit, update_record};
 use morpheus::testing::forest::record::{self, PlantRequest, RecordWriter};
-use morpheus::testing::forest::shelf::{Binaries, Artifact};
 use morpheus::testing::forest::teardown::teardown as torn_down;
-use morpheus::testing::provider::hetzner::fell::destroy_forest;
-use morpheus::testing::provider::hetzner::forest::{ServerProvisioner, ServerTemplate};
+use morpheus::testing::provider::hetzner::destroy::destroy_forest;
 use morpheus::testing::provider::hetzner::record::HetznerForestPlan;
+use morpheus::testing::provider::hetzner::servers::{ServerProvisioner, ServerTemplate};
 use tempfile::TempDir;
 
 use super::*;
@@ -104,7 +105,12 @@ fn forest_id() -> ForestId {
 
 /// Runs the steps of `plant`, except the wait for health. `command` is the id that distinguishes one invocation from
 /// another.
-async fn plant(fake: &FakeHetzner, share: &TempShare, offers: &[ServerOffer], command: &str) -> Result<(), CliError> {
+async fn plant(
+    fake: &FakeHetzner,
+    share: &TempShare,
+    offers: &[ServerOffer],
+    command: &str,
+) -> Result<(), CliError> {
     let api = client(fake);
     let cloud = ServerProvisioner { api: &api, registry_access: share };
     let (location, provisioning) = ("fsn1".to_owned(), command.to_owned());
@@ -112,18 +118,24 @@ async fn plant(fake: &FakeHetzner, share: &TempShare, offers: &[ServerOffer], co
         provider: "hetzner",
         count: 2,
         location,
-        provisioning,
+        provisioning_id: provisioning,
         network: None,
         binaries: None,
         monitoring: MonitoringAccess::Open,
         launch_options: LaunchOptions::default(),
     };
-    let (plan, nodes) =
-        update_record(share, |registry| record::plant(registry, &forest_id(), &request, &RecordWriter::current()))?;
+    let (plan, nodes) = update_record(share, |registry| {
+        record::plant(registry, &forest_id(), &request, &RecordWriter::current())
+    })?;
     create_servers(&cloud, &plan, nodes, offers).await
 }
 
-async fn grow(fake: &FakeHetzner, share: &TempShare, offers: &[ServerOffer], count: u8) -> Result<(), CliError> {
+async fn grow(
+    fake: &FakeHetzner,
+    share: &TempShare,
+    offers: &[ServerOffer],
+    count: u8,
+) -> Result<(), CliError> {
     let api = client(fake);
     let cloud = ServerProvisioner { api: &api, registry_access: share };
     let (plan, nodes) = record_growth(share, count)?;
@@ -135,15 +147,30 @@ fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestPlan, Vec
     update_record(share, |registry| record::grow(registry, &forest_id(), count, &RecordWriter::current()))
 }
 
-async fn create_servers(cloud: &ServerProvisioner<'_>, plan: &HetznerForestPlan, nodes: Vec<NodeId>, offers: &[ServerOffer]) -> Result<(), CliError> {
+async fn create_servers(
+    cloud: &ServerProvisioner<'_>,
+    plan: &HetznerForestPlan,
+    nodes: Vec<NodeId>,
+    offers: &[ServerOffer],
+) -> Result<(), CliError> {
     let key = Some(SshPublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
-    let template = ServerTemplate { offers, key, user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"), ipv4: false };
-    cloud.create_servers(plan, nodes, &template, WAIT_TIMEOUT, &mut ProgressReporter::silent()).await.map(drop)
+    let template = ServerTemplate {
+        offers,
+        key,
+        user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"),
+        ipv4: false,
+    };
+    cloud
+        .create_servers(plan, nodes, &template, WAIT_TIMEOUT, &mut ProgressReporter::silent())
+        .await
+        .map(drop)
 }
 
 async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError> {
     let api = client(fake);
-    let destroy = async |registry: &Registry, plan: &HetznerForestPlan| destroy_forest(&api, registry, plan, WAIT_TIMEOUT).await;
+    let destroy = async |registry: &Registry, plan: &HetznerForestPlan| {
+        destroy_forest(&api, registry, plan, WAIT_TIMEOUT).await
+    };
     torn_down(share, &forest_id(), destroy).await.map(drop)
 }
 
@@ -214,7 +241,11 @@ async fn teardown_during_plant_leaves_no_resources() {
         let (planted, was_complete) = tokio::join!(plant_task, teardown_task);
         let was_complete = was_complete.unwrap();
         if let Err(err) = planted {
-            assert_eq!((err.reason, err.exit_kind() as u8), (Reason::TornDown, 1), "after {calls} API calls: {err}");
+            assert_eq!(
+                (err.reason, err.exit_kind() as u8),
+                (Reason::TornDown, 1),
+                "after {calls} API calls: {err}"
+            );
             assert!(err.message.contains("forest grove was torn down by another command"), "{err}");
             interrupted += 1;
         }

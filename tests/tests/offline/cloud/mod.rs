@@ -10,15 +10,15 @@ use std::time::Duration;
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 use forest_core::secret::Secret;
-use forest_tests::hetzner::{FakeHetzner, ApiFault, FaultRule, TOKEN};
+use forest_tests::fake_hetzner::{ApiFault, FakeHetzner, FaultRule, TOKEN};
 use morpheus::testing::config::MachineConfig;
-use morpheus::testing::failure::CliError;
-use morpheus::testing::provider::hetzner::api::{ApiCredentials, HetznerClient, ApiTiming};
-use morpheus::testing::provider::hetzner::fell::{delete_unused_ssh_keys, destroy_resources};
+use morpheus::testing::error::CliError;
+use morpheus::testing::provider::hetzner::api::{ApiCredentials, ApiTiming, HetznerClient};
+use morpheus::testing::provider::hetzner::create::ServerCreation;
+use morpheus::testing::provider::hetzner::create::plan::{DesiredServers, SshPublicKey};
+use morpheus::testing::provider::hetzner::destroy::{delete_unused_ssh_keys, destroy_resources};
 use morpheus::testing::provider::hetzner::labels::{ForestLabels, firewall_rules};
 use morpheus::testing::provider::hetzner::offers::{ServerCatalogue, ServerOffer, rank_offers};
-use morpheus::testing::provider::hetzner::plan::{SshPublicKey, DesiredServers};
-use morpheus::testing::provider::hetzner::raise::ServerCreation;
 use morpheus::testing::provider::hetzner::record::MembershipStatus;
 use morpheus::testing::ui::progress::ProgressReporter;
 
@@ -27,7 +27,13 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 fn client(fake: &FakeHetzner) -> HetznerClient {
     let _ = rustls::crypto::ring::default_provider().install_default();
     let delay = Duration::from_millis(2);
-    let timing = ApiTiming { request_timeout: WAIT_TIMEOUT, min_retry_delay: delay, max_retry_delay: delay, poll_interval: delay, locked_retry_delay: delay };
+    let timing = ApiTiming {
+        request_timeout: WAIT_TIMEOUT,
+        min_retry_delay: delay,
+        max_retry_delay: delay,
+        poll_interval: delay,
+        locked_retry_delay: delay,
+    };
     HetznerClient::new(ApiCredentials::new(&fake.endpoint(), TOKEN.into()).unwrap(), timing).unwrap()
 }
 
@@ -57,12 +63,17 @@ async fn server_offers() -> Vec<ServerOffer> {
     rank_offers(&machine, &catalogue, "2026-11-22T20:16:55Z".parse().unwrap()).unwrap()
 }
 
-async fn create_servers(fake: &FakeHetzner, desired: &DesiredServers, offers: &[ServerOffer]) -> Result<Vec<String>, CliError> {
+async fn create_servers(
+    fake: &FakeHetzner,
+    desired: &DesiredServers,
+    offers: &[ServerOffer],
+) -> Result<Vec<String>, CliError> {
     let api = client(fake);
     let instructions = |node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
     let standing = || Ok(MembershipStatus::AllMembers);
     let (user_data_source, check_membership) = (&instructions, &standing);
-    let creation = ServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
+    let creation =
+        ServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;
     Ok(servers
         .into_iter()
@@ -127,8 +138,17 @@ async fn creating_and_deleting_three_servers_is_idempotent() {
     assert_complete(&fake, 3);
     let before = fake.project().request_count;
     create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
-    assert_eq!(fake.project().request_count, before + 4, "an idempotent rerun should only list each resource kind once");
-    for request in fake.project().request_log.iter().filter(|request| request.method == "POST" && request.path == "/servers") {
+    assert_eq!(
+        fake.project().request_count,
+        before + 4,
+        "an idempotent rerun should only list each resource kind once"
+    );
+    for request in fake
+        .project()
+        .request_log
+        .iter()
+        .filter(|request| request.method == "POST" && request.path == "/servers")
+    {
         assert_eq!(
             request.body["user_data"],
             format!("#cloud-config\n# {}\n", request.body["name"].as_str().unwrap())
@@ -235,7 +255,8 @@ async fn server_is_replaced_when_its_create_action_fails() {
 async fn concurrent_commands_create_each_resource_once() {
     let (fake, offers) = (FakeHetzner::start(), server_offers().await);
     let desired = desired_servers(3);
-    let (one, other) = tokio::join!(create_servers(&fake, &desired, &offers), create_servers(&fake, &desired, &offers));
+    let (one, other) =
+        tokio::join!(create_servers(&fake, &desired, &offers), create_servers(&fake, &desired, &offers));
     assert_eq!(one.unwrap(), other.unwrap());
     assert_complete(&fake, 3);
     let (one, other) = tokio::join!(destroy_all(&fake), destroy_all(&fake));

@@ -7,8 +7,8 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry};
-use forest_tests::stored::stored_numbers;
+use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -81,7 +81,11 @@ fn grow_while_killing(victim: KillTarget) {
             for _ in 0..times {
                 let wait = Duration::from_millis(random.random_range(0..2500));
                 sleep_before_fault(wait);
-                history.push(format!("{} after {} ms", kill_and_restart(forest, victim, &mut random), wait.as_millis()));
+                history.push(format!(
+                    "{} after {} ms",
+                    kill_and_restart(forest, victim, &mut random),
+                    wait.as_millis()
+                ));
             }
         };
         for times in [1 + seed % 3, 1 + seed / 3 % 3] {
@@ -92,7 +96,9 @@ fn grow_while_killing(victim: KillTarget) {
         let mut publishers = vec![("orders", publisher)];
         // Replicated streams must not lose messages either.
         wait_until("a stream with three replicas is created", || {
-            client.run(|js| async move { js.create_stream(replicated_stream_config("copies", 3)).await.ok().map(drop) })
+            client.run(|js| async move {
+                js.create_stream(replicated_stream_config("copies", 3)).await.ok().map(drop)
+            })
         });
         scale_up_streams(&client, &["orders"], 3);
         publishers.push(("copies", BackgroundPublisher::start(forest.client_addresses(), "copies.new")));
@@ -100,7 +106,9 @@ fn grow_while_killing(victim: KillTarget) {
         forest.wait_until_healthy();
         let (mut count, mut gap) = (0, Duration::ZERO);
         for (name, publisher) in publishers {
-            wait_until(&format!("stream {name} accepts messages"), || (publisher.acknowledged_count() > 100).then_some(()));
+            wait_until(&format!("stream {name} accepts messages"), || {
+                (publisher.acknowledged_count() > 100).then_some(())
+            });
             let published = publisher.stop();
             let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, name).await });
             let lost: Vec<_> =

@@ -1,10 +1,10 @@
 //! The disks of all nodes fill up, and space is then freed on all of them at once.
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
 use forest_tests::disk::SmallDisk;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::stored::stored_numbers;
+use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_until;
 use forest_tests::{http, nats};
 
@@ -48,16 +48,21 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
             let responds = |index: &usize| http::get((forest.nodes[*index].ip, 8222).into(), "/varz").is_ok();
             let unreachable: Vec<_> = (0..3).filter(|index| !responds(index)).collect();
             // Probe again, because the first server may have come back before the second was probed.
-            assert!(unreachable.len() < 2 || unreachable.iter().any(responds), "several servers were down at once: {unreachable:?}");
+            assert!(
+                unreachable.len() < 2 || unreachable.iter().any(responds),
+                "several servers were down at once: {unreachable:?}"
+            );
             let passes = |node: &&Node| node.health()["status"] == "pass";
             let are_healthy = forest.nodes.iter().filter(passes).count() >= healthy_count;
-            (are_healthy && (healthy_count < 3 || publisher.acknowledged_count() >= before + 50)).then_some(())
+            (are_healthy && (healthy_count < 3 || publisher.acknowledged_count() >= before + 50))
+                .then_some(())
         });
     }
     forest.wait_until_healthy();
     assert_ne!(forest.engine_pids(), engines);
     let published = publisher.stop();
-    let stored = JetStreamClient::connect(&forest.client_addresses()).run(|js| async move { stored_numbers(&js, "kept").await });
+    let stored = JetStreamClient::connect(&forest.client_addresses())
+        .run(|js| async move { stored_numbers(&js, "kept").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert!(lost.is_empty(), "{lost:?}");
     forest.stop();

@@ -3,11 +3,11 @@
 use std::fs;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
 use forest_tests::hangfs::HangFs;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::stored::stored_numbers;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::stream_contents::stored_numbers;
+use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::process::Signal;
@@ -131,7 +131,11 @@ fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     forest.wait_until_healthy();
     JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
         let (name, subjects) = ("ORDERS".to_owned(), vec!["orders".to_owned()]);
-        create_stream_with_retry(&js, stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() }).await;
+        create_stream_with_retry(
+            &js,
+            stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() },
+        )
+        .await;
     });
     let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders");
     share.hang();
@@ -150,7 +154,8 @@ fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     }
     share.resume();
     let acknowledged = publisher.stop().acknowledged;
-    let stored = JetStreamClient::connect(&forest.client_addresses()).run(|js| async move { stored_numbers(&js, "ORDERS").await });
+    let stored = JetStreamClient::connect(&forest.client_addresses())
+        .run(|js| async move { stored_numbers(&js, "ORDERS").await });
     assert!(acknowledged.iter().all(|number| stored.contains(number)), "an acknowledged message was lost");
     forest.wait_until_healthy();
     forest.stop();
@@ -206,7 +211,11 @@ fn stale_witness_is_peer_removed_when_no_server_remembers_its_name() {
     let other = forest.nodes.iter().find(|node| node.id != founder).unwrap();
     let mut stale_witness = forest.start_unmanaged_server(&format!("w-{}-1", other.id));
     for node in &forest.nodes {
-        wait_for_value("the stale witness is in the meta group", || node.check("nats:jetstream"), |check| check["observedValue"] == 4);
+        wait_for_value(
+            "the stale witness is in the meta group",
+            || node.check("nats:jetstream"),
+            |check| check["observedValue"] == 4,
+        );
     }
     let engines = forest.engine_pids();
     for pid in &engines {

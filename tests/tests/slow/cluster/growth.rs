@@ -4,16 +4,18 @@ use std::time::Duration;
 
 use async_nats::jetstream::context::CreateStreamErrorKind;
 use async_nats::jetstream::{consumer, stream};
-use forest_agent::testing::jetstream::client::NatsClient;
-use forest_agent::testing::jetstream::sys;
-use forest_core::secrets::Credentials;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, BackgroundConsumer, create_stream_with_retry};
+use forest_agent::testing::nats::client::NatsClient;
+use forest_agent::testing::nats::system;
+use forest_core::cluster_record::Credentials;
+use forest_tests::client::{
+    BackgroundConsumer, BackgroundPublisher, JetStreamClient, create_stream_with_retry,
+};
 use forest_tests::nats;
-use forest_tests::stored::stored_numbers;
+use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::wait_until;
 
 use crate::common::cluster::{TestForest, wait_for_zero_restarts};
-use crate::common::streams::{replicated_stream_config, scale_up_streams, consume_exactly};
+use crate::common::streams::{consume_exactly, replicated_stream_config, scale_up_streams};
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -36,7 +38,11 @@ fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
         let settings = js.get_key_value("settings").await.unwrap();
         settings.put("colour", "green".into()).await.unwrap();
         let retention = stream::RetentionPolicy::WorkQueue;
-        let queue = create_stream_with_retry(&js, stream::Config { retention, ..replicated_stream_config("jobs", 1) }).await;
+        let queue = create_stream_with_retry(
+            &js,
+            stream::Config { retention, ..replicated_stream_config("jobs", 1) },
+        )
+        .await;
         let durable =
             consumer::pull::Config { durable_name: Some("worker".to_owned()), ..Default::default() };
         let worker = queue.create_consumer(durable).await.unwrap();
@@ -58,7 +64,9 @@ fn growing_from_one_to_five_nodes_under_load_loses_no_messages() {
     forest.wait_until_healthy();
 
     let published = publisher.stop();
-    wait_until("the reader has consumed all acknowledged messages", || (reader.count_missing(&published.acknowledged) == 0).then_some(()));
+    wait_until("the reader has consumed all acknowledged messages", || {
+        (reader.count_missing(&published.acknowledged) == 0).then_some(())
+    });
     reader.stop();
     forest.nodes.iter().for_each(wait_for_zero_restarts);
     let stored = client.run(|js| async move {
@@ -106,7 +114,9 @@ fn streams_are_never_placed_on_the_witness() {
                 assert!(refused.contains("no suitable peers"), "R{replicas} on {nodes} nodes: {refused}");
                 continue;
             }
-            let created = client.run(|js| async move { create_stream_with_retry(&js, replicated_stream_config(&name, replicas)).await });
+            let created = client.run(|js| async move {
+                create_stream_with_retry(&js, replicated_stream_config(&name, replicas)).await
+            });
             let cluster = created.cached_info().cluster.clone().unwrap();
             let names = cluster.replicas.iter().map(|replica| replica.name.clone()).chain(cluster.leader);
             assert!(names.into_iter().all(|name| name.starts_with("grove-node-")));
@@ -128,7 +138,7 @@ fn transfer_meta_leadership(forest: &TestForest, node: &str) {
         if !leader.is_empty() && leader != node {
             let request = async {
                 let api = NatsClient::connect_as(address, Some(&sys), request_timeout).await?;
-                sys::transfer_meta_leader_to_tag(&api, &format!("node:{node}"), request_timeout).await
+                system::transfer_meta_leader_to_tag(&api, &format!("node:{node}"), request_timeout).await
             };
             drop(runtime.block_on(request));
         }

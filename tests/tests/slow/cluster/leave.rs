@@ -9,11 +9,13 @@ use std::collections::HashSet;
 use std::path::Path;
 
 use async_nats::jetstream::{consumer, stream};
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, BackgroundConsumer, create_stream_with_retry};
+use forest_tests::client::{
+    BackgroundConsumer, BackgroundPublisher, JetStreamClient, create_stream_with_retry,
+};
 use forest_tests::nats;
 use forest_tests::node::Node;
-use forest_tests::stored::stored_numbers;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::stream_contents::stored_numbers;
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 
 use crate::common::cluster::TestForest;
@@ -66,7 +68,11 @@ fn create_test_data(client: &JetStreamClient, replicas: usize) {
         create_stream_with_retry(&js, bucket).await;
         js.get_key_value("settings").await.unwrap().put("colour", "green".into()).await.unwrap();
         let retention = stream::RetentionPolicy::WorkQueue;
-        let queue = create_stream_with_retry(&js, stream::Config { retention, ..replicated_stream_config("jobs", replicas) }).await;
+        let queue = create_stream_with_retry(
+            &js,
+            stream::Config { retention, ..replicated_stream_config("jobs", replicas) },
+        )
+        .await;
         let durable =
             consumer::pull::Config { durable_name: Some("worker".to_owned()), ..Default::default() };
         let worker = queue.create_consumer(durable).await.unwrap();

@@ -5,7 +5,7 @@ use std::fs;
 use forest_tests::nats;
 use forest_tests::node::Node;
 use forest_tests::volume::SimulatedVolume;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
 use crate::common::cluster::{TestForest, wait_for_zero_restarts};
@@ -17,9 +17,12 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 3);
     // Every running node restores its identity files, whether it is the founder or joined later.
-    let identity_files = |node: &Node| ["jetstream/forest-store.json", "state/store.json"].map(|name| node.path(name));
+    let identity_files =
+        |node: &Node| ["jetstream/forest-store.json", "state/store.json"].map(|name| node.path(name));
     forest.nodes.iter().flat_map(identity_files).for_each(|file| fs::remove_file(file).unwrap());
-    wait_until("every node has rewritten its store identity files", || forest.nodes.iter().flat_map(identity_files).all(|file| file.exists()).then_some(()));
+    wait_until("every node has rewritten its store identity files", || {
+        forest.nodes.iter().flat_map(identity_files).all(|file| file.exists()).then_some(())
+    });
 
     // The meta leader places the stream's only replica, so find the node that has it.
     let holder_index = |forest: &TestForest| {
@@ -55,7 +58,11 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     node.start();
     node.wait_for_reason("engine:process", "store_other");
     drop(volume);
-    wait_for_value("the node is healthy again on its current store", || node.health(), |health| health["status"] == "pass");
+    wait_for_value(
+        "the node is healthy again on its current store",
+        || node.health(),
+        |health| health["status"] == "pass",
+    );
     forest.wait_until_healthy();
     forest.stop();
 }

@@ -1,12 +1,12 @@
 //! Forests of several agents, driven without morpheus.
 
+mod bootstrap;
+mod cert_renewal;
 mod chaos;
-mod copied;
+mod cloned_vm;
 mod disks;
 mod faults;
-mod founding;
 mod growth;
 mod leave;
 mod lost_store;
-mod renewal;
-mod take_over;
+mod store_import;

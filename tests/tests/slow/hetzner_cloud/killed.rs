@@ -3,16 +3,16 @@
 use std::process::Command;
 use std::time::Instant;
 
-use forest_tests::bounded::RunningCommand;
-use forest_tests::cloud::laptop::{wait_for_output, run_command};
-use forest_tests::cloud::{ServerBacking, SimulatedCloud, CliHost};
-use forest_tests::hetzner::{ApiFault, FaultRule};
+use forest_tests::cloud::cli_host::{run_command, wait_for_output};
+use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::command::RunningCommand;
+use forest_tests::fake_hetzner::{ApiFault, FaultRule};
 use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval, wait_until};
 use rustix::process::Signal;
 
-use crate::common::cloud::{assert_exact_resources, cloud_with_backing, assert_no_leftovers, healthy_cloud};
+use crate::common::cloud::{assert_exact_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud};
 use crate::common::schema::assert_matches_schema as fits;
 
 /// Environment variable that sets the number of API calls between kill points. Set it to 1 to test every call.
@@ -85,7 +85,9 @@ fn concurrent_plant_grow_and_teardown_leave_consistent_resources() {
         cloud.api.inject(FaultRule::on("POST", held_path, ApiFault::Hold).always());
         let started = [&one, &other].map(|cli| RunningCommand::new(&mut command(cli)));
         let expected = before + calls;
-        wait_until("both commands have sent their requests", || (cloud.api.project().count_requests("POST", held_path) >= expected).then_some(()));
+        wait_until("both commands have sent their requests", || {
+            (cloud.api.project().count_requests("POST", held_path) >= expected).then_some(())
+        });
         cloud.api.project().fault_rules.clear();
         started.map(|command| wait_for_output(command).assert_exit_code(0))
     };

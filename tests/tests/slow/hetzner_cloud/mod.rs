@@ -1,9 +1,9 @@
 //! morpheus against the fake Hetzner API, with Apache as the Storage Box and simulated machines behind the servers.
 
-mod gifts;
 mod killed;
+mod launch_options;
 mod repair;
 mod rotation;
-mod set_up;
+mod setup;
 mod shrink;
 mod upgrade;

@@ -1,9 +1,9 @@
 //! Repair of drift between the forest record, servers and registry entries, and automatic growth under load.
 
-use forest_tests::bounded::RunningCommand;
-use forest_tests::cloud::laptop::{stripped_agent_binary, wait_for_output, run_command};
-use forest_tests::cloud::{ServerBacking, CannedResponses, SimulatedCloud, CliHost};
-use forest_tests::hetzner::{ApiFault, FaultRule};
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary, wait_for_output};
+use forest_tests::cloud::{CannedResponses, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::command::RunningCommand;
+use forest_tests::fake_hetzner::{ApiFault, FaultRule};
 use forest_tests::nats;
 use serde_json::json;
 
@@ -12,7 +12,8 @@ use crate::common::schema::assert_matches_schema as fits;
 
 fn plant_forest(nodes: &str) -> (SimulatedCloud, CliHost) {
     let (cloud, cli) = healthy_cloud();
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", nodes, "--name", "grove"])).assert_exit_code(0);
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", nodes, "--name", "grove"]))
+        .assert_exit_code(0);
     cloud.register_members("grove");
     (cloud, cli)
 }
@@ -60,7 +61,8 @@ fn failed_repair_creates_no_additional_nodes() {
     assert!(failed.stderr.contains("morpheus grow grove --repair --nodes 1"), "{failed:?}");
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
     assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 3);
-    let repaired = cli.run(&["grow", "grove", "--repair", "--nodes", "1", "--json"]).assert_exit_code(0).json();
+    let repaired =
+        cli.run(&["grow", "grove", "--repair", "--nodes", "1", "--json"]).assert_exit_code(0).json();
     assert_eq!(repaired["added"], json!(["grove-node-2", "grove-node-3"]));
     assert_exact_resources(&cloud, 3);
 }
@@ -93,7 +95,11 @@ fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
         report
     };
     let report_only = grow(&["--json"]);
-    assert_eq!((&report_only["cpu_high"], &report_only["added"]), (&json!(true), &json!([])), "grow without --auto should add no node");
+    assert_eq!(
+        (&report_only["cpu_high"], &report_only["added"]),
+        (&json!(true), &json!([])),
+        "grow without --auto should add no node"
+    );
     assert_eq!(report_only["reasons"][0], "the average load, 95 % CPU, is above 80 %");
     assert_eq!(grow(&["--auto"])["added"], json!(["grove-node-2"]));
     cloud.register_members("grove");

@@ -3,14 +3,14 @@
 
 use std::fs;
 
+use forest_core::cluster_record::{ClusterDocument, ClusterRecord};
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::{ClusterRecord, ClusterDocument};
 use forest_tests::cloud::{ServerBacking, SimulatedCloud};
 use forest_tests::nats;
-use forest_tests::traces::files_containing;
+use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::wait_until;
 
-use crate::common::cloud::{cloud_with_backing, reported_node_ids, assert_no_leftovers};
+use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema as fits;
 
 fn record(cloud: &SimulatedCloud) -> ClusterRecord {
@@ -23,7 +23,7 @@ fn record(cloud: &SimulatedCloud) -> ClusterRecord {
 fn cloud_forest_credentials_are_rotated_over_webdav() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
     let planted = cli.plant_command(&nats::server(), &["medium", "--name", "grove", "--json"]);
-    forest_tests::cloud::laptop::run_command(&mut { planted }).assert_exit_code(0);
+    forest_tests::cloud::cli_host::run_command(&mut { planted }).assert_exit_code(0);
     wait_until("the forest is healthy", || {
         (cli.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())
     });
@@ -39,9 +39,17 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
     let new = record(&cloud);
     assert_eq!((new.rotation_progress().epoch, new.is_rotating), (1, false));
     assert!(new.route != old.route && new.sys != old.sys);
-    assert_eq!(files_containing(&cloud.share_dir(), &old_passwords), [""; 0], "an old password remains on the share");
+    assert_eq!(
+        files_containing(&cloud.share_dir(), &old_passwords),
+        [""; 0],
+        "an old password remains on the share"
+    );
     cloud.for_each_machine(|machine| {
-        assert_eq!(files_containing(machine.disk_dir(), &old_passwords), [""; 0], "an old password remains on a node");
+        assert_eq!(
+            files_containing(machine.disk_dir(), &old_passwords),
+            [""; 0],
+            "an old password remains on a node"
+        );
     });
     wait_until("the forest is healthy", || {
         (cli.run(&["status", "grove", "--json"]).code == Some(0)).then_some(())

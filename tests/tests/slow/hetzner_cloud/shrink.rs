@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use forest_tests::bounded::RunningCommand;
-use forest_tests::cloud::laptop::run_command;
-use forest_tests::cloud::{ServerBacking, SimulatedCloud, CliHost};
-use forest_tests::hetzner::{SubaccountCredentials, ApiFault, FaultRule};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::command::RunningCommand;
+use forest_tests::fake_hetzner::{ApiFault, FaultRule, SubaccountCredentials};
 use forest_tests::nats;
 use forest_tests::wait::{sleep_random, wait_for_value};
 use serde_json::{Value, json};
 
-use crate::common::cloud::{cloud_with_backing, reported_node_ids, healthy_cloud};
+use crate::common::cloud::{cloud_with_backing, healthy_cloud, reported_node_ids};
 use crate::common::schema::assert_matches_schema as fits;
 
 /// Plants three real nodes and waits until they form one cluster.
@@ -75,12 +75,23 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
     assert!(failed["error"]["message"].as_str().unwrap().contains("run it again"), "{failed:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     let orphans = cli.run(&["status", "grove", "--json"]).json()["orphans"].clone();
-    assert_eq!(orphans, json!([{"kind": "server", "id": "grove-node-1"}]), "the removed node's server should be an orphan");
+    assert_eq!(
+        orphans,
+        json!([{"kind": "server", "id": "grove-node-1"}]),
+        "the removed node's server should be an orphan"
+    );
     let result = cli.run(&shrink).assert_exit_code(0).json();
     fits("action", &result);
-    assert_eq!((reported_node_ids(&result), &result["nodes"][0]["status"]), (vec!["grove-node-1"], &json!("removed")));
+    assert_eq!(
+        (reported_node_ids(&result), &result["nodes"][0]["status"]),
+        (vec!["grove-node-1"], &json!("removed"))
+    );
     assert_members(&cloud, &cli, &["grove-node-2", "grove-node-3"]);
-    assert_eq!(registry_http_status(&cloud, &cli, &account), "401", "the removed node's account should be revoked");
+    assert_eq!(
+        registry_http_status(&cloud, &cli, &account),
+        "401",
+        "the removed node's account should be revoked"
+    );
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     assert_members(&cloud, &cli, &["grove-node-2", "grove-node-3", "grove-node-4"]);
@@ -122,7 +133,8 @@ fn shrink_completes_when_rerun_after_a_kill() {
 #[ignore = "slow: make test-full"]
 fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
     let (cloud, cli) = healthy_cloud();
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"])).assert_exit_code(0);
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
+        .assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     let shrink =
         |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());

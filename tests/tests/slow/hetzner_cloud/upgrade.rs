@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use forest_tests::bounded::RunningCommand;
-use forest_tests::cloud::laptop::run_command;
-use forest_tests::cloud::{ServerBacking, SimulatedCloud, CliHost};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::command::RunningCommand;
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
 use forest_tests::wait::{sleep_random, wait_for_value};
@@ -76,7 +76,8 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
     // A file that is not a binary for these machines is refused.
     let text = cli.path("text");
     std::fs::write(&text, "text").unwrap();
-    let refused = cli.run(&["upgrade", "grove", "--engine", text.to_str().unwrap(), "--json"]).assert_exit_code(1);
+    let refused =
+        cli.run(&["upgrade", "grove", "--engine", text.to_str().unwrap(), "--json"]).assert_exit_code(1);
     assert_eq!(refused.json()["error"]["reason"], "program_architecture");
     assert!(!engines(&cli).iter().any(runs_the_newest));
 
@@ -95,7 +96,10 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
     assert_share_has_only_current_binaries(&cloud);
 
     let args = ["upgrade", "grove", "--engine", &new, "--json"];
-    assert_eq!(reported_node_ids(&cli.run(&args).assert_exit_code(0).json()), ["grove-node-1", "grove-node-2"]);
+    assert_eq!(
+        reported_node_ids(&cli.run(&args).assert_exit_code(0).json()),
+        ["grove-node-1", "grove-node-2"]
+    );
     let (after, pids_after) = (engines(&cli), engine_pids(&cloud));
     assert!(after.iter().all(runs_the_newest), "{after:?}");
     assert_eq!(cloud.registry()["forests"]["grove"]["upgrading"], json!(null));
@@ -144,7 +148,9 @@ fn refused_agent_is_not_recorded() {
 
     // Only the second node refuses, so the first one must not have been upgraded by then.
     let new_agent = cli.path("new-agent");
-    let contents = [std::fs::read(forest_tests::cloud::laptop::stripped_agent_binary()).unwrap(), b"new".to_vec()].concat();
+    let contents =
+        [std::fs::read(forest_tests::cloud::cli_host::stripped_agent_binary()).unwrap(), b"new".to_vec()]
+            .concat();
     std::fs::write(&new_agent, contents).unwrap();
     cloud.for_each_machine(|machine| {
         if machine.name == "grove-node-2" {
@@ -156,5 +162,7 @@ fn refused_agent_is_not_recorded() {
         }
     });
     assert_refused(new_agent.to_str().unwrap(), "state_format");
-    cloud.for_each_machine(|machine| assert!(!machine.disk_dir().join("usr-local-bin/forest-agent.before").exists()));
+    cloud.for_each_machine(|machine| {
+        assert!(!machine.disk_dir().join("usr-local-bin/forest-agent.before").exists())
+    });
 }

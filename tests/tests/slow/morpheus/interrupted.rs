@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use forest_tests::client::{JetStreamClient, BackgroundPublisher};
+use forest_tests::client::{BackgroundPublisher, JetStreamClient};
 use forest_tests::nats;
 use forest_tests::process::signal;
 use forest_tests::wait::{sleep_before_fault, wait_until};
@@ -11,7 +11,7 @@ use rand::{RngExt, SeedableRng};
 use rustix::process::Signal;
 
 use crate::common::chaos::run_rounds;
-use crate::common::laptop::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalCli, numbered_node_ids};
 
 use crate::common::streams::{assert_none_lost, create_orders_stream};
 
@@ -22,7 +22,8 @@ fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.upgrade_to_broken_engine("grove-node-1", "5");
     // Exclude the short-lived `-t` processes with which the agent repeatedly validates the config for the new binary.
-    let is_first_server = |line: &str| line.contains("/grove-node-1/run/nats-server.conf") && !line.contains(" -t ");
+    let is_first_server =
+        |line: &str| line.contains("/grove-node-1/run/nats-server.conf") && !line.contains(" -t ");
     let first = || cli.processes().into_iter().filter(|(_, line)| is_first_server(line)).collect::<Vec<_>>();
     let before = first();
     assert_eq!(before.len(), 1, "{before:?}");

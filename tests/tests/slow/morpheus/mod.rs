@@ -1,10 +1,10 @@
 //! morpheus with real agents and real nats-servers.
 
-mod copies;
+mod binary_cache;
 mod interrupted;
-mod person;
 mod registry;
 mod rotation;
+mod route_tls;
 mod scenarios;
+mod tty;
 mod versions;
-mod wire;

@@ -2,10 +2,10 @@
 
 use std::fs;
 
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
-use crate::common::laptop::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalCli, numbered_node_ids};
 
 impl LocalCli {
     fn registry_files(&self) -> [std::path::PathBuf; 2] {
@@ -49,7 +49,7 @@ fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them()
     assert_eq!(credentials(), credentials_before);
 
     // Recovery also works when no process is running, as after a reboot.
-    crate::common::laptop::kill_matching(&cli, "");
+    crate::common::cli_host::kill_matching(&cli, "");
     cli.registry_files().iter().for_each(|file| drop(fs::remove_file(file)));
     cli.run_ok(&["grow", "grove", "--repair"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));

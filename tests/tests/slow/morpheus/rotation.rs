@@ -9,19 +9,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
+use forest_core::cluster_record::rotation::RotationStage;
+use forest_core::cluster_record::{ClusterDocument, ClusterRecord, Credentials};
 use forest_core::registry::SharedDocument as _;
-use forest_core::secrets::rotation::RotationStage;
-use forest_core::secrets::{Credentials, ClusterRecord, ClusterDocument};
-use forest_tests::client::{JetStreamClient, PublishStats, BackgroundPublisher, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, JetStreamClient, PublishStats, create_stream_with_retry};
 use forest_tests::process::signal;
-use forest_tests::traces::files_containing;
-use forest_tests::wait::{sleep_before_fault, round_count, wait_until};
-use forest_tests::{http, route};
+use forest_tests::secret_scan::files_containing;
+use forest_tests::wait::{round_count, sleep_before_fault, wait_until};
+use forest_tests::{http, rogue_server};
 use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::common::laptop::LocalCli;
+use crate::common::cli_host::LocalCli;
 use crate::common::schema::assert_matches_schema;
 
 /// The usual acknowledgement timeout of NATS clients.
@@ -71,7 +71,7 @@ fn accepts_route(address: SocketAddr, record: &ClusterRecord, credentials: &Cred
 
 /// Attempts one route handshake. Returns `None` if the result is inconclusive.
 fn try_route(address: SocketAddr, record: &ClusterRecord, credentials: &Credentials) -> Option<bool> {
-    let mut stream = route::connect_to_cluster_port(address, record, REQUEST_TIMEOUT).ok()?;
+    let mut stream = rogue_server::connect_to_cluster_port(address, record, REQUEST_TIMEOUT).ok()?;
     let Credentials { user, password } = credentials;
     let connect = json!({"verbose": false, "pedantic": false, "name": "probe", "cluster": "grove", "user": user, "pass": password.expose()});
     stream.write_all(format!("CONNECT {connect}\r\nPING\r\n").as_bytes()).ok()?;
@@ -121,7 +121,10 @@ fn create_streams(client: &JetStreamClient) {
 fn start_publishers(clients: &[SocketAddr]) -> Vec<BackgroundPublisher> {
     let subjects = ["all.new", "one.new", "two.new", "three.new"];
     let all = clients.iter().flat_map(|address| subjects.map(|subject| (*address, subject)));
-    all.map(|(address, subject)| BackgroundPublisher::start_with_timeout(vec![address], subject, REQUEST_TIMEOUT)).collect()
+    all.map(|(address, subject)| {
+        BackgroundPublisher::start_with_timeout(vec![address], subject, REQUEST_TIMEOUT)
+    })
+    .collect()
 }
 
 /// Asserts that every message was acknowledged at the first attempt.
@@ -142,7 +145,12 @@ fn assert_no_publish_failed(publishers: Vec<BackgroundPublisher>, label: &str) {
 
 /// Asserts that every server rejects the old credentials and accepts the new ones, and that no file has the old ones.
 #[track_caller]
-fn assert_only_new_credentials_work(cli: &LocalCli, clients: &[SocketAddr], clusters: &[SocketAddr], old: &ClusterRecord) {
+fn assert_only_new_credentials_work(
+    cli: &LocalCli,
+    clients: &[SocketAddr],
+    clusters: &[SocketAddr],
+    old: &ClusterRecord,
+) {
     let new = cli.record();
     for address in clients {
         assert!(!accepts_client(*address, &old.sys), "{address} accepts the old system account credentials");
@@ -153,7 +161,9 @@ fn assert_only_new_credentials_work(cli: &LocalCli, clients: &[SocketAddr], clus
         assert!(accepts_route(*address, &new, &new.route), "{address} rejects the new route password");
     }
     // The old route URLs can appear in a config file for a few milliseconds during a reload.
-    wait_until("no file contains the old passwords", || cli.files_with([&old.route, &old.sys]).is_empty().then_some(()));
+    wait_until("no file contains the old passwords", || {
+        cli.files_with([&old.route, &old.sys]).is_empty().then_some(())
+    });
     for file in cli.files_with([&new.route, &new.sys]) {
         // A temporary file may be gone by now.
         let Ok(metadata) = fs::metadata(&file) else { continue };
@@ -241,7 +251,11 @@ fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
         sleep_before_fault(Duration::from_millis(random.random_range(20..1000)));
         let _ = command.kill();
         let after_kill = cli.record();
-        println!("round {round}: killed at {:?}, in progress: {}", after_kill.rotation_progress(), after_kill.is_rotating);
+        println!(
+            "round {round}: killed at {:?}, in progress: {}",
+            after_kill.rotation_progress(),
+            after_kill.is_rotating
+        );
         // Do not rerun a rotation that had already finished.
         if after_kill.is_rotating || after_kill.rotation_progress().epoch < round {
             cli.run_ok(&["rotate-secrets", "grove"]);

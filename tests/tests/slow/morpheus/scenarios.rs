@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry};
+use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
 use forest_tests::process::signal;
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::{sleep_random, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::common::laptop::{LocalCli, numbered_node_ids};
+use crate::common::cli_host::{LocalCli, numbered_node_ids};
 
 #[test]
 #[ignore = "slow: make test-full"]
@@ -31,7 +31,11 @@ fn two_local_forests_run_independently() {
     let (code, _) = cli.run(&["status", "grave"]);
     assert_eq!(code, Some(3));
     cli.run_ok(&["teardown", "grove"]);
-    assert_eq!(cli.wait_for_members("wood"), numbered_node_ids("wood", 1..=3), "teardown should not affect the other forest");
+    assert_eq!(
+        cli.wait_for_members("wood"),
+        numbered_node_ids("wood", 1..=3),
+        "teardown should not affect the other forest"
+    );
     cli.run_ok(&["teardown", "wood"]);
     assert_eq!(cli.processes(), []);
 }

@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 
 use async_nats::jetstream::response::Response;
 use async_nats::jetstream::stream;
-use forest_core::version::{StoreCompatibility, NatsVersion};
+use forest_core::version::{NatsVersion, StoreCompatibility};
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::nats;
 use forest_tests::wait::wait_for_value;
 use serde_json::{Value, json};
 
-use crate::common::laptop::LocalCli;
+use crate::common::cli_host::LocalCli;
 
 const MESSAGES: u64 = 400;
 
@@ -59,7 +59,11 @@ fn intact_message_counts(client: &JetStreamClient) -> BTreeMap<&'static str, u64
 #[track_caller]
 fn assert_no_message_lost(client: &JetStreamClient, stage: &str) {
     let expected = BTreeMap::from(STREAMS.map(|(name, ..)| (name, MESSAGES)));
-    wait_for_value(&format!("all messages are readable ({stage})"), || intact_message_counts(client), |counts| *counts == expected);
+    wait_for_value(
+        &format!("all messages are readable ({stage})"),
+        || intact_message_counts(client),
+        |counts| *counts == expected,
+    );
 }
 
 /// Plants a forest on version `from`, switches it to `to`, checks the data, and returns a summary.
@@ -76,7 +80,10 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
     };
     let assert_succeeds = |(code, result): (Option<i32>, Value), version: NatsVersion| {
         assert_eq!((code, &result["fewer"]), (Some(0), &json!([])), "{from} to {to}: {result:#}");
-        assert_eq!(cli.engine_versions("grove"), [version.to_string(), version.to_string(), version.to_string()]);
+        assert_eq!(
+            cli.engine_versions("grove"),
+            [version.to_string(), version.to_string(), version.to_string()]
+        );
         assert_no_message_lost(&client, &format!("{from} to {to}, on {version}"));
     };
     let assert_refused = |(code, result): (Option<i32>, Value), names: &str| {
@@ -97,7 +104,10 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
                 let fast =
                     json!({"name": "fast", "subjects": ["fast.>"], "num_replicas": 3, "allow_batched": true});
                 let response: Response<Value> = js.request("STREAM.CREATE.fast", &fast).await.unwrap();
-                assert!(matches!(&response, Response::Ok(response) if response["error"].is_null()), "{response:?}");
+                assert!(
+                    matches!(&response, Response::Ok(response) if response["error"].is_null()),
+                    "{response:?}"
+                );
             });
             assert_refused(upgrade(new, &["--downgrade"]), "fast");
             client.run(|js| async move { js.delete_stream("fast").await.unwrap() });
@@ -105,8 +115,7 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
             // After the downgrade, `--downgrade` is not needed again, and upgrading is allowed.
             assert_succeeds(upgrade(new, &[]), to);
             assert_succeeds(upgrade(old, &[]), from);
-            "refused until --downgrade and no stream needs the newer server; no message lost"
-                .to_owned()
+            "refused until --downgrade and no stream needs the newer server; no message lost".to_owned()
         }
     };
     cli.run_ok(&["teardown", "grove"]);

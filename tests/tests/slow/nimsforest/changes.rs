@@ -5,14 +5,16 @@ use std::path::Path;
 
 use async_nats::jetstream::stream::Config;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
-use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture};
+use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
 use forest_tests::process;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use super::failover::{HOSTS, wait_for_active_host, power_off, wait_until_replicated, wait_for_meta_leadership_after_scale_up};
+use super::failover::{
+    HOSTS, power_off, wait_for_active_host, wait_for_meta_leadership_after_scale_up, wait_until_replicated,
+};
 use crate::common::schema;
 
 /// Runs `forest-agent` on host `n`. Returns whether it succeeded, and its JSON output.
@@ -71,7 +73,9 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     std::thread::scope(|scope| {
         let leave_thread = scope.spawn(|| run(&forest, leaving_host, &["leave", "--json"]));
         let record = forest.path("share/secrets/grove.json");
-        wait_until("the leaving node starts to evacuate", || fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(()));
+        wait_until("the leaving node starts to evacuate", || {
+            fs::read_to_string(&record).unwrap().contains("\"moving\"").then_some(())
+        });
         forest.nodes[leaving_host - 1].signal(Signal::HUP);
         let (succeeded, result) = leave_thread.join().unwrap();
         assert!(succeeded && result["status"] == "left", "{result:#}");
@@ -85,7 +89,11 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     assert!(succeeded && result["status"] == "left", "{result:#}");
     assert_eq!(wait_for_active_host(&forest, &[last]), last);
     wait_for_more_acks(&feed);
-    wait_for_value("the other streams have all their messages", || other_streams_message_count(&forest.client(last)), |count| *count == Some(4));
+    wait_for_value(
+        "the other streams have all their messages",
+        || other_streams_message_count(&forest.client(last)),
+        |count| *count == Some(4),
+    );
 
     HOSTS[..2].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, last);

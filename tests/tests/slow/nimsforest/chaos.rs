@@ -3,15 +3,19 @@
 
 use std::time::{Duration, Instant};
 
-use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture};
+use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
 use forest_tests::process;
-use forest_tests::wait::{sleep_random, round_count, wait_until};
+use forest_tests::wait::{round_count, sleep_random, wait_until};
 use rustix::process::Signal;
 
-use super::failover::{HOSTS, wait_for_active_host, power_off, three_node_forest, wait_until_replicated};
+use super::failover::{HOSTS, power_off, three_node_forest, wait_for_active_host, wait_until_replicated};
 
 /// Applies `kill` to the active host `kill_count` times. `restore` restores that host once NimsForest runs again on any node.
-fn assert_failover_loses_nothing(kill_count: u64, kill: impl Fn(&mut NimsForestFixture, usize), restore: impl Fn(&mut NimsForestFixture, usize)) {
+fn assert_failover_loses_nothing(
+    kill_count: u64,
+    kill: impl Fn(&mut NimsForestFixture, usize),
+    restore: impl Fn(&mut NimsForestFixture, usize),
+) {
     let (mut forest, _) = three_node_forest();
     let feeds = HOSTS.map(|n| RiverPublisher::start(&forest.network, n));
     let mut times: Vec<Duration> = Vec::new();
@@ -20,7 +24,9 @@ fn assert_failover_loses_nothing(kill_count: u64, kill: impl Fn(&mut NimsForestF
         let (first, run_count) = (wait_for_active_host(&forest, &HOSTS), forest.operational_count());
         let started_at = Instant::now();
         kill(&mut forest, first);
-        wait_until("a new NimsForest process is operational", || (forest.operational_count() > run_count).then_some(()));
+        wait_until("a new NimsForest process is operational", || {
+            (forest.operational_count() > run_count).then_some(())
+        });
         times.push(started_at.elapsed());
         eprintln!("round {round}: killed host {first}, recovered after {:?}", started_at.elapsed());
         restore(&mut forest, first);
@@ -37,8 +43,9 @@ fn assert_failover_loses_nothing(kill_count: u64, kill: impl Fn(&mut NimsForestF
 #[test]
 #[ignore = "slow: make test-full"]
 fn repeated_kills_of_the_active_process_lose_no_messages() {
-    let kill =
-        |forest: &mut NimsForestFixture, n: usize| process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL);
+    let kill = |forest: &mut NimsForestFixture, n: usize| {
+        process::signal(forest.nodes[n - 1].engine_pid(), Signal::KILL)
+    };
     assert_failover_loses_nothing(round_count(2, 30), kill, |_, _| {});
 }
 

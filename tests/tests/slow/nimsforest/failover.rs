@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use forest_agent::testing::nimsforest::claim::ledger::LEASE_STREAM;
+use forest_agent::testing::nimsforest::lease::stream::LEASE_STREAM;
 use forest_agent::testing::nimsforest::streams::{HUMUS, RIVER, SOIL};
 use forest_tests::nimsforest::NimsForestFixture;
 use forest_tests::process;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 
 pub(super) const HOSTS: [usize; 3] = [1, 2, 3];

@@ -3,6 +3,6 @@
 mod changes;
 mod chaos;
 mod failover;
+mod leader_failure;
 mod restarts;
 mod servers;
-mod takeover;

@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::fs;
 use std::process::Command;
 
-use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture};
-use forest_tests::wait::{round_count, wait_until, wait_for_value};
+use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher};
+use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
@@ -32,7 +32,11 @@ fn assert_restarts_repeatedly(mut forest: NimsForestFixture, stop: impl Fn(&Nims
         let (run_count, count) = (forest.operational_count(), feed.acknowledged_count());
         wait_until("more messages are acknowledged", || (feed.acknowledged_count() > count).then_some(()));
         stop(&forest);
-        wait_for_value("a new NimsForest process is operational", || forest.operational_count(), |now| *now > run_count);
+        wait_for_value(
+            "a new NimsForest process is operational",
+            || forest.operational_count(),
+            |now| *now > run_count,
+        );
         forest.wait_until_healthy(2);
     }
     let sent = feed.stop();
@@ -62,7 +66,10 @@ fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
         let run_count = forest.operational_count();
         let restarted = forest.nodes[0].run(&["restart"]);
         assert!(restarted.status.success(), "{}", String::from_utf8_lossy(&restarted.stderr));
-        assert!(forest.operational_count() > run_count, "the command should wait until NimsForest is operational");
+        assert!(
+            forest.operational_count() > run_count,
+            "the command should wait until NimsForest is operational"
+        );
     });
 }
 
@@ -109,7 +116,11 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     let sent = feed.stop();
     first.kill().unwrap();
     first.wait().unwrap();
-    assert_eq!(start().wait().unwrap().code(), Some(1), "NimsForest should fail to restart without the agent");
+    assert_eq!(
+        start().wait().unwrap().code(),
+        Some(1),
+        "NimsForest should fail to restart without the agent"
+    );
     node.start();
     forest.nodes.push(node);
     let health = forest.nodes[0].wait_until_healthy();
@@ -117,7 +128,11 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     assert_eq!(forest.operational_count(), 2);
     forest.assert_no_messages_lost(1, &sent);
     process::signal(forest.nodes[0].engine_pid(), Signal::KILL);
-    wait_for_value("NimsForest restarts on the repaired store", || forest.operational_count(), |run_count| *run_count == 3);
+    wait_for_value(
+        "NimsForest restarts on the repaired store",
+        || forest.operational_count(),
+        |run_count| *run_count == 3,
+    );
     forest.nodes[0].wait_until_healthy();
     assert_eq!(forest.nodes[0].stop(), Some(0));
 }

@@ -6,18 +6,20 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
-use forest_agent::testing::child::ChildCommand;
-use forest_agent::testing::jetstream::client::NatsClient;
-use forest_agent::testing::jetstream::monitor::check_all_caught_up;
-use forest_agent::testing::jetstream::streams::StreamStatus;
-use forest_agent::testing::nimsforest::claim::ledger::{LeaseStream, LEASE_STREAM};
-use forest_agent::testing::nimsforest::claim::{LeaderLease, LeaderLeaseState, LeaseTracker};
-use forest_agent::testing::nimsforest::streams::{self, NIMSFOREST_STREAMS, StreamChange, NimsforestStreams, DECOMPOSER, HUMUS, RIVER};
+use forest_agent::testing::nats::client::NatsClient;
+use forest_agent::testing::nats::evacuation::StreamStatus;
+use forest_agent::testing::nats::monitor::check_all_caught_up;
+use forest_agent::testing::nimsforest::lease::stream::{LEASE_STREAM, LeaseStream};
+use forest_agent::testing::nimsforest::lease::{LeaderLease, LeaderLeaseState, LeaseTracker};
+use forest_agent::testing::nimsforest::streams::{
+    self, DECOMPOSER, HUMUS, NIMSFOREST_STREAMS, NimsforestStreams, RIVER, StreamChange,
+};
+use forest_agent::testing::supervisor::ChildCommand;
+use forest_core::cluster_record::Credentials;
 use forest_core::registry::{Clock, SystemClock};
-use forest_core::secrets::Credentials;
+use forest_tests::child_guard::ChildGuard;
 use forest_tests::client::publish_with_retry;
 use forest_tests::nats;
-use forest_tests::running::ChildGuard;
 use forest_tests::wait::WAIT_TIMEOUT;
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -59,7 +61,10 @@ impl TestCluster {
     }
 
     async fn api(&self, n: usize) -> NatsClient {
-        until("the server accepts connections", async || NatsClient::connect(self.client_address(n), Duration::from_secs(2)).await.ok()).await
+        until("the server accepts connections", async || {
+            NatsClient::connect(self.client_address(n), Duration::from_secs(2)).await.ok()
+        })
+        .await
     }
 
     async fn lease_stream(&self, n: usize) -> LeaseStream {
@@ -85,7 +90,11 @@ async fn until<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -
     }
 }
 
-async fn until_contents(api: &NatsClient, description: &str, condition: impl Fn(&NimsforestStreams) -> bool) -> NimsforestStreams {
+async fn until_contents(
+    api: &NatsClient,
+    description: &str,
+    condition: impl Fn(&NimsforestStreams) -> bool,
+) -> NimsforestStreams {
     until(description, async || {
         let observed = streams::fetch_state(api, &NIMSFOREST_STREAMS).await.ok()?;
         (condition(&observed) && observed.streams.len() == 3).then_some(observed)
@@ -107,7 +116,9 @@ async fn create_consumer(api: &NatsClient, stream: &str, name: &str, filter: &st
 }
 
 fn is_fully_replicated(stream: &StreamStatus) -> bool {
-    stream.leader.is_some() && stream.followers.len() == 2 && stream.followers.iter().all(|(_, current)| *current)
+    stream.leader.is_some()
+        && stream.followers.len() == 2
+        && stream.followers.iter().all(|(_, current)| *current)
 }
 
 #[tokio::test]
@@ -124,7 +135,8 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
     for n in 0..10 {
         publish_with_retry(&jetstream, &format!("river.{}", n % 3 + 1), "leaf").await;
     }
-    let bound = |contents: &NimsforestStreams| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
+    let bound =
+        |contents: &NimsforestStreams| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
     until_contents(&api, "three observers exist and the decomposer is unbound", |observed| {
         observed.observers.len() == 3 && bound(observed) == Some(false)
     })
@@ -144,7 +156,9 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
     create_consumer(&api, RIVER, "observer-4", "river.1").await;
 
     let user = Credentials { user: "agent".to_owned(), password: "sys".to_owned().into() };
-    let connect = async || NatsClient::connect_as(cluster.client_address(1), Some(&user), Duration::from_secs(2)).await.ok();
+    let connect = async || {
+        NatsClient::connect_as(cluster.client_address(1), Some(&user), Duration::from_secs(2)).await.ok()
+    };
     let sys = until("the server accepts the system user", connect).await;
     for to in ["n3", "n2", "n2"] {
         until("the target server leads all streams and the decomposer", async || {
@@ -153,12 +167,13 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
             }
             streams::transfer_decomposer_leader(&api, to).await.ok()?;
             streams::transfer_meta_leader(&sys, to).await.ok()?;
-            let led = until_contents(&api, "the target server leads all streams and the decomposer", |observed| {
-                let leads = |stream: &StreamStatus| stream.leader.as_deref() == Some(to);
-                let decomposer =
-                    observed.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
-                observed.streams.iter().all(leads) && decomposer == Some(to)
-            });
+            let led =
+                until_contents(&api, "the target server leads all streams and the decomposer", |observed| {
+                    let leads = |stream: &StreamStatus| stream.leader.as_deref() == Some(to);
+                    let decomposer =
+                        observed.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
+                    observed.streams.iter().all(leads) && decomposer == Some(to)
+                });
             // Retry, because a leader that has not heard from the target for 3 s transfers leadership to another
             // server.
             timeout(Duration::from_secs(10), led).await.ok()
@@ -166,30 +181,50 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
         .await;
     }
 
-    until("the scaling request is accepted", async || streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()).await;
+    until("the scaling request is accepted", async || {
+        streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()
+    })
+    .await;
     let river = |observed: &NimsforestStreams| observed.stream(RIVER).cloned().unwrap();
-    let scaled_down = until_contents(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty()).await;
+    let scaled_down =
+        until_contents(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty()).await;
     assert_eq!((river(&scaled_down).leader.as_deref(), river(&scaled_down).replicas), (Some("n2"), 1));
-    until("the scaling request is accepted", async || streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()).await;
-    let replicated = until_contents(&api, "RIVER has three replicas again", |observed| is_fully_replicated(&river(observed))).await;
+    until("the scaling request is accepted", async || {
+        streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()
+    })
+    .await;
+    let replicated = until_contents(&api, "RIVER has three replicas again", |observed| {
+        is_fully_replicated(&river(observed))
+    })
+    .await;
     let subject = format!("STREAM.INFO.{RIVER}");
-    let info = until("the JetStream API responds", async || api.jetstream_request(&subject, &Value::Null).await.ok()).await;
+    let info = until("the JetStream API responds", async || {
+        api.jetstream_request(&subject, &Value::Null).await.ok()
+    })
+    .await;
     assert_eq!(info["state"]["messages"], 10, "{replicated:?}");
-    assert_eq!(replicated.decomposer.map(|decomposer| decomposer.bound), Some(false), "the decomposer should be unchanged");
+    assert_eq!(
+        replicated.decomposer.map(|decomposer| decomposer.bound),
+        Some(false),
+        "the decomposer should be unchanged"
+    );
 }
 
 #[tokio::test]
 #[ignore = "slow: make test-full"]
 async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
     let mut cluster = TestCluster::start().await;
-    let lease_streams = [cluster.lease_stream(1).await, cluster.lease_stream(2).await, cluster.lease_stream(3).await];
+    let lease_streams =
+        [cluster.lease_stream(1).await, cluster.lease_stream(2).await, cluster.lease_stream(3).await];
     let now = || SystemClock.boottime();
-    let observed = until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
+    let observed =
+        until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
     assert_eq!(observed, None, "the lease stream should not exist yet");
     until("the lease stream is created", async || lease_streams[0].ensure_exists(3).await.ok()).await;
     let mut holder = None;
     for term in 1..=10 {
-        let observed = until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
+        let observed =
+            until("the JetStream API responds", async || lease_streams[0].read_lease().await.ok()).await;
         let trackers = ["n1", "n2", "n3"].map(|node| {
             let mut tracker = LeaseTracker::new(node, None);
             tracker.record_read(observed.clone(), now());
@@ -208,7 +243,8 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
             lease_streams[0].read_lease().await.ok()?.filter(|observed| observed.lease.term == term)
         })
         .await;
-        let is_held = |(lease, sequence): &(LeaderLease, u64)| (lease, *sequence) == (&held.lease, held.sequence);
+        let is_held =
+            |(lease, sequence): &(LeaderLease, u64)| (lease, *sequence) == (&held.lease, held.sequence);
         assert!(winners.iter().all(is_held), "{winners:?} should all equal {held:?}");
         let mut tracker = LeaseTracker::new(&held.lease.holder, None);
         tracker.record_write(&held.lease, Some(held.sequence), now());
@@ -218,7 +254,10 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
 
     let mut holder = holder.unwrap();
     let api = cluster.api(1).await;
-    let leader = until("the lease stream has a leader", async || streams::fetch_stream(&api, LEASE_STREAM).await.ok()??.leader).await;
+    let leader = until("the lease stream has a leader", async || {
+        streams::fetch_stream(&api, LEASE_STREAM).await.ok()??.leader
+    })
+    .await;
     let n: usize = leader[1..].parse().unwrap();
     cluster.servers[n - 1].signal(Signal::KILL);
     cluster.servers[n - 1].wait_for_exit().await;
@@ -236,8 +275,13 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
     assert_eq!(holder.state(now(), true), LeaderLeaseState::Held);
 
     for (requested, expected) in [("n2", Some("n2")), ("", None)] {
-        until("the promote request is written", async || lease_stream.publish_promote_request(requested).await.ok()).await;
-        let observed = until("the JetStream API responds", async || lease_stream.read_promote_request().await.ok()).await;
+        until("the promote request is written", async || {
+            lease_stream.publish_promote_request(requested).await.ok()
+        })
+        .await;
+        let observed =
+            until("the JetStream API responds", async || lease_stream.read_promote_request().await.ok())
+                .await;
         assert_eq!(observed.map(|(node, _)| node).as_deref(), expected);
     }
 }
@@ -248,10 +292,16 @@ async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_do
     let mut cluster = TestCluster::start().await;
     let api = cluster.api(1).await;
     for round in 0..3 {
-        let replicated = until_contents(&api, "all streams are fully replicated", |observed| observed.streams.iter().all(is_fully_replicated)).await;
+        let replicated = until_contents(&api, "all streams are fully replicated", |observed| {
+            observed.streams.iter().all(is_fully_replicated)
+        })
+        .await;
         assert!(replicated.stream(RIVER).is_some());
         let info = api.jetstream_request(&format!("STREAM.INFO.{RIVER}"), &Value::Null).await.unwrap();
-        let replica_dir = info["cluster"]["raft_group"].as_str().expect("the stream info should name a Raft group").to_owned();
+        let replica_dir = info["cluster"]["raft_group"]
+            .as_str()
+            .expect("the stream info should name a Raft group")
+            .to_owned();
         let replica_dir = cluster.dir.path().join("store3/jetstream/$SYS/_js_").join(replica_dir);
         assert!(replica_dir.is_dir(), "{}", replica_dir.display());
 
@@ -260,14 +310,20 @@ async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_do
         // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
         // one.
         let is_offline = |stream: &StreamStatus| !streams::has_current_replica_on(stream, "n3");
-        until_contents(&api, "n3 is no longer a current replica", |observed| observed.streams.iter().all(is_offline)).await;
+        until_contents(&api, "n3 is no longer a current replica", |observed| {
+            observed.streams.iter().all(is_offline)
+        })
+        .await;
         until("n1 leads RIVER", async || {
             let _ = streams::apply_change(&api, RIVER, StreamChange::TransferLeader("n1")).await;
             let observed = streams::fetch_stream(&api, RIVER).await.ok()??;
             (observed.leader.as_deref() == Some("n1")).then_some(())
         })
         .await;
-        until("RIVER is scaled down to one replica", async || streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()).await;
+        until("RIVER is scaled down to one replica", async || {
+            streams::apply_change(&api, RIVER, StreamChange::ScaleDown(1)).await.ok()
+        })
+        .await;
         cluster.servers[2] = start_server(cluster.dir.path(), 3);
         let address = vec![SocketAddr::new(cluster.ips[2], 8222)];
         until("n3 has caught up", async || check_all_caught_up(address.clone()).await.ok()).await;
@@ -275,6 +331,9 @@ async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_do
             !replica_dir.exists(),
             "round {round}: the stale Raft log still exists and would be reused by the new replica"
         );
-        until("the scaling request is accepted", async || streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()).await;
+        until("the scaling request is accepted", async || {
+            streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()
+        })
+        .await;
     }
 }

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use forest_tests::apache::{ApacheServer, ApacheOptions};
+use forest_tests::apache::{ApacheOptions, ApacheServer};
 
-use crate::every_call::{Start, every_call};
+use crate::every_call::{InitialState, inject_faults_at_every_call};
 use crate::webdav_common::contention::run_concurrent_writers;
 use crate::webdav_common::dav::WebDavFixture;
 
@@ -20,7 +20,7 @@ fn sixteen_writers_on_both_backends_lose_no_update() {
 }
 
 /// The initial states of the file system suite that lead to different WebDAV requests.
-const START_STATES: [Start; 2] = [Start::Registry, Start::DeadLease];
+const START_STATES: [InitialState; 2] = [InitialState::Registry, InitialState::DeadLease];
 
 /// Other writers update through the file system before and after the faulty update.
 #[test]
@@ -31,7 +31,7 @@ fn update_tolerates_one_fault_at_any_request() {
     std::thread::scope(|scope| {
         for start in START_STATES {
             let (apache, client) = (&apache, &client);
-            scope.spawn(move || every_call(&|| WebDavFixture::new(apache, client), start));
+            scope.spawn(move || inject_faults_at_every_call(&|| WebDavFixture::new(apache, client), start));
         }
     });
 }

@@ -11,13 +11,14 @@ use std::time::{Duration, Instant};
 
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    SharedDocument as _, Backend, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, UpdateError,
+    Backend, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument as _, SystemClock,
+    UpdateError, UpdateQueue,
 };
 use forest_tests::apache::PASSWORD;
 use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};
 
-use crate::bench::{mark, marked};
-use crate::webdav_common::laptop::WebDavCli;
+use crate::fixture::{has_marker, write_marker};
+use crate::webdav_common::cli::WebDavCli;
 
 /// Number of writers per backend.
 const WRITERS: usize = 8;
@@ -54,7 +55,8 @@ fn leftovers(dir: &Path) -> Vec<String> {
 
 /// Runs `morpheus check storage` and returns the status and reason of its write check.
 fn run_storage_check(site: &WebDavServer) -> (String, Option<String>) {
-    let (_, report) = WebDavCli::for_url(&site.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
+    let (_, report) =
+        WebDavCli::for_url(&site.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
     let items = report["checks"].as_array().unwrap_or_else(|| panic!("{report}"));
     let writing = items.iter().find(|item| item["name"] == "writing").unwrap_or_else(|| panic!("{report}"));
     let text = |key: &str| writing[key].as_str().map(str::to_owned);
@@ -68,19 +70,43 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
     let started_at = Instant::now();
     let (status, reason) = run_storage_check(&site);
     assert_eq!(leftovers(site.root()), [""; 0], "{server_kind:?}: `check storage` left files behind");
-    let first = mark(&backend, &SystemClock, &ProcessIdentity::current("first"), &RegistryTimeouts::default(), "first");
+    let first = write_marker(
+        &backend,
+        &SystemClock,
+        &ProcessIdentity::current("first"),
+        &RegistryTimeouts::default(),
+        "first",
+    );
     let compatibility = match first {
         Ok(_) => {
             assert_eq!(status, "pass", "{server_kind:?}: {reason:?}");
             let inode = || fs::metadata(site.root().join("registry.json")).unwrap().ino();
             let before = inode();
-            mark(&backend, &SystemClock, &ProcessIdentity::current("first"), &RegistryTimeouts::default(), "second").unwrap();
-            ServerCompatibility::Works { honors_conditions: backend.supports_if_match(), replaces_atomically: inode() != before }
+            write_marker(
+                &backend,
+                &SystemClock,
+                &ProcessIdentity::current("first"),
+                &RegistryTimeouts::default(),
+                "second",
+            )
+            .unwrap();
+            ServerCompatibility::Works {
+                honors_conditions: backend.supports_if_match(),
+                replaces_atomically: inode() != before,
+            }
         }
         Err(UpdateError::Backend(err)) => {
             println!("  first write: {err}: {}", err.source);
-            assert_eq!(reason.as_deref(), Some(err.reason().code()), "{server_kind:?}: `check storage` should report the same reason");
-            assert!(started_at.elapsed() < REFUSAL_TIMEOUT, "{server_kind:?}: refused after {:?}", started_at.elapsed());
+            assert_eq!(
+                reason.as_deref(),
+                Some(err.reason().code()),
+                "{server_kind:?}: `check storage` should report the same reason"
+            );
+            assert!(
+                started_at.elapsed() < REFUSAL_TIMEOUT,
+                "{server_kind:?}: refused after {:?}",
+                started_at.elapsed()
+            );
             assert!(!site.root().join("registry.json").exists());
             ServerCompatibility::Refused(err.reason())
         }
@@ -108,8 +134,10 @@ fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usiz
     let write = |backend: Box<dyn Backend>, name: String| {
         let owner = ProcessIdentity::current(&name);
         for update in 0..updates {
-            mark(&*backend, &SystemClock, &owner, &limits, &format!("{name}-{update}"))
-                .unwrap_or_else(|err| panic!("{server_kind:?}, {name}: {}", forest_core::error::format_chain(&err)));
+            write_marker(&*backend, &SystemClock, &owner, &limits, &format!("{name}-{update}"))
+                .unwrap_or_else(|err| {
+                    panic!("{server_kind:?}, {name}: {}", forest_core::error::format_chain(&err))
+                });
         }
     };
     let started_at = Instant::now();
@@ -127,9 +155,10 @@ fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usiz
     });
     println!("  {} updates in {:.1?}", 2 * WRITERS * updates, started_at.elapsed());
     let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
-    let names = (0..WRITERS)
-        .flat_map(|n| (0..updates).flat_map(move |index| [format!("dav{n}-{index}"), format!("file{n}-{index}")]));
-    let lost: Vec<String> = names.filter(|name| !marked(&registry, name)).collect();
+    let names = (0..WRITERS).flat_map(|n| {
+        (0..updates).flat_map(move |index| [format!("dav{n}-{index}"), format!("file{n}-{index}")])
+    });
+    let lost: Vec<String> = names.filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "{server_kind:?} lost {lost:?}");
 }
 
@@ -137,8 +166,13 @@ fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usiz
 #[test]
 #[ignore = "slow: make test-full"]
 fn lighttpd_and_nginx_lose_no_update() {
-    for (server_kind, honors_conditions) in [(WebDavImplementation::Lighttpd, true), (WebDavImplementation::Nginx, false)] {
-        assert_eq!(test_server(server_kind, 5), ServerCompatibility::Works { honors_conditions, replaces_atomically: true });
+    for (server_kind, honors_conditions) in
+        [(WebDavImplementation::Lighttpd, true), (WebDavImplementation::Nginx, false)]
+    {
+        assert_eq!(
+            test_server(server_kind, 5),
+            ServerCompatibility::Works { honors_conditions, replaces_atomically: true }
+        );
     }
 }
 
@@ -150,11 +184,12 @@ fn registry_hidden_by_a_server_cache_is_not_overwritten() {
     let backend = site.backend("registry.json");
     assert_eq!(backend.list("").unwrap(), [""; 0]);
     let (owner, limits) = (ProcessIdentity::current("test"), RegistryTimeouts::default());
-    mark(&FsBackend::open(site.root(), None).unwrap(), &SystemClock, &owner, &limits, "node").unwrap();
-    let refused = mark(&backend, &SystemClock, &owner, &limits, "cli").unwrap_err();
+    write_marker(&FsBackend::open(site.root(), None).unwrap(), &SystemClock, &owner, &limits, "node")
+        .unwrap();
+    let refused = write_marker(&backend, &SystemClock, &owner, &limits, "cli").unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::RegistryServerUnsupported), "{refused}");
     let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
-    assert!(marked(&registry, "node"));
+    assert!(has_marker(&registry, "node"));
     assert_eq!(leftovers(site.root()), [""; 0]);
 }
 
@@ -183,14 +218,21 @@ fn server_table_in_the_docs_matches_observed_behaviour() {
         };
         table.push_str(&format!("| {} | {row} |\n", server_kind.name()));
     }
-    assert!(failed.is_empty(), "servers that neither work nor are refused: {failed:?}; other results:\n{table}");
+    assert!(
+        failed.is_empty(),
+        "servers that neither work nor are refused: {failed:?}; other results:\n{table}"
+    );
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/registry.md");
     let text = fs::read_to_string(&path).unwrap();
-    let (before, rest) = text.split_once(TABLE_MARKER).expect("docs/registry.md should contain the table marker");
+    let (before, rest) =
+        text.split_once(TABLE_MARKER).expect("docs/registry.md should contain the table marker");
     let after = rest.trim_start().split_once("\n\n").map_or("", |(_, after)| after);
     let expected = format!("{before}{TABLE_MARKER}\n\n{table}\n{after}");
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
         fs::write(&path, &expected).unwrap();
     }
-    assert!(fs::read_to_string(&path).unwrap() == expected, "docs/registry.md is out of date; expected:\n{table}");
+    assert!(
+        fs::read_to_string(&path).unwrap() == expected,
+        "docs/registry.md is out of date; expected:\n{table}"
+    );
 }

@@ -1,3 +1,3 @@
 //! Forests of several agents, driven without morpheus.
 
-mod take_over;
+mod store_import;

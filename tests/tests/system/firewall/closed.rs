@@ -3,7 +3,7 @@
 use std::fs;
 
 use forest_tests::http;
-use forest_tests::lab::ConnectOutcome;
+use forest_tests::netns::ConnectOutcome;
 use forest_tests::node::built_binary;
 use forest_tests::wait::wait_for_value;
 use serde_json::Value;
@@ -20,10 +20,16 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     let mut grove = fixture.node(1).firewall("{ manage: true, monitoring_from: [peers] }").start();
     grove.wait_until_healthy();
     let engine = grove.engine_pid();
-    assert_eq!([8222, 8223].map(|port| fixture.reach(2, port)), [ConnectOutcome::Dropped, ConnectOutcome::Open]);
+    assert_eq!(
+        [8222, 8223].map(|port| fixture.reach(2, port)),
+        [ConnectOutcome::Dropped, ConnectOutcome::Open]
+    );
 
-    let get_health = || fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/health")).unwrap();
-    let response = wait_for_value("an untrusted caller gets the status `pass`", get_health, |health| health.json()["status"] == "pass");
+    let get_health =
+        || fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/health")).unwrap();
+    let response = wait_for_value("an untrusted caller gets the status `pass`", get_health, |health| {
+        health.json()["status"] == "pass"
+    });
     let health = response.json();
     assert_matches_schema("health", &health);
     assert_eq!(health["engine"]["pid"], Value::Null);
@@ -31,7 +37,8 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     for secret in [engine.to_string(), node_dir, fixture.share.path().display().to_string()] {
         assert!(!response.body.contains(&secret), "{secret} leaked in {health:#}");
     }
-    let metrics = fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/metrics")).unwrap().body;
+    let metrics =
+        fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/metrics")).unwrap().body;
     assert!(metrics.contains("forest_agent_engine_up 1") && !metrics.contains("engine_pid"), "{metrics}");
 
     let config = fixture.share.path().join("config.yaml");
@@ -43,7 +50,8 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
         serde_json::from_str(&grown).unwrap()
     };
     // Retry, because a node that does not respond for a few seconds reports no load.
-    let grown = wait_for_value("grow reports the node's load", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
+    let grown =
+        wait_for_value("grow reports the node's load", grow, |grown| grown["nodes"][0]["mem_mb"].is_number());
     assert_matches_schema("grow", &grown);
     let node = &grown["nodes"][0];
     assert!(node["mem_mb"].as_f64() > Some(1.0) && node["connections"].is_u64(), "{grown:#}");

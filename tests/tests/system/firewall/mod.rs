@@ -4,17 +4,17 @@
 mod closed;
 mod refusals;
 mod rules;
-mod senders;
+mod source_addresses;
 mod ufw;
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-use forest_tests::lab::{TestNetwork, ConnectOutcome};
 use forest_tests::nats;
+use forest_tests::netns::{ConnectOutcome, TestNetwork};
 use forest_tests::node::{Node, NodeBuilder, node_builder};
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -76,7 +76,11 @@ impl FirewallFixture {
 #[track_caller]
 fn until_rules(node: &Node, rules: usize) {
     let is_applied = |check: &Value| check["status"] == "pass" && check["observedValue"] == rules;
-    wait_for_value(&format!("{rules} firewall rules are applied"), || node.check("firewall:rules"), is_applied);
+    wait_for_value(
+        &format!("{rules} firewall rules are applied"),
+        || node.check("firewall:rules"),
+        is_applied,
+    );
 }
 
 /// Waits until `node` can connect to its one peer.

@@ -11,8 +11,10 @@ use serde_json::Value;
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn check_reports_missing_nft_with_the_install_command() {
-    let grove =
-        node_builder("grove-node-1", &nats::server()).firewall("{ manage: true }").env("PATH", "/nowhere").prepare();
+    let grove = node_builder("grove-node-1", &nats::server())
+        .firewall("{ manage: true }")
+        .env("PATH", "/nowhere")
+        .prepare();
     let report: Value = serde_json::from_slice(&grove.run(&["check", "--json"]).stdout).unwrap();
     let steps = report["steps"].as_array().unwrap();
     let step = steps.iter().find(|step| step["name"] == "firewall").unwrap();
@@ -45,5 +47,9 @@ fn kernel_without_the_inet_family_is_reported_and_the_engine_runs() {
     assert!(check["output"].as_str().unwrap().contains("Operation not supported"), "{check}");
     // Wait for the registry step, which runs at the same time and is reported before the firewall step.
     let only_firewall_warns = |health: &Value| health["status"] == "warn" && health["step"] == "firewall";
-    wait_for_value("the engine is healthy and only the firewall step warns", || grove.health(), only_firewall_warns);
+    wait_for_value(
+        "the engine is healthy and only the firewall step warns",
+        || grove.health(),
+        only_firewall_warns,
+    );
 }

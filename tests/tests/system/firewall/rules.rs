@@ -2,8 +2,8 @@
 
 use std::fs;
 
-use forest_tests::lab::ConnectOutcome;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::netns::ConnectOutcome;
+use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
 use super::{FirewallFixture, disable_firewall_management, until_peer, until_rules};
@@ -24,7 +24,11 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
         for port in [8222, 8223] {
             fixture.until_open(from, port);
         }
-        assert_eq!(fixture.reach(from, 22), ConnectOutcome::Refused, "unrelated ports should not be filtered");
+        assert_eq!(
+            fixture.reach(from, 22),
+            ConnectOutcome::Refused,
+            "unrelated ports should not be filtered"
+        );
     }
 
     let second = fixture.node(2).start();
@@ -61,7 +65,11 @@ fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
         "flush ruleset; add table inet theirs".to_owned(),
     ] {
         fixture.lab.run(1, &["nft", &change]).unwrap();
-        wait_for_value(&format!("the rules are restored after `{change}`"), || fixture.ruleset(), |observed| *observed == applied_rules);
+        wait_for_value(
+            &format!("the rules are restored after `{change}`"),
+            || fixture.ruleset(),
+            |observed| *observed == applied_rules,
+        );
     }
     until_rules(&node, 7);
 }
@@ -125,7 +133,11 @@ fn containers_cannot_reach_the_metadata_service() {
         let connect = format!("exec 3<>/dev/tcp/{metadata}/{port}");
         fixture.lab.run(3, &["timeout", "3", "bash", "-c", &connect]).is_ok()
     };
-    assert_eq!([80, 81].map(connects), [true, true], "the service should be reachable before the agent starts");
+    assert_eq!(
+        [80, 81].map(connects),
+        [true, true],
+        "the service should be reachable before the agent starts"
+    );
     let node = fixture.node(1).start();
     until_rules(&node, 7);
     assert_eq!([80, 81].map(connects), [false, true]);
@@ -142,8 +154,14 @@ fn check_reports_pending_rule_changes_without_applying_them() {
         steps.iter().find(|step| step["name"] == "firewall").unwrap().clone()
     };
     let observed = step(&node);
-    assert_eq!((&observed["status"], &observed["reason"]), (&json!("would_change"), &json!("firewall_differs")));
-    assert!(observed["detail"].as_str().unwrap().ends_with("is not there; it would get 7 rules"), "{observed}");
+    assert_eq!(
+        (&observed["status"], &observed["reason"]),
+        (&json!("would_change"), &json!("firewall_differs"))
+    );
+    assert!(
+        observed["detail"].as_str().unwrap().ends_with("is not there; it would get 7 rules"),
+        "{observed}"
+    );
     assert_eq!(fixture.ruleset(), "");
 
     node.start();
@@ -164,5 +182,7 @@ fn check_reports_pending_rule_changes_without_applying_them() {
     );
     assert_eq!(fixture.ruleset(), applied_rules);
     node.start();
-    wait_until("the rules allow the new peer's address", || fixture.ruleset().contains("fd5a::9").then_some(()));
+    wait_until("the rules allow the new peer's address", || {
+        fixture.ruleset().contains("fd5a::9").then_some(())
+    });
 }

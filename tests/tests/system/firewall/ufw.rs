@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
-use forest_tests::lab::{TestNetwork, ConnectOutcome};
+use forest_tests::netns::{ConnectOutcome, TestNetwork};
 use forest_tests::wait::wait_for_value;
 
 use super::{FirewallFixture, disable_firewall_management, until_peer, until_rules};
@@ -48,7 +48,11 @@ fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
     let fixture = FirewallFixture::new(3);
     let ufw = UfwFixture::enable(&fixture.lab, 1);
     let before = (fixture.ruleset(), ufw.rules());
-    assert_eq!(fixture.reach(2, 22), ConnectOutcome::Refused, "ufw should allow port 22, which has no listener");
+    assert_eq!(
+        fixture.reach(2, 22),
+        ConnectOutcome::Refused,
+        "ufw should allow port 22, which has no listener"
+    );
     assert_eq!(fixture.reach(2, 6222), ConnectOutcome::Dropped, "ufw should drop other ports");
 
     let mut first = fixture.node(1).start();

@@ -6,17 +6,17 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::time::{Duration, Instant};
 
 use forest_tests::apache::PASSWORD;
-use forest_tests::cloud::laptop::run_command;
-use forest_tests::cloud::{ServerBacking, CliHost};
-use forest_tests::hetzner::{ApiFault, FaultRule, TOKEN};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CliHost, ServerBacking};
+use forest_tests::fake_hetzner::{ApiFault, FaultRule, TOKEN};
 use forest_tests::process::{is_running, signal};
 use forest_tests::terminal::PtySession;
 use forest_tests::wait::wait_until;
-use forest_tests::{nats, owned};
+use forest_tests::{nats, permissions};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::common::cloud::{cloud_with_backing, assert_no_cloud_resources, healthy_cloud};
+use crate::common::cloud::{assert_no_cloud_resources, cloud_with_backing, healthy_cloud};
 use crate::common::schema::assert_matches_schema as fits;
 
 /// A fake ssh that logs its arguments. It prints a journal entry for `journalctl` and denies everything else.
@@ -41,7 +41,7 @@ fn with_fake_ssh(cli: &CliHost) -> impl Fn(&[&str]) -> forest_tests::cloud::Capt
 fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
     let (cloud, cli) = healthy_cloud();
     let mut plant = cli.command(&["plant", "cloud", "--dry-run", "--yes", "--agent-binary"]);
-    plant.arg(forest_tests::cloud::laptop::stripped_agent_binary());
+    plant.arg(forest_tests::cloud::cli_host::stripped_agent_binary());
     plant.env("MORPHEUS_NATS_RELEASE_URL", "http://127.0.0.1:1");
     // `PATH` may provide only `ip`, which starts morpheus in the CLI host's namespace.
     let bin = cli.path("only-ip");
@@ -59,14 +59,16 @@ fn dry_run_without_a_nats_server_shows_the_release_and_downloads_nothing() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn cli_state_files_have_safe_permissions() {
-    owned::with_own_umask(|clear_umask| {
+    permissions::with_own_umask(|clear_umask| {
         let (cloud, cli) = healthy_cloud();
         let run = with_fake_ssh(&cli);
         clear_umask();
-        run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
+        run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"]))
+            .assert_exit_code(0);
         cloud.register_members("grove");
         let _ = run(&["logs", "grove"]);
-        let count = owned::assert_safe_permissions(cli.home.path(), &[TOKEN, PASSWORD].map(str::to_owned));
+        let count =
+            permissions::assert_safe_permissions(cli.home.path(), &[TOKEN, PASSWORD].map(str::to_owned));
         assert!(count > 8, "{count}");
     });
 }
@@ -86,7 +88,10 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
     assert_eq!(plan["alternatives"][0]["server_type"], "cpx22");
     let user_data = plan["servers"][1]["user_data"].as_str().unwrap();
-    assert!(user_data.starts_with("#cloud-config\n") && user_data.contains("node_id: grove-node-2"), "{user_data}");
+    assert!(
+        user_data.starts_with("#cloud-config\n") && user_data.contains("node_id: grove-node-2"),
+        "{user_data}"
+    );
     assert!(!user_data.contains("monitoring_from"), "{user_data}");
     let closed = dry(&["--monitoring", "closed", "--json"]).json();
     let closed = closed["plan"]["servers"][1]["user_data"].as_str().unwrap().to_owned();
@@ -104,12 +109,19 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
     let account = cloud.subaccount("grove-node-2");
     let world = cloud.api.project();
-    let created = world.request_log.iter().find(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
+    let created = world
+        .request_log
+        .iter()
+        .find(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
     let created = created.unwrap().body["user_data"].as_str().unwrap();
     let redacted = created.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, all host names of a Storage Box refer to the same server.
     assert_eq!(redacted.replace(&cloud.storage.subaccount_host(), &world.new_storage_box.1), user_data);
-    assert_eq!(created.matches(&account.password).count(), 2, "the password should appear once for the share and once for curl");
+    assert_eq!(
+        created.matches(&account.password).count(),
+        2,
+        "the password should appear once for the share and once for curl"
+    );
     assert!(!created.contains(PASSWORD), "user data should not contain the CLI's password");
 }
 
@@ -117,7 +129,8 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
 #[ignore = "needs root and system packages: make test-system"]
 fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     let (cloud, cli) = healthy_cloud();
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"])).assert_exit_code(0);
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
+        .assert_exit_code(0);
     cloud.register_members("grove");
     let list = cli.run(&["list", "--json"]).assert_exit_code(0).json();
     fits("list", &list);
@@ -143,7 +156,9 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
         refused.stderr.contains("Permission denied") && refused.stderr.contains("morpheus check ssh"),
         "{refused:?}"
     );
-    assert!(ssh(&["connect", "grove", "grove-node-7"]).assert_exit_code(3).stderr.contains("known: grove-node-1"));
+    assert!(
+        ssh(&["connect", "grove", "grove-node-7"]).assert_exit_code(3).stderr.contains("known: grove-node-1")
+    );
 
     let logs = ssh(&["logs", "grove", "grove-node-1", "--since", "10m"]).assert_exit_code(0);
     assert_eq!(logs.stdout, "grove-node-1 agent | step share: mounted\n");
@@ -177,15 +192,20 @@ fn check_reports_each_part_of_the_setup() {
     };
     fs::set_permissions(cli.path("config.yaml"), fs::Permissions::from_mode(0o600)).unwrap();
     let fresh = check(0);
-    assert_eq!(item(&fresh, "storage", "directory")["status"], "warn", "the directory should not exist before plant");
+    assert_eq!(
+        item(&fresh, "storage", "directory")["status"],
+        "warn",
+        "the directory should not exist before plant"
+    );
     assert_eq!(item(&fresh, "network", "hetzner")["status"], "pass");
     assert!(!cloud.share_dir().exists());
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     let planted = check(0);
     assert_eq!(planted["status"], "pass", "{planted:#}");
     assert!(item(&planted, "storage", "writing")["detail"].as_str().unwrap().contains("If-Match"));
-    let names =
-        fs::read_dir(cloud.share_dir()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let names = fs::read_dir(cloud.share_dir())
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap());
     assert!(names.into_iter().all(|name| !name.starts_with(".check")), "`check` left files on the share");
     cli.replace_in_config("${STORAGEBOX_PASSWORD}", "wrong");
     let wrong = check(1);
@@ -220,7 +240,8 @@ fn assert_no_token(text: &str) {
 #[ignore = "needs root and system packages: make test-system"]
 fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "1", "--name", "grove"])).assert_exit_code(0);
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "1", "--name", "grove"]))
+        .assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     let port = 4333;
     // The first round stops `connect` with SIGINT. The second kills its ssh process.
@@ -233,7 +254,8 @@ fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
         let client = cloud.connect_on_cli_host(port).unwrap();
         BufReader::new(client).read_line(&mut greeting).unwrap();
         assert!(greeting.starts_with("INFO {") && greeting.contains("grove-node-1"), "{greeting}");
-        let (pid, stop_signal) = if by_operator { (connect.id(), Signal::INT) } else { (tunnel.ssh_pid, Signal::KILL) };
+        let (pid, stop_signal) =
+            if by_operator { (connect.id(), Signal::INT) } else { (tunnel.ssh_pid, Signal::KILL) };
         signal(pid, stop_signal);
         let (status, screen) = connect.wait_with_output();
         assert_eq!(status.code(), Some(i32::from(!by_operator)), "{screen}");

@@ -3,13 +3,15 @@
 use std::path::Path;
 
 use forest_core::reason::Reason;
-use forest_tests::cloud::laptop::run_command;
-use forest_tests::cloud::{ServerBacking, CannedResponses, SimulatedCloud, CliHost, CapturedOutput};
-use forest_tests::hetzner::{ApiFault, FaultRule};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::fake_hetzner::{ApiFault, FaultRule};
 use forest_tests::nats;
 use serde_json::{Value, json};
 
-use crate::common::cloud::{cloud_with_backing, assert_no_cloud_resources, assert_no_leftovers, healthy_cloud};
+use crate::common::cloud::{
+    assert_no_cloud_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud,
+};
 use crate::common::schema::assert_matches_schema as fits;
 
 /// The checks that a real agent reports when the share rejects its password.
@@ -47,7 +49,10 @@ fn plant(cli: &CliHost) -> CapturedOutput {
 
 /// Runs `plant cloud small` with a timeout of `seconds`.
 fn plant_with_timeout(cli: &CliHost, seconds: &str) -> CapturedOutput {
-    run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json", "--timeout", seconds]))
+    run_command(
+        &mut cli
+            .plant_command(&nats::server(), &["small", "--name", "grove", "--json", "--timeout", seconds]),
+    )
 }
 
 /// Compares a command's result with the snapshot `name`, after masking values that vary between runs.
@@ -110,7 +115,10 @@ fn api_errors_during_creation_are_reported_and_plant_can_resume() {
     let (cloud, cli) = healthy_cloud();
     for (name, rule) in [
         ("forbidden", FaultRule::on("POST", "/firewalls", ApiFault::Reject(403, "forbidden")).always()),
-        ("limit", FaultRule::on("POST", "/servers", ApiFault::Reject(403, "resource_limit_exceeded")).always()),
+        (
+            "limit",
+            FaultRule::on("POST", "/servers", ApiFault::Reject(403, "resource_limit_exceeded")).always(),
+        ),
         ("uniqueness", FaultRule::on("POST", "/servers", ApiFault::Reject(409, "uniqueness_error")).always()),
     ] {
         cloud.api.inject(rule);
@@ -149,7 +157,11 @@ fn plant_reports_why_a_node_did_not_become_healthy() {
         cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
         cloud.set_backing(ServerBacking::FakeAgent(fake_agent));
         assert_output_snapshot(name, &plant_with_timeout(&cli, "5"));
-        assert_eq!(cloud.api.project().resources("servers").len(), 1, "the server should be kept for debugging");
+        assert_eq!(
+            cloud.api.project().resources("servers").len(),
+            1,
+            "the server should be kept for debugging"
+        );
     }
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
     fits("status", &status);
@@ -201,7 +213,9 @@ fn foreign_server_with_the_same_name_is_not_touched() {
 #[ignore = "needs root and system packages: make test-system"]
 fn invalid_engine_binary_is_refused_before_resources_are_created() {
     let (cloud, cli) = healthy_cloud();
-    let planted = run_command(&mut cli.plant_command(Path::new("/etc/passwd"), &["small", "--json"])).assert_exit_code(1).json();
+    let planted = run_command(&mut cli.plant_command(Path::new("/etc/passwd"), &["small", "--json"]))
+        .assert_exit_code(1)
+        .json();
     assert_eq!(planted["error"]["reason"], "program_architecture");
     assert_no_cloud_resources(&cloud);
 }

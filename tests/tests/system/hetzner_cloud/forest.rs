@@ -8,14 +8,14 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use forest_tests::apache::PASSWORD;
-use forest_tests::cloud::laptop::run_command;
-use forest_tests::cloud::{ServerBacking, SimulatedCloud, CliHost};
-use forest_tests::hetzner::TOKEN;
-use forest_tests::wait::{sleep_poll_interval, wait_until, wait_for_value};
-use forest_tests::{nats, programs, stand_in};
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::fake_hetzner::TOKEN;
+use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
+use forest_tests::{fake_nimsforest, nats, programs};
 use serde_json::Value;
 
-use crate::common::cloud::{cloud_with_backing, reported_node_ids, assert_no_leftovers};
+use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema as fits;
 
 /// Path of the transcript, relative to `docs/`.
@@ -135,17 +135,22 @@ fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
     programs::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
     let plant = |more: &[&str]| {
         let arguments = [&["--name", "grove", "--json"], more].concat();
-        let mut plant = cli.plant_command_with_option("--forest-binary", &stand_in::binary(), &arguments);
+        let mut plant =
+            cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &arguments);
         run_command(plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()))).assert_exit_code(0).json()
     };
     let notes = |size| plant(&[size, "--dry-run"])["plan"]["notes"].to_string();
     let medium_notes = notes("medium");
-    assert!(medium_notes.contains("one of the 3 nodes") && medium_notes.contains("in clear"), "{medium_notes}");
+    assert!(
+        medium_notes.contains("one of the 3 nodes") && medium_notes.contains("in clear"),
+        "{medium_notes}"
+    );
     assert_eq!(notes("small"), "[]");
     plant(&["small"]);
     let status = cli.run(&["status", "grove", "--json"]).json();
     assert_eq!(status["nodes"][0]["health"]["engine"]["kind"], "nimsforest");
-    let artifacts: Vec<String> = files(&cloud.share_dir().join("bin")).iter().map(|file| file_name(file)).collect();
+    let artifacts: Vec<String> =
+        files(&cloud.share_dir().join("bin")).iter().map(|file| file_name(file)).collect();
     for name in ["forest-agent-x86_64-", "forest-x86_64-", "nats-server-x86_64-"] {
         assert!(artifacts.iter().any(|file| file.starts_with(name)), "{name} of {artifacts:?}");
     }
@@ -163,7 +168,7 @@ fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
     programs::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
     let args =
         ["medium", "--name", "grove", "--env", "STAND_IN_NATS_SERVER", "--env", "STAND_IN_TIMEOUT", "--json"];
-    let mut plant = cli.plant_command_with_option("--forest-binary", &stand_in::binary(), &args);
+    let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
     plant.env("STAND_IN_NATS_SERVER", nats::oldest_supported()).env("STAND_IN_TIMEOUT", "100000");
     run_command(&mut plant).assert_exit_code(0);
@@ -187,7 +192,11 @@ fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
     fits("action", &result);
     assert!(result["seconds"].is_number(), "{result}");
     // The first node that reports the active role must already be the promoted one.
-    assert_eq!(wait_until("status reports an active node", || role("active")), node, "the command should wait until NimsForest is operational");
+    assert_eq!(
+        wait_until("status reports an active node", || role("active")),
+        node,
+        "the command should wait until NimsForest is operational"
+    );
     assert!(promote()["seconds"].is_null(), "promoting the active node should do nothing");
     let refused = cli.run(&["promote", "grove", "grove-node-9", "--json"]).assert_exit_code(3).json();
     assert_eq!(refused["error"]["reason"], "node_unknown", "{refused}");
@@ -214,7 +223,11 @@ fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &CliHost) {
     let passwords = ["route", "sys"].map(|user| record[user]["password"].as_str().unwrap().to_owned());
     let mut disks = vec![cli.home.path().to_owned(), cloud.share_dir()];
     cloud.for_each_machine(|machine| {
-        assert!(!machine.console_log().contains(PASSWORD), "the console of {} shows the share's password", machine.name);
+        assert!(
+            !machine.console_log().contains(PASSWORD),
+            "the console of {} shows the share's password",
+            machine.name
+        );
         disks.push(machine.disk_dir().to_owned());
     });
     let mut secret_files = 0;
@@ -222,7 +235,11 @@ fn assert_secrets_do_not_leak(cloud: &SimulatedCloud, cli: &CliHost) {
         let Ok(text) = fs::read(&path) else { continue };
         assert!(!contains_secret(&text, TOKEN), "{} contains the API token", path.display());
         let allowed = path.ends_with("etc/morpheus/storagebox.password") || path.ends_with("agent.curl");
-        assert!(allowed || !contains_secret(&text, PASSWORD), "{} contains the share's password", path.display());
+        assert!(
+            allowed || !contains_secret(&text, PASSWORD),
+            "{} contains the share's password",
+            path.display()
+        );
         if allowed || passwords.iter().any(|secret| contains_secret(&text, secret)) {
             let mode = path.metadata().unwrap().permissions().mode() & 0o777;
             assert_eq!(mode & 0o177, 0, "{} is 0{mode:o}", path.display());

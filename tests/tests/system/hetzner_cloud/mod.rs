@@ -1,6 +1,6 @@
 //! morpheus against the fake Hetzner API, with Apache as the Storage Box and simulated machines behind the servers.
 
 mod commands;
+mod compromised;
 mod faults;
 mod forest;
-mod stolen;

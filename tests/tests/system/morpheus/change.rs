@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use forest_tests::client::{JetStreamClient, BackgroundPublisher};
+use forest_tests::client::{BackgroundPublisher, JetStreamClient};
 use forest_tests::{http, nats};
 
+use crate::common::cli_host::{LocalCli, numbered_node_ids};
 use crate::common::incompatible::assert_explains_unsupported;
-use crate::common::laptop::{LocalCli, numbered_node_ids};
 use crate::common::schema;
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
 use crate::common::streams::{assert_none_lost, create_orders_stream};
@@ -34,7 +34,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     let published = publisher.stop();
     assert_none_lost(&client, &published.acknowledged);
     // Removing a dead node requires force.
-    crate::common::laptop::kill_matching(&cli, "/grove-node-2/");
+    crate::common::cli_host::kill_matching(&cli, "/grove-node-2/");
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-2"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{result:#}");
     cli.run_ok(&["grow", "grove", "--repair"]);

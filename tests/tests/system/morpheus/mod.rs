@@ -1,4 +1,4 @@
 //! morpheus with real agents and real nats-servers.
 
 mod change;
-mod gifts;
+mod launch_options;

@@ -3,18 +3,22 @@
 use std::net::TcpStream;
 
 use async_nats::jetstream::stream::Config;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, BackgroundConsumer, create_stream_with_retry};
+use forest_tests::client::{
+    BackgroundConsumer, BackgroundPublisher, JetStreamClient, create_stream_with_retry,
+};
 use forest_tests::nimsforest::write_wrapper_script;
 use forest_tests::node::Node;
 use forest_tests::process;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use rustix::process::Signal;
 
-use super::{start_nimsforest_node, on_ipv6_host};
+use super::{on_ipv6_host, start_nimsforest_node};
 
 fn wait_for_more_acks(publisher: &BackgroundPublisher) {
     let count = publisher.acknowledged_count();
-    wait_until("more messages are acknowledged", || (publisher.acknowledged_count() > count + 20).then_some(()));
+    wait_until("more messages are acknowledged", || {
+        (publisher.acknowledged_count() > count + 20).then_some(())
+    });
 }
 
 fn wait_for_new_engine(grove: &Node, engine: u32) {

@@ -7,7 +7,7 @@ use async_nats::jetstream::stream::Config;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_with_retry};
 use forest_tests::nimsforest::NimsForestFixture;
 use forest_tests::node::Node;
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{process, programs};
 use rustix::process::Signal;
 use serde_json::Value;
@@ -79,8 +79,11 @@ fn wait_until_off_witness(client: &JetStreamClient, name: &str, count: usize) {
 
 /// Asserts that `/forest` on host `n` reports all nodes as healthy.
 fn assert_reports_all_nodes(forest: &NimsForestFixture, n: usize) {
-    let report =
-        wait_for_value("/forest reports a healthy forest", || forest.get_json(n, 8223, "/forest"), |all| all["status"] == "pass");
+    let report = wait_for_value(
+        "/forest reports a healthy forest",
+        || forest.get_json(n, 8223, "/forest"),
+        |all| all["status"] == "pass",
+    );
     crate::common::schema::assert_matches_schema("forest", &report);
     assert_eq!(report["silent"].as_array().map(Vec::len), Some(0), "{report:#}");
     assert_eq!(report["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{report:#}");
@@ -130,7 +133,10 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
         replicas(&client, name).is_some_and(|(servers, _)| servers.iter().any(|name| name.starts_with("w-")))
     };
     let names: Vec<_> = (0..20).map(|n| format!("PAIR{n}")).collect();
-    let placed = names.iter().find(|name| on_witness(name)).expect("one of 20 streams should be placed on the witness");
+    let placed = names
+        .iter()
+        .find(|name| on_witness(name))
+        .expect("one of 20 streams should be placed on the witness");
     wait_until_off_witness(&client, placed, 2);
     forest.wait_until_healthy(3);
     assert_reports_all_nodes(&forest, 1);
@@ -139,7 +145,9 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     let routes = routes_created(&forest);
     let uptime = |node: &Node| node.health()["uptime_seconds"].as_u64().unwrap_or_default();
     let before = uptime(&forest.nodes[1]);
-    wait_until("the agent has run for three more seconds", || (uptime(&forest.nodes[1]) >= before + 3).then_some(()));
+    wait_until("the agent has run for three more seconds", || {
+        (uptime(&forest.nodes[1]) >= before + 3).then_some(())
+    });
     assert_eq!(routes_created(&forest), routes);
 
     // A witness that is down cannot relay its own peer-remove request, so an admin server relays it.
@@ -147,12 +155,18 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     fs::write(&broken, "").unwrap();
     process::signal(find_process(&forest, "witness.conf").unwrap(), Signal::KILL);
     forest.start_node();
-    wait_for_value("the cluster record has no witness", || cluster_record(&forest), |record| record["witness"].is_null());
+    wait_for_value(
+        "the cluster record has no witness",
+        || cluster_record(&forest),
+        |record| record["witness"].is_null(),
+    );
     forest.wait_until_healthy(3);
     assert_eq!(engine_pids(&forest)[..2], engines[..]);
     let log = forest.nodes[0].log();
     assert!(log.contains("by a companion"), "{log}");
-    wait_until("the admin server has stopped", || find_process(&forest, "companion.conf").is_none().then_some(()));
+    wait_until("the admin server has stopped", || {
+        find_process(&forest, "companion.conf").is_none().then_some(())
+    });
     assert_eq!(find_process(&forest, "witness.conf"), None);
     let size = || forest.get_json(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
     wait_for_value("the first server reports a meta group of three", size, |size| *size == 3);

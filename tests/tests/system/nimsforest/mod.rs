@@ -7,11 +7,11 @@ mod view;
 use std::fs;
 use std::path::Path;
 
-use forest_tests::lab::TestNetwork;
-use forest_tests::nimsforest::{RiverPublisher, NimsForestFixture, write_wrapper_script};
+use forest_tests::netns::TestNetwork;
+use forest_tests::nimsforest::{NimsForestFixture, RiverPublisher, write_wrapper_script};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::ports::{self, ReservedPort};
-use forest_tests::wait::{wait_until, wait_for_value};
+use forest_tests::wait::{wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
@@ -22,7 +22,8 @@ fn on_ipv6_host(test: impl FnOnce() + Send) {
 
 /// Starts a node in the caller's network namespace, on unused ports, with this fault of the fake NimsForest.
 fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
-    let mut grove = node_builder("grove-node-1", Path::new("/replaced/below")).engine_kind("nimsforest").prepare();
+    let mut grove =
+        node_builder("grove-node-1", Path::new("/replaced/below")).engine_kind("nimsforest").prepare();
     let engine = grove.path("forest");
     // NimsForest's monitoring port listens on all addresses, so each test needs its own ports.
     let ports = [ports::reserve_port(), ports::reserve_port()];
@@ -76,7 +77,11 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
     assert!(view.contains("grove-node-1"), "{view}");
     assert_eq!(grove.stop(), Some(0));
     assert_eq!(grove.processes(), []);
-    assert!(!grove.log().contains("action=Kill"), "NimsForest should stop on SIGTERM without being killed: {}", grove.log());
+    assert!(
+        !grove.log().contains("action=Kill"),
+        "NimsForest should stop on SIGTERM without being killed: {}",
+        grove.log()
+    );
 }
 
 #[test]
@@ -94,7 +99,10 @@ fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
         || grove.check("engine:process"),
         |check| check["output"].as_str().is_some_and(|output| output.contains("failed 3 times")),
     );
-    assert_eq!(check["status"], "fail", "the check should fail while only the standby server runs: {check:#}");
+    assert_eq!(
+        check["status"], "fail",
+        "the check should fail while only the standby server runs: {check:#}"
+    );
     assert_eq!(check["reason"], "engine_exited");
     assert!(check["output"].as_str().unwrap().contains("exit code 7"), "{check:#}");
     grove.wait_until_healthy();

@@ -2,10 +2,12 @@
 
 use std::fs;
 
-use forest_agent::testing::engine::nimsforest::{SingleNodeMode, NimsforestPaths, command, own_ipv6, render_registry_view};
-use forest_tests::running::ChildGuard;
+use forest_agent::testing::engine::nimsforest::{
+    NimsforestPaths, SingleNodeMode, command, own_ipv6, render_registry_view,
+};
+use forest_tests::child_guard::ChildGuard;
 use forest_tests::wait::wait_for_value;
-use forest_tests::{nats, stand_in};
+use forest_tests::{fake_nimsforest, nats};
 
 use super::on_ipv6_host;
 
@@ -27,7 +29,7 @@ fn nimsforest_recognizes_its_own_entry_when_the_node_has_an_ipv4_address() {
         );
         fs::write(&registry, content).unwrap();
         let paths = NimsforestPaths {
-            binary: &stand_in::binary(),
+            binary: &fake_nimsforest::binary(),
             node_info: &node_info,
             registry_view: &registry,
             data_dir: dir.path(),

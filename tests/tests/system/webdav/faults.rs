@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use forest_core::reason::Reason;
-use forest_core::registry::{Clock as _, BackendErrorKind, RegistryTimeouts};
+use forest_core::registry::{BackendErrorKind, Clock as _, RegistryTimeouts};
 use forest_core::testing::VirtualClock;
-use forest_tests::apache::{ApacheServer, ApacheOptions};
+use forest_tests::apache::{ApacheOptions, ApacheServer};
 use jiff::Timestamp;
-use morpheus::testing::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpError, HttpRequest};
+use morpheus::testing::webdav::{HttpError, HttpRequest, HttpResponse, HttpTransport, WebDavClient};
 
-use crate::bench::{Bench, elsewhere, mark, marked};
+use crate::fixture::{RegistryFixture, has_marker, remote_owner, write_marker};
 use crate::webdav_common::dav::WebDavFixture;
 
 /// An HTTP client that runs `during_pause` before request number `pause_at`, to simulate a pause.
@@ -23,8 +23,17 @@ struct PausingHttp {
 }
 
 impl PausingHttp {
-    fn new(inner: impl HttpTransport + 'static, pause_at: usize, meanwhile: impl Fn() + Send + Sync + 'static) -> Self {
-        Self { inner: Box::new(inner), pause_at, calls: AtomicUsize::new(0), during_pause: Box::new(meanwhile) }
+    fn new(
+        inner: impl HttpTransport + 'static,
+        pause_at: usize,
+        meanwhile: impl Fn() + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            inner: Box::new(inner),
+            pause_at,
+            calls: AtomicUsize::new(0),
+            during_pause: Box::new(meanwhile),
+        }
     }
 }
 
@@ -57,7 +66,7 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
     let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), RegistryTimeouts::default());
     // The suspension and the other writer's wait exceed the default update timeout.
     let limits = RegistryTimeouts { overall: limits.stale_after * 10, ..limits };
-    mark(&*fixture.door(), &*clock, &elsewhere("first"), &limits, "first").unwrap();
+    write_marker(&*fixture.backend(), &*clock, &remote_owner("first"), &limits, "first").unwrap();
     // Backdate the file, so that the updates below change its modification time as they would a minute apart.
     let file = std::fs::File::open(fixture.dir().join("registry.json")).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
@@ -66,14 +75,23 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
     let meanwhile = move || {
         virtual_clock.advance(other_limits.stale_after);
         let backend = forest_core::registry::FsBackend::open(&fs, None).unwrap();
-        mark(&backend, &*virtual_clock, &elsewhere("other"), &other_limits, "other").unwrap();
+        write_marker(&backend, &*virtual_clock, &remote_owner("other"), &other_limits, "other").unwrap();
     };
     let http = Arc::new(PausingHttp::new(Arc::clone(client), pause_at, meanwhile));
-    mark(&*fixture.backend_with_transport(Arc::clone(&http)), &*clock, &elsewhere("paused"), &limits, "second")
-        .unwrap_or_else(|err| panic!("paused before request {pause_at}: {err}"));
+    write_marker(
+        &*fixture.backend_with_transport(Arc::clone(&http)),
+        &*clock,
+        &remote_owner("paused"),
+        &limits,
+        "second",
+    )
+    .unwrap_or_else(|err| panic!("paused before request {pause_at}: {err}"));
     let did_pause = http.calls.load(Ordering::SeqCst) > pause_at;
     for name in ["first", "second"].into_iter().chain(did_pause.then_some("other")) {
-        assert!(marked(&fixture.registry(), name), "paused before request {pause_at}: update {name} was lost");
+        assert!(
+            has_marker(&fixture.registry(), name),
+            "paused before request {pause_at}: update {name} was lost"
+        );
     }
     did_pause
 }
@@ -110,7 +128,9 @@ fn directory_that_gains_a_file_during_removal_is_restored() {
 /// An HTTP client that simulates a nonconforming server.
 struct InterceptingHttp<F>(Arc<WebDavClient>, F);
 
-impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send + Sync> HttpTransport for InterceptingHttp<F> {
+impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send + Sync> HttpTransport
+    for InterceptingHttp<F>
+{
     fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         (self.1)(&self.0, request)
     }
@@ -125,20 +145,27 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);
     let (lease_dir, attempts) = (fixture.dir().join(".registry.lease"), AtomicUsize::new(0));
-    let backend = fixture.backend_with_transport(InterceptingHttp(Arc::clone(&client), move |client: &WebDavClient, request: HttpRequest| {
-        let to = request.headers.iter().find(|(name, _)| *name == "Destination");
-        let acquires_lease = to.is_some_and(|(_, to)| to.trim_end_matches('/').ends_with("/.registry.lease"));
-        if acquires_lease && attempts.fetch_add(1, Ordering::SeqCst) == 0 {
-            std::fs::create_dir(&lease_dir).unwrap();
-            std::fs::write(lease_dir.join("0".repeat(32)), "").unwrap();
-        }
-        let response = client.send(request)?;
-        Ok(HttpResponse { status: if acquires_lease { 201 } else { response.status }, ..response })
-    }));
+    let backend = fixture.backend_with_transport(InterceptingHttp(
+        Arc::clone(&client),
+        move |client: &WebDavClient, request: HttpRequest| {
+            let to = request.headers.iter().find(|(name, _)| *name == "Destination");
+            let acquires_lease =
+                to.is_some_and(|(_, to)| to.trim_end_matches('/').ends_with("/.registry.lease"));
+            if acquires_lease && attempts.fetch_add(1, Ordering::SeqCst) == 0 {
+                std::fs::create_dir(&lease_dir).unwrap();
+                std::fs::write(lease_dir.join("0".repeat(32)), "").unwrap();
+            }
+            let response = client.send(request)?;
+            Ok(HttpResponse { status: if acquires_lease { 201 } else { response.status }, ..response })
+        },
+    ));
     let (clock, limits) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
     let started_at = clock.boottime();
-    mark(&*backend, &clock, &elsewhere("cli"), &limits, "cli").unwrap();
-    assert!(clock.boottime() - started_at >= limits.stale_after, "the writer did not wait for the lease holder");
+    write_marker(&*backend, &clock, &remote_owner("cli"), &limits, "cli").unwrap();
+    assert!(
+        clock.boottime() - started_at >= limits.stale_after,
+        "the writer did not wait for the lease holder"
+    );
     assert_eq!(fixture.leftovers(), [""; 0]);
 }
 
@@ -149,14 +176,17 @@ fn server_that_always_fails_a_request_is_reported_as_unfit() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);
-    let backend =
-        fixture.backend_with_transport(InterceptingHttp(Arc::clone(&client), |client: &WebDavClient, request: HttpRequest| match request.method {
+    let backend = fixture.backend_with_transport(InterceptingHttp(
+        Arc::clone(&client),
+        |client: &WebDavClient, request: HttpRequest| match request.method {
             "PUT" => Ok(HttpResponse { status: 500, ..HttpResponse::default() }),
             _ => client.send(request),
-        }));
+        },
+    ));
     let clock = VirtualClock::new(Timestamp::now());
     let started_at = clock.boottime();
-    let err = mark(&*backend, &clock, &elsewhere("cli"), &RegistryTimeouts::default(), "cli").unwrap_err();
+    let err = write_marker(&*backend, &clock, &remote_owner("cli"), &RegistryTimeouts::default(), "cli")
+        .unwrap_err();
     assert_eq!(err.reason(), Some(Reason::RegistryServerUnsupported), "{err}");
     assert!(clock.boottime() - started_at < Duration::from_secs(20));
     assert_eq!(fixture.leftovers(), [""; 0]);

@@ -1,7 +1,7 @@
 //! The registry's WebDAV backend against real servers.
 
-mod both_doors;
+mod both_backends;
+mod cli;
 mod faults;
-mod laptop;
 mod refusals;
 mod stopped;

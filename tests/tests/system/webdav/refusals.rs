@@ -5,16 +5,17 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Barrier;
 
+use forest_core::cluster_record::{self, ClusterDocument};
 use forest_core::reason::Reason;
 use forest_core::registry::{
-    CommitBase, Backend, BackendError, DocumentPaths, BackendErrorKind, RegistryTimeouts, ProcessIdentity, PublishRequest, SystemClock, UpdateOptions, read, update,
+    Backend, BackendError, BackendErrorKind, CommitBase, DocumentPaths, ProcessIdentity, PublishRequest,
+    RegistryTimeouts, SystemClock, UpdateOptions, read, update,
 };
-use forest_core::registry::{SharedDocument as _, Registry, VersionTag};
-use forest_core::secrets::{self, ClusterDocument};
-use forest_tests::apache::{ApacheServer, PASSWORD, ApacheOptions, USER};
+use forest_core::registry::{Registry, SharedDocument as _, VersionTag};
+use forest_tests::apache::{ApacheOptions, ApacheServer, PASSWORD, USER};
 use forest_tests::wait::wait_until;
 use jiff::Timestamp;
-use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend, dirs};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation, dirs};
 
 /// Number of threads that create the same directory.
 const THREAD_COUNT: usize = 8;
@@ -54,14 +55,19 @@ fn backend_never_overwrites_a_file_or_removes_a_non_empty_directory() {
     assert_eq!(backend.list("a").unwrap(), ["x y%"]);
     assert_eq!(backend.read("b/x").unwrap().0, b"2");
     // When a file is listed, some servers report "not a directory" and others "not found".
-    assert!([BackendErrorKind::Other, BackendErrorKind::NotFound].contains(&backend.list("b/x").unwrap_err().kind));
+    assert!(
+        [BackendErrorKind::Other, BackendErrorKind::NotFound]
+            .contains(&backend.list("b/x").unwrap_err().kind)
+    );
     assert!(backend.modified("b/x").unwrap() > Timestamp::now() - jiff::SignedDuration::from_mins(10));
     backend.remove("a/x y%").unwrap();
     backend.rmdir("a").unwrap();
     let mut remaining = backend.list("").unwrap();
     remaining.sort();
     assert_eq!(remaining, ["b"]);
-    for missing in [backend.read("a").map(drop), backend.list("a").map(drop), backend.rmdir("a"), backend.remove("a")] {
+    for missing in
+        [backend.read("a").map(drop), backend.list("a").map(drop), backend.rmdir("a"), backend.remove("a")]
+    {
         assert_eq!(missing.unwrap_err().kind, BackendErrorKind::NotFound);
     }
 }
@@ -82,7 +88,8 @@ fn directory_is_removed_recursively_only_if_it_holds_the_expected_file() {
 #[ignore = "needs root and system packages: make test-system"]
 fn staging_never_creates_a_file_with_or_without_conditional_requests() {
     for ignore_conditional_headers in [false, true] {
-        let apache = ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
+        let apache =
+            ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
         let backend = apache.backend("registry.json");
         backend.mkdir("lease").unwrap();
         backend.write_new("lease/x", b"").unwrap();
@@ -100,7 +107,8 @@ fn staging_never_creates_a_file_with_or_without_conditional_requests() {
 #[ignore = "needs root and system packages: make test-system"]
 fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
     for ignore_conditional_headers in [false, true] {
-        let apache = ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
+        let apache =
+            ApacheServer::start(ApacheOptions { ignore_conditional_headers, ..ApacheOptions::default() });
         let backend = apache.backend("registry.json");
         backend.write_new("staged", b"").unwrap();
         backend.stage("staged", b"").unwrap();
@@ -134,7 +142,8 @@ fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
         // Use a weak ETag for a file that changed much later.
         let old = VersionTag(strong.0.map(|strong| format!("W/{strong}")));
         assert_eq!(put(&backend, &CommitBase::Tag(old)).unwrap_err().kind, BackendErrorKind::Changed);
-        put(&backend, &CommitBase::Tag(VersionTag(None))).expect("a write without an ETag should be unconditional");
+        put(&backend, &CommitBase::Tag(VersionTag(None)))
+            .expect("a write without an ETag should be unconditional");
     }
 }
 
@@ -212,14 +221,22 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
     let (mut apache, backend) = start();
     backend.list("").unwrap();
     apache.kill();
-    assert_eq!(backend.list("").unwrap_err().kind, BackendErrorKind::Ambiguous, "a lost connection should be ambiguous");
+    assert_eq!(
+        backend.list("").unwrap_err().kind,
+        BackendErrorKind::Ambiguous,
+        "a lost connection should be ambiguous"
+    );
     let err = apache.backend("registry.json").list("").unwrap_err();
     assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unreachable, Reason::RegistryUnreachable));
     assert!(error_text(&err).contains("no connection"), "{}", error_text(&err));
     apache.spawn();
     backend.list("").unwrap();
     let location = WebDavLocation::parse("https://no-such-host.invalid/registry.json").unwrap();
-    let client = WebDavClient::new(&location, WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() }).unwrap();
+    let client = WebDavClient::new(
+        &location,
+        WebDavCredentials { username: USER.to_owned(), password: PASSWORD.into() },
+    )
+    .unwrap();
     let err = WebDavBackend::new(location, Box::new(client)).list("").unwrap_err();
     assert_eq!(err.kind, BackendErrorKind::Unreachable);
     assert!(error_text(&err).contains("the host name is not resolved"), "{}", error_text(&err));
@@ -240,9 +257,10 @@ fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
 #[ignore = "needs root and system packages: make test-system"]
 fn secrets_document_is_updated_like_the_registry() {
     let (apache, backend) = start();
-    backend.mkdir(secrets::RECORD_DIR).unwrap();
+    backend.mkdir(cluster_record::RECORD_DIR).unwrap();
     let forest = "grove".parse().unwrap();
-    let options = UpdateOptions { files: secrets::document_paths(&forest), create_missing: true, intent: None };
+    let options =
+        UpdateOptions { files: cluster_record::document_paths(&forest), create_missing: true, intent: None };
     let founder = "grove-node-1".parse().unwrap();
     let (owner, limits) = (ProcessIdentity::current("test"), RegistryTimeouts::default());
     for _ in 0..2 {

@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use forest_core::registry::{RegistryTimeouts, ProcessIdentity, SystemClock};
-use forest_tests::apache::{ApacheServer, ApacheOptions};
+use forest_core::registry::{ProcessIdentity, RegistryTimeouts, SystemClock};
+use forest_tests::apache::{ApacheOptions, ApacheServer};
 use forest_tests::process::signal;
 use forest_tests::wait::sleep_random;
-use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation};
 use rustix::process::Signal;
 
-use crate::bench::{Bench, mark, marked};
+use crate::fixture::{RegistryFixture, has_marker, write_marker};
 use crate::webdav_common::dav::WebDavFixture;
 
 const URL_ENV_VAR: &str = "FOREST_TEST_DAV_URL";
@@ -64,10 +64,17 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
                 sleep_random(Duration::from_millis(50));
                 signal(writer.child.id(), Signal::STOP);
                 // Other writers make progress, which proves that any lease of the paused writer was broken.
-                let backend = fixture.other();
+                let backend = fixture.other_backend();
                 for n in 0..3 {
                     let name = format!("meanwhile-{}-{n}", names.len());
-                    mark(&*backend, &SystemClock, &ProcessIdentity::current("other"), &limits(), &name).unwrap();
+                    write_marker(
+                        &*backend,
+                        &SystemClock,
+                        &ProcessIdentity::current("other"),
+                        &limits(),
+                        &name,
+                    )
+                    .unwrap();
                     names.push(name);
                 }
                 signal(writer.child.id(), Signal::CONT);
@@ -79,7 +86,7 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
         });
     });
     let (registry, acknowledged) = (fixture.registry(), acknowledged.into_inner().unwrap());
-    let lost: Vec<_> = acknowledged.iter().filter(|name| !marked(&registry, name)).collect();
+    let lost: Vec<_> = acknowledged.iter().filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "lost: {lost:?}");
     assert!(acknowledged.len() >= 2 * KILL_COUNT + 5 * PAUSE_COUNT, "{acknowledged:?}");
 }
@@ -148,7 +155,7 @@ fn run_writer(url: &str) -> ! {
     let (owner, mut output) = (ProcessIdentity::current("writer"), std::io::stdout());
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
-        mark(&backend, &SystemClock, &owner, &limits(), &name).unwrap();
+        write_marker(&backend, &SystemClock, &owner, &limits(), &name).unwrap();
         // This fails and ends the process once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }

@@ -21,7 +21,8 @@ pub(crate) struct BenchBuild {
 
 pub(crate) fn builds_to_compare() -> Vec<BenchBuild> {
     let current_dir = built_binary("morpheus").parent().map(PathBuf::from).unwrap_or_default();
-    let previous = std::env::var_os("FOREST_BEFORE").map(|dir| BenchBuild { name: "before", dir: dir.into() });
+    let previous =
+        std::env::var_os("FOREST_BEFORE").map(|dir| BenchBuild { name: "before", dir: dir.into() });
     std::iter::once(BenchBuild { name: "now", dir: current_dir }).chain(previous).collect()
 }
 
@@ -52,7 +53,11 @@ impl CliEnv {
         let output =
             command.output().with_context(|| format!("failed to run {}", self.morpheus.display()))?;
         let stdout = String::from_utf8_lossy(&output.stdout);
-        ensure!(output.status.success(), "{args:?} failed: {stdout}{}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{args:?} failed: {stdout}{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         serde_json::from_str(&stdout).with_context(|| format!("{args:?} printed invalid JSON: {stdout}"))
     }
 
@@ -69,14 +74,21 @@ impl CliEnv {
         let dir = self.state_dir.path().join("morpheus/local/forests").join(forest).join(node);
         let mut command = Command::new(self.morpheus.with_file_name("forest-agent"));
         let output = command.args([subcommand, "--config"]).arg(dir.join("agent.yaml")).output()?;
-        ensure!(output.status.success(), "{subcommand} failed on {node}: {}", String::from_utf8_lossy(&output.stderr));
+        ensure!(
+            output.status.success(),
+            "{subcommand} failed on {node}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
         Ok(())
     }
 
     /// Returns the pids of this environment's agents.
     pub(crate) fn agent_pids(&self) -> Vec<u32> {
         let processes = process::processes_using(self.state_dir.path()).into_iter();
-        processes.filter(|(_, command_line)| command_line.contains("forest-agent")).map(|(pid, _)| pid).collect()
+        processes
+            .filter(|(_, command_line)| command_line.contains("forest-agent"))
+            .map(|(pid, _)| pid)
+            .collect()
     }
 }
 

@@ -40,7 +40,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     }
     let dir = tempfile::tempdir()?;
     let entries: Vec<Value> = (1..=NODES)
-        .map(|n| json!({"id": node_name(n), "ip": node_address(network, n).to_string(), "forest_id": "grove"}))
+        .map(
+            |n| json!({"id": node_name(n), "ip": node_address(network, n).to_string(), "forest_id": "grove"}),
+        )
         .collect();
     let registry = json!({"version": 1, "forests": {"grove": {"id": "grove"}}, "nodes": {"grove": entries}});
     std::fs::write(dir.path().join("registry.json"), registry.to_string())?;
@@ -55,13 +57,20 @@ pub(crate) fn run() -> anyhow::Result<()> {
         command.current_dir(dir.path()).env_clear().env("HOME", dir.path());
         let output = command.output()?;
         concurrent.push(started_at.elapsed());
-        let report: Value = serde_json::from_slice(&output.stdout).context("`morpheus grow` printed invalid JSON")?;
-        ensure!(report["reachable_nodes"] == NODES - UNREACHABLE_NODES && report["total_nodes"] == NODES, "{report:#}");
+        let report: Value =
+            serde_json::from_slice(&output.stdout).context("`morpheus grow` printed invalid JSON")?;
+        ensure!(
+            report["reachable_nodes"] == NODES - UNREACHABLE_NODES && report["total_nodes"] == NODES,
+            "{report:#}"
+        );
 
         let started_at = Instant::now();
         let response_count = runtime.block_on(probe_sequentially(network))?;
         sequential.push(started_at.elapsed());
-        ensure!(response_count == usize::from(NODES - UNREACHABLE_NODES), "unexpected number of responding agents: {response_count}");
+        ensure!(
+            response_count == usize::from(NODES - UNREACHABLE_NODES),
+            "unexpected number of responding agents: {response_count}"
+        );
     }
     super::print_latency_row("morpheus grow: concurrent probes, whole command", &mut concurrent);
     super::print_latency_row("sequential probes, requests only", &mut sequential);
@@ -83,7 +92,8 @@ async fn serve_fake_node(listener: TcpListener, n: u8, port: u16) {
             // Keep the connection open and never respond.
             _ if n <= UNREACHABLE_NODES => stalled_connections.push(stream),
             _ => {
-                let delay = if n <= UNREACHABLE_NODES + SLOW_NODES { SLOW_RESPONSE_DELAY } else { Duration::ZERO };
+                let delay =
+                    if n <= UNREACHABLE_NODES + SLOW_NODES { SLOW_RESPONSE_DELAY } else { Duration::ZERO };
                 tokio::spawn(async move {
                     tokio::time::sleep(delay).await;
                     // A write error only means that the client disconnected.

@@ -23,12 +23,14 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     let (backing, mountpoint) = (tempfile::tempdir()?, tempfile::tempdir()?);
     let hang_fs = HangFs::mount(backing.path(), mountpoint.path())?;
-    let mut grove =
-        node_builder("grove-node-1", &nats::server()).registry(mountpoint.path().join("registry.json")).start();
+    let mut grove = node_builder("grove-node-1", &nats::server())
+        .registry(mountpoint.path().join("registry.json"))
+        .start();
     grove.wait_until_healthy();
     let agent = (grove.health_address(), "/health");
     let server = (SocketAddr::new(grove.ip.into(), 8222), "/healthz?js-enabled-only=true");
-    let (mut agent_samples, mut server_samples, mut hung_share_samples) = (LatencySamples::default(), LatencySamples::default(), LatencySamples::default());
+    let (mut agent_samples, mut server_samples, mut hung_share_samples) =
+        (LatencySamples::default(), LatencySamples::default(), LatencySamples::default());
     for _ in 0..ROUNDS {
         agent_samples.measure_round(agent)?;
         server_samples.measure_round(server)?;
@@ -57,8 +59,12 @@ impl LatencySamples {
     fn measure_round(&mut self, (address, path): (SocketAddr, &str)) -> anyhow::Result<()> {
         let started_at = Instant::now();
         let latencies = std::thread::scope(|scope| {
-            let threads: Vec<_> = (0..CONNECTIONS).map(|_| scope.spawn(|| measure_latencies(address, path))).collect();
-            threads.into_iter().map(|thread| thread.join().expect("a client thread panicked")).collect::<Result<Vec<_>, _>>()
+            let threads: Vec<_> =
+                (0..CONNECTIONS).map(|_| scope.spawn(|| measure_latencies(address, path))).collect();
+            threads
+                .into_iter()
+                .map(|thread| thread.join().expect("a client thread panicked"))
+                .collect::<Result<Vec<_>, _>>()
         })?;
         self.elapsed += started_at.elapsed();
         self.times.extend(latencies.into_iter().flatten());

@@ -12,7 +12,9 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use async_nats::jetstream::stream;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, get_stream_with_retry, create_stream_with_retry};
+use forest_tests::client::{
+    BackgroundPublisher, JetStreamClient, create_stream_with_retry, get_stream_with_retry,
+};
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use forest_tests::{http, nats, process};
@@ -79,7 +81,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut forests = Vec::new();
     for round in 0..ROUNDS {
         let agent_nodes = start_agent_nodes(&shares.path().join(format!("{round}/registry.json")));
-        let bare_servers: Vec<_> = (1..=3).map(|n| start_shell_loop_server(round, n)).collect::<Result<_, _>>()?;
+        let bare_servers: Vec<_> =
+            (1..=3).map(|n| start_shell_loop_server(round, n)).collect::<Result<_, _>>()?;
         forests.push((create_stream_on(agent_nodes), create_stream_on(bare_servers)));
     }
     sleep_before_fault(WARM_UP_DELAY);
@@ -87,13 +90,18 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let mut record = |label: String, elapsed| results.entry(label).or_default().push(elapsed);
     for (agent_nodes, bare_servers) in &mut forests {
         for (role, kill_leader) in [("follower", false), ("stream leader", true)] {
-            for (variant, (time_to_ack, time_to_healthy)) in [("now", kill_and_time_recovery(agent_nodes, kill_leader)?), ("bare", kill_and_time_recovery(bare_servers, kill_leader)?)] {
+            for (variant, (time_to_ack, time_to_healthy)) in [
+                ("now", kill_and_time_recovery(agent_nodes, kill_leader)?),
+                ("bare", kill_and_time_recovery(bare_servers, kill_leader)?),
+            ] {
                 record(format!("{role}, until a publish is acknowledged: {variant}"), time_to_ack);
                 record(format!("{role}, until healthy: {variant}"), time_to_healthy);
             }
         }
         agent_nodes[0].stop();
-        wait_until("a new meta leader is elected", || has_another_leader(&agent_nodes[1], &agent_nodes[0].id).then_some(()));
+        wait_until("a new meta leader is elected", || {
+            has_another_leader(&agent_nodes[1], &agent_nodes[0].id).then_some(())
+        });
         let started_at = Instant::now();
         agent_nodes[0].start();
         agent_nodes[0].wait_until_healthy();
@@ -109,8 +117,12 @@ fn has_another_leader(node: &Node, old_leader: &str) -> bool {
 
 /// Starts three nodes with the production poll interval.
 fn start_agent_nodes(registry: &Path) -> Vec<Node> {
-    let start_node =
-        |n| node_builder(&format!("grove-node-{n}"), &nats::server()).registry(registry).poll_interval("5s").start();
+    let start_node = |n| {
+        node_builder(&format!("grove-node-{n}"), &nats::server())
+            .registry(registry)
+            .poll_interval("5s")
+            .start()
+    };
     (1..=3).map(start_node).collect()
 }
 
@@ -130,21 +142,31 @@ fn client_address(server: &impl SupervisedServer) -> SocketAddr {
 fn create_stream_on<S: SupervisedServer>(servers: Vec<S>) -> Vec<S> {
     wait_until("all servers are healthy", || servers.iter().all(S::is_healthy).then_some(()));
     let config = stream::Config { name: STREAM.to_owned(), num_replicas: 3, ..Default::default() };
-    JetStreamClient::connect(&[client_address(&servers[0])]).run(|jetstream| async move { create_stream_with_retry(&jetstream, config).await });
+    JetStreamClient::connect(&[client_address(&servers[0])])
+        .run(|jetstream| async move { create_stream_with_retry(&jetstream, config).await });
     servers
 }
 
 /// Kills the stream's leader if `kill_leader` is set, and otherwise a server that leads neither the stream nor the meta
 /// group. Returns the times until it accepts a message and until it is healthy.
-fn kill_and_time_recovery<S: SupervisedServer>(servers: &[S], kill_leader: bool) -> anyhow::Result<(Duration, Duration)> {
+fn kill_and_time_recovery<S: SupervisedServer>(
+    servers: &[S],
+    kill_leader: bool,
+) -> anyhow::Result<(Duration, Duration)> {
     let client = JetStreamClient::connect(&[client_address(&servers[0])]);
     let stream = client.run(|jetstream| async move { get_stream_with_retry(&jetstream, STREAM).await });
-    let leader = stream.cached_info().cluster.clone().and_then(|cluster_info| cluster_info.leader).context("the stream has no leader")?;
+    let leader = stream
+        .cached_info()
+        .cluster
+        .clone()
+        .and_then(|cluster_info| cluster_info.leader)
+        .context("the stream has no leader")?;
     let cluster_info = http::get(SocketAddr::new(servers[0].ip(), 8222), "/jsz")?.json();
     let meta_leader = cluster_info["meta_cluster"]["leader"].as_str().unwrap_or_default();
     let is_target =
         |n| if kill_leader { leader.ends_with(n) } else { !leader.ends_with(n) && !meta_leader.ends_with(n) };
-    let (_, victim) = ('1'..).zip(servers).find(|(n, _)| is_target(*n)).context("no server has the requested role")?;
+    let (_, victim) =
+        ('1'..).zip(servers).find(|(n, _)| is_target(*n)).context("no server has the requested role")?;
     let pid = victim.pid().context("nats-server is not running")?;
     let started_at = Instant::now();
     process::signal(pid, Signal::KILL);
@@ -153,7 +175,8 @@ fn kill_and_time_recovery<S: SupervisedServer>(servers: &[S], kill_leader: bool)
     let (mut time_to_ack, mut time_to_healthy) = (None, None);
     let times = wait_until("the killed server has recovered", || {
         let is_healthy = || victim.pid().is_some_and(|current_pid| current_pid != pid) && victim.is_healthy();
-        time_to_ack = time_to_ack.or_else(|| (publisher.acknowledged_count() > 0).then(|| started_at.elapsed()));
+        time_to_ack =
+            time_to_ack.or_else(|| (publisher.acknowledged_count() > 0).then(|| started_at.elapsed()));
         time_to_healthy = time_to_healthy.or_else(|| is_healthy().then(|| started_at.elapsed()));
         time_to_ack.zip(time_to_healthy)
     });

@@ -5,11 +5,11 @@ mod build;
 mod flood;
 mod grow;
 mod health;
+mod idle;
 mod killed;
-mod life;
+mod lifecycle;
 mod plant;
 mod register;
-mod rest;
 mod routes;
 mod webdav;
 
@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use forest_core::registry::{
-    SharedDocument, FsBackend, RegistryTimeouts, ProcessIdentity, UpdateQueue, Registry, SystemClock, UpdateOptions, update,
+    FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, SystemClock, UpdateOptions,
+    UpdateQueue, update,
 };
 use forest_tests::node::node_builder;
 use forest_tests::wait::wait_until;
@@ -58,9 +59,9 @@ fn run(names: &[String]) -> anyhow::Result<()> {
         ("bootstrap", plant::bench_bootstrap),
         ("routes", routes::run),
         ("grow", grow::run),
-        ("lifecycle", life::run),
+        ("lifecycle", lifecycle::run),
         ("killed", killed::run),
-        ("idle", rest::run),
+        ("idle", idle::run),
         ("register", register::run),
     ];
     if let Some(name) = names.iter().find(|name| benchmarks.iter().all(|(known, _)| known != name)) {
@@ -131,7 +132,11 @@ fn run_concurrent_updates(dir: &Path, update_fn: fn(&Path, &str)) -> anyhow::Res
     let elapsed = started_at.elapsed();
     let text = fs::read_to_string(dir.join("registry.json"))?;
     let preserved_count = text.matches("\"mark-").count();
-    anyhow::ensure!(preserved_count == THREADS * UPDATES, "{preserved_count} of {} updates were preserved", THREADS * UPDATES);
+    anyhow::ensure!(
+        preserved_count == THREADS * UPDATES,
+        "{preserved_count} of {} updates were preserved",
+        THREADS * UPDATES
+    );
     Ok(elapsed)
 }
 
@@ -151,7 +156,8 @@ fn update_with_lease(dir: &Path, marker: &str) {
         let text = add_marker(registry.render().as_bytes(), marker);
         Ok(Some(Registry::parse(&text).expect("failed to parse the registry")))
     };
-    update(&backend, &SystemClock, &owner, &timeouts, &options, change).expect("failed to update the registry");
+    update(&backend, &SystemClock, &owner, &timeouts, &options, change)
+        .expect("failed to update the registry");
 }
 
 #[expect(clippy::disallowed_methods, reason = "a plain flock is the baseline of this benchmark")]

@@ -42,7 +42,8 @@ pub(crate) fn bench_bootstrap() -> anyhow::Result<()> {
     println!("== bootstrap of a single-node forest with its witness ({BOOTSTRAP_RUNS} runs)");
     let build = &builds_to_compare()[0];
     let server = nats::server();
-    let mut times: Vec<_> = (0..BOOTSTRAP_RUNS).map(|_| time_plant(build, 1, &server)).collect::<Result<_, _>>()?;
+    let mut times: Vec<_> =
+        (0..BOOTSTRAP_RUNS).map(|_| time_plant(build, 1, &server)).collect::<Result<_, _>>()?;
     let slow_count = times.iter().filter(|elapsed| **elapsed >= ELECTION_TIMEOUT).count();
     let name = server.file_name().unwrap_or_default().display();
     print_latency_row(&format!("{name}, {slow_count} needed a second election: now"), &mut times);
@@ -78,7 +79,7 @@ fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
     let started_at = Instant::now();
     for n in 1..=nodes {
         let config = dir.path().join(format!("{n}.conf"));
-        std::fs::write(&config, self::bare_server_config(dir.path(), n, nodes, address))?;
+        std::fs::write(&config, bare_server_config(dir.path(), n, nodes, address))?;
         let child = Command::new(nats::server()).arg("-c").arg(&config).stderr(Stdio::null()).spawn()?;
         servers.0.push(child);
     }

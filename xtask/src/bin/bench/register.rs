@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
-use forest_core::registry::{SharedDocument as _, Registry};
+use forest_core::registry::{Registry, SharedDocument as _};
 
 use crate::build::builds_to_compare;
 use crate::print_latency_row;
@@ -27,7 +27,9 @@ mv "$1.new" "$1"
 "#;
 
 pub(crate) fn run() -> anyhow::Result<()> {
-    println!("== {NODES} nodes register on a local disk, {CONCURRENCY} at a time ({ROUNDS} alternating rounds)");
+    println!(
+        "== {NODES} nodes register on a local disk, {CONCURRENCY} at a time ({ROUNDS} alternating rounds)"
+    );
     let builds = builds_to_compare();
     let mut times = vec![Vec::new(); builds.len() + 1];
     for _ in 0..ROUNDS {
@@ -90,7 +92,9 @@ impl RegisterFixture {
 }
 
 /// Registers every node once and returns the total time. Fails if an entry is missing afterwards.
-fn time_round(command: impl Fn(&RegisterFixture, usize) -> anyhow::Result<Command>) -> anyhow::Result<Duration> {
+fn time_round(
+    command: impl Fn(&RegisterFixture, usize) -> anyhow::Result<Command>,
+) -> anyhow::Result<Duration> {
     let fixture = RegisterFixture(tempfile::tempdir()?);
     std::fs::write(fixture.registry_path(), "{\"version\":1,\"forests\":{},\"nodes\":{}}\n")?;
     let commands: Vec<_> = (1..=NODES).map(|node| command(&fixture, node)).collect::<Result<_, _>>()?;
@@ -98,7 +102,8 @@ fn time_round(command: impl Fn(&RegisterFixture, usize) -> anyhow::Result<Comman
     let next = AtomicUsize::new(0);
     let started_at = Instant::now();
     std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..CONCURRENCY).map(|_| scope.spawn(|| run_worker(&commands, &next))).collect();
+        let workers: Vec<_> =
+            (0..CONCURRENCY).map(|_| scope.spawn(|| run_worker(&commands, &next))).collect();
         workers.into_iter().try_for_each(|worker| worker.join().expect("a worker thread panicked"))
     })?;
     let elapsed = started_at.elapsed();
@@ -109,7 +114,8 @@ fn time_round(command: impl Fn(&RegisterFixture, usize) -> anyhow::Result<Comman
 fn run_worker(commands: &[std::sync::Mutex<Command>], next: &AtomicUsize) -> anyhow::Result<()> {
     while let Some(command) = commands.get(next.fetch_add(1, Ordering::Relaxed)) {
         let mut command = command.lock().expect("the command's mutex is poisoned");
-        let output = command.stdin(Stdio::null()).output().context("failed to start the registration command")?;
+        let output =
+            command.stdin(Stdio::null()).output().context("failed to start the registration command")?;
         ensure!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
     Ok(())

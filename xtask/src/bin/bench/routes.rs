@@ -7,9 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use forest_core::authority::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
+use forest_core::ca::{CertificateAuthority, DEFAULT_CERTIFICATE_TTL};
 use forest_tests::wait::wait_until;
-use forest_tests::{http, nats, route};
+use forest_tests::{http, nats, rogue_server};
 use futures::StreamExt as _;
 use jiff::Timestamp;
 
@@ -55,7 +55,8 @@ fn measure_route(server: &Path, ca: Option<&CertificateAuthority>) -> anyhow::Re
     let mut servers = Vec::new();
     for (ip, peer_ip) in [(SERVER_IPS[0], SERVER_IPS[1]), (SERVER_IPS[1], SERVER_IPS[0])] {
         let config = write_server_config(&dir.path().join(ip.to_string()), ip, peer_ip, ca)?;
-        servers.push(ServerProcess(Command::new(server).arg("-c").arg(config).stderr(Stdio::null()).spawn()?));
+        servers
+            .push(ServerProcess(Command::new(server).arg("-c").arg(config).stderr(Stdio::null()).spawn()?));
     }
     for ip in SERVER_IPS {
         let monitor: SocketAddr = (ip, 8222).into();
@@ -78,8 +79,9 @@ fn write_server_config(
 ) -> anyhow::Result<PathBuf> {
     std::fs::create_dir(dir)?;
     let tls = ca.map_or_else(String::new, |ca| {
-        let certificate = route::issue_certificate(ca, ip.into(), Timestamp::now(), DEFAULT_CERTIFICATE_TTL);
-        format!("{}\n", route::tls_config(&certificate, ca, dir))
+        let certificate =
+            rogue_server::issue_certificate(ca, ip.into(), Timestamp::now(), DEFAULT_CERTIFICATE_TTL);
+        format!("{}\n", rogue_server::tls_config(&certificate, ca, dir))
     });
     let text = format!(
         "server_name: \"{ip}\"\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\

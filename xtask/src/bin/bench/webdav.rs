@@ -6,12 +6,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use forest_core::registry::{
-    Clock as _, SharedDocument as _, Backend, FsBackend, RegistryTimeouts, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone,
-    update,
+    Backend, Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument as _,
+    SystemClock, UpdateOptions, add_tombstone, update,
 };
-use forest_tests::apache::{ApacheServer, ApacheOptions};
-use forest_tests::crowd::{CONCURRENT_FOREST_ID, register_concurrently};
-use morpheus::testing::webdav::{HttpResponse, WebDavClient, HttpTransport, HttpRequest};
+use forest_tests::apache::{ApacheOptions, ApacheServer};
+use forest_tests::concurrent_register::{CONCURRENT_FOREST_ID, register_concurrently};
+use morpheus::testing::webdav::{HttpRequest, HttpResponse, HttpTransport, WebDavClient};
 use url::Url;
 
 use crate::print_latency_row;
@@ -34,7 +34,10 @@ pub(crate) fn run() -> anyhow::Result<()> {
     for (label, with_fs_writers) in [("WebDAV writers only", false), ("WebDAV and file system writers", true)]
     {
         let (preserved_count, total, elapsed) = run_leased_updates(with_fs_writers)?;
-        println!("  {label:<56} preserved {preserved_count:>3} of {total} in {:6.2} s", elapsed.as_secs_f64());
+        println!(
+            "  {label:<56} preserved {preserved_count:>3} of {total} in {:6.2} s",
+            elapsed.as_secs_f64()
+        );
         anyhow::ensure!(preserved_count == total, "updates were lost");
     }
     Ok(())
@@ -46,11 +49,18 @@ pub(crate) fn bench_concurrent_register() -> anyhow::Result<()> {
     for (label, group_commit) in [("one commit per node", false), ("group commit (used by agents)", true)] {
         let apache = ApacheServer::start(ApacheOptions::default());
         let client = Arc::new(apache.client());
-        let elapsed =
-            register_concurrently(|| apache.backend_with_transport("registry.json", Arc::clone(&client)), "node", CONCURRENT_NODES, group_commit);
+        let elapsed = register_concurrently(
+            || apache.backend_with_transport("registry.json", Arc::clone(&client)),
+            "node",
+            CONCURRENT_NODES,
+            group_commit,
+        );
         let registry = Registry::parse(&std::fs::read(apache.root().join("registry.json"))?)?;
         let registered_count = registry.entries(&CONCURRENT_FOREST_ID.parse()?).len();
-        anyhow::ensure!(registered_count == CONCURRENT_NODES, "{registered_count} of {CONCURRENT_NODES} nodes are in the registry");
+        anyhow::ensure!(
+            registered_count == CONCURRENT_NODES,
+            "{registered_count} of {CONCURRENT_NODES} nodes are in the registry"
+        );
         print_latency_row(label, &mut [elapsed]);
     }
     Ok(())
@@ -65,9 +75,15 @@ fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Du
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
             let (apache, client) = (&apache, Arc::clone(&client));
-            scope.spawn(move || write_updates(&apache.backend_with_transport("registry.json", client), &format!("dav{writer}")));
+            scope.spawn(move || {
+                write_updates(
+                    &apache.backend_with_transport("registry.json", client),
+                    &format!("dav{writer}"),
+                )
+            });
             if with_fs_writers {
-                let open = || FsBackend::open(&apache.root(), None).expect("failed to open the registry directory");
+                let open =
+                    || FsBackend::open(&apache.root(), None).expect("failed to open the registry directory");
                 scope.spawn(move || write_updates(&open(), &format!("file{writer}")));
             }
         }

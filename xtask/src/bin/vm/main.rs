@@ -5,18 +5,18 @@
 //! retry passes, it is reported as flaky.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "scenarios print their results")]
 
-mod classic;
+mod baseline;
 mod cloud;
+mod fixture;
+mod idle;
 mod machines;
 mod nimsforest;
 mod outages;
 mod packages;
 mod power;
 mod power_on;
-mod refusals;
 mod registry;
-mod rest;
-mod stage;
+mod startup_errors;
 mod unit;
 
 use std::path::Path;
@@ -25,7 +25,7 @@ use std::time::Instant;
 
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use stage::VmFixture;
+use fixture::VmFixture;
 
 /// A scenario, as (name, the lane in which `make vm` runs it by default, function).
 type Scenario = (&'static str, Option<u8>, fn(&mut VmFixture, &mut Vec<GuestVm>) -> anyhow::Result<()>);
@@ -35,12 +35,12 @@ const SCENARIOS: &[Scenario] = &[
     ("power-on", Some(1), power_on::run),
     ("unit", Some(1), unit::run),
     ("outages", Some(1), outages::run),
-    ("idle", Some(1), rest::run),
-    ("startup-errors", Some(2), refusals::run),
+    ("idle", Some(1), idle::run),
+    ("startup-errors", Some(2), startup_errors::run),
     ("registry", Some(2), registry::run),
     ("power", Some(2), power::run),
     ("nimsforest", None, nimsforest::run),
-    ("baseline", None, classic::run),
+    ("baseline", None, baseline::run),
     ("packages", None, packages::run),
     ("cloud", None, cloud::run),
 ];
@@ -58,7 +58,9 @@ fn main() -> ExitCode {
 }
 
 fn run_scenarios(args: &[String]) -> anyhow::Result<bool> {
-    let [dir, image, log_dir, names @ ..] = args else { anyhow::bail!("missing arguments; start this program with `make vm`") };
+    let [dir, image, log_dir, names @ ..] = args else {
+        anyhow::bail!("missing arguments; start this program with `make vm`")
+    };
     let selected = select_scenarios(names)?;
     let mut fixture = VmFixture::new(Path::new(dir), Path::new(image), Path::new(log_dir))?;
     let (mut passed, mut failures) = (0, Vec::new());
@@ -73,7 +75,10 @@ fn run_scenarios(args: &[String]) -> anyhow::Result<bool> {
                 println!("flaky: {}: {first_error}", scenario.0);
             }
             Err(second_error) => {
-                failures.push(format!("FAILED twice: {}: {first_error}\n    second attempt: {second_error}", scenario.0));
+                failures.push(format!(
+                    "FAILED twice: {}: {first_error}\n    second attempt: {second_error}",
+                    scenario.0
+                ));
             }
         }
     }
@@ -88,7 +93,10 @@ fn join_lines(failures: &[String]) -> String {
 
 /// Runs a scenario once. The inner error is the scenario's failure. The outer error means that its logs could not be
 /// saved.
-fn run_attempt(fixture: &mut VmFixture, (name, _, scenario): &Scenario) -> anyhow::Result<Result<(), String>> {
+fn run_attempt(
+    fixture: &mut VmFixture,
+    (name, _, scenario): &Scenario,
+) -> anyhow::Result<Result<(), String>> {
     println!("\n==> {name}");
     let started_at = Instant::now();
     let mut guests = Vec::new();
@@ -117,7 +125,8 @@ fn select_scenarios(args: &[String]) -> anyhow::Result<Vec<&'static Scenario>> {
         return Ok(SCENARIOS.iter().filter(|(_, default_lane, _)| *default_lane == Some(lane)).collect());
     }
     let known = || SCENARIOS.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", ");
-    let matches: Vec<_> = args.iter().map(|name| SCENARIOS.iter().find(|(known, ..)| known == name)).collect();
+    let matches: Vec<_> =
+        args.iter().map(|name| SCENARIOS.iter().find(|(known, ..)| known == name)).collect();
     ensure!(
         !matches.is_empty() && matches.iter().all(Option::is_some),
         "unknown scenario in {args:?}; available scenarios: {}",

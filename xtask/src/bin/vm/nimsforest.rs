@@ -7,13 +7,13 @@ use std::time::Instant;
 
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
-use forest_core::program::{DownloadSource, EngineKind, Sha256};
+use forest_core::binary::{DownloadSource, EngineKind, Sha256};
 use forest_tests::client::JetStreamClient;
 use forest_tests::nats;
 use forest_tests::nimsforest::{NimsForestEventLog, SUBJECT, river_message, stored_river_numbers};
 use forest_tests::wait::wait_for_value;
 
-use crate::stage::{VmFixture, env_number, print_observation};
+use crate::fixture::{VmFixture, env_number, print_observation};
 
 const ROUNDS: u64 = 2;
 /// The number of messages published before each reboot.
@@ -55,7 +55,10 @@ fn boot_vm(fixture: &VmFixture) -> anyhow::Result<GuestVm> {
     fixture.lab.storage.put("bin/forest", ENGINE_SCRIPT.as_bytes())?;
     fixture.upload_binary(FAKE_NIMSFOREST)?;
     let download_for = |name: &str, bytes: &[u8]| -> anyhow::Result<DownloadSource> {
-        Ok(DownloadSource { url: format!("file:///mnt/forest/bin/{name}").parse()?, sha256: Sha256::digest(bytes) })
+        Ok(DownloadSource {
+            url: format!("file:///mnt/forest/bin/{name}").parse()?,
+            sha256: Sha256::digest(bytes),
+        })
     };
     let mut user_data = fixture.user_data(1);
     user_data.engine.kind = EngineKind::Nimsforest;

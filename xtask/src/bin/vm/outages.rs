@@ -15,7 +15,7 @@ use forest_tests::http;
 use forest_tests::wait::sleep_before_fault;
 use serde_json::Value;
 
-use crate::stage::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmFixture, print_observation};
 
 /// The minimum duration of an outage.
 const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(60);
@@ -155,13 +155,23 @@ fn run_outage(fixture: &mut VmFixture, guest: &mut GuestVm, outage: &ShareOutage
     let entries = fixture.entries()?;
     ensure!(entries.len() == 1, "expected one registry entry: {entries:?}");
     let stats = poller.stop()?;
-    print_observation("    recovered", format!("{:.0} s after the outage ended", ended_at.elapsed().as_secs_f32()));
+    print_observation(
+        "    recovered",
+        format!("{:.0} s after the outage ended", ended_at.elapsed().as_secs_f32()),
+    );
     print_observation(
         "    /health",
-        format!("{} responses, the slowest took {:.0} ms", stats.responses, stats.slowest.as_secs_f32() * 1000.0),
+        format!(
+            "{} responses, the slowest took {:.0} ms",
+            stats.responses,
+            stats.slowest.as_secs_f32() * 1000.0
+        ),
     );
     print_observation("    reasons", format!("{:?}", stats.reasons));
-    ensure!(stats.responses > 0 && stats.slowest < MAX_HEALTH_LATENCY, "/health responded too slowly or not at all");
+    ensure!(
+        stats.responses > 0 && stats.slowest < MAX_HEALTH_LATENCY,
+        "/health responded too slowly or not at all"
+    );
     Ok(())
 }
 

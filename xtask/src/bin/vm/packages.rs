@@ -8,8 +8,8 @@ use std::process::Command;
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 
-use crate::stage::{VmFixture, print_observation};
-use crate::unit::{unit_property, server_processes};
+use crate::fixture::{VmFixture, print_observation};
+use crate::unit::{server_processes, unit_property};
 
 /// The paths of the node's data, state and configuration.
 const DATA_PATHS: &str = "/var/lib/nimsforest/jetstream /var/lib/forest-agent /etc/morpheus/agent.yaml";
@@ -61,14 +61,19 @@ fn publish_package(fixture: &VmFixture, version: &str, is_newer: bool) -> anyhow
     let xtask_binary = std::env::current_exe()?.with_file_name("xtask");
     fs::copy(xtask_binary, build_dir.join("xtask"))?;
     let package = build_package(&build_dir, version)?;
-    let name = package.file_name().context("the package path has no file name")?.to_string_lossy().into_owned();
+    let name =
+        package.file_name().context("the package path has no file name")?.to_string_lossy().into_owned();
     fixture.lab.storage.put(&format!("bin/{name}"), &fs::read(&package)?)?;
     Ok(format!("/root/{name}"))
 }
 
 fn build_package(build_dir: &Path, version: &str) -> anyhow::Result<PathBuf> {
-    let output =
-        Command::new("tools/package.sh").arg("forest-agent").arg(build_dir).arg(version).arg(build_dir).output();
+    let output = Command::new("tools/package.sh")
+        .arg("forest-agent")
+        .arg(build_dir)
+        .arg(version)
+        .arg(build_dir)
+        .output();
     let output = output.context("failed to run tools/package.sh")?;
     let stderr = String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success(), "tools/package.sh failed: {stderr}");
@@ -81,7 +86,8 @@ fn install_and_check(guest: &mut GuestVm, package: &str, servers_before: &str) -
     guest.wait_until("the packaged agent is running", |guest| {
         let pid = unit_property(guest, "MainPID")?;
         // The link of a process whose binary was replaced ends in "(deleted)", so it does not match.
-        let is_running = guest.ssh(&format!("readlink /proc/{pid}/exe"), "")?.stdout == b"/usr/bin/forest-agent\n";
+        let is_running =
+            guest.ssh(&format!("readlink /proc/{pid}/exe"), "")?.stdout == b"/usr/bin/forest-agent\n";
         Ok((is_running && unit_property(guest, "SubState")? == "running").then_some(()))
     })?;
     guest.wait_until_healthy()?;

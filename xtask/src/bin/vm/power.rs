@@ -12,7 +12,7 @@ use forest_tests::wait::sleep_before_fault;
 use rand::rngs::StdRng;
 use rand::{RngExt as _, SeedableRng as _};
 
-use crate::stage::{FOREST, VmFixture, env_number, print_observation};
+use crate::fixture::{FOREST, VmFixture, env_number, print_observation};
 
 /// The default number of power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
 const ROUNDS: u64 = 2;
@@ -41,18 +41,24 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
             delete_registry_entry(fixture)?;
         }
         let guest = guests.last_mut().context("no VM is running")?;
-        let delay = if is_first { FIRST_REGISTRATION_WINDOW } else { REREGISTRATION_WINDOW }.mul_f64(random.random());
+        let delay =
+            if is_first { FIRST_REGISTRATION_WINDOW } else { REREGISTRATION_WINDOW }.mul_f64(random.random());
         wait_until_registering(fixture, guest)?;
         sleep_before_fault(delay);
         guest.power_cut();
         let share_state = describe_share_state(fixture);
         guest.power_on()?;
         let started_at = Instant::now();
-        guest.wait_until_healthy().with_context(|| format!("round {round}: cut after {delay:?}; {share_state}"))?;
+        guest
+            .wait_until_healthy()
+            .with_context(|| format!("round {round}: cut after {delay:?}; {share_state}"))?;
         let kind = if is_first { "the first registration" } else { "a re-registration" };
         print_observation(
             &format!("power cut {} ms into {kind}", delay.as_millis()),
-            format!("{share_state}; healthy {:.0} s after power came back", started_at.elapsed().as_secs_f32()),
+            format!(
+                "{share_state}; healthy {:.0} s after power came back",
+                started_at.elapsed().as_secs_f32()
+            ),
         );
         node.check_unchanged(fixture, guest)?;
         node.publish_and_sync(guest)?;
@@ -78,7 +84,11 @@ fn wait_until_registering(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::R
         if names.into_iter().any(|name| name.to_string_lossy().starts_with(".registry.lease")) {
             return Ok(());
         }
-        ensure!(started_at.elapsed() < Duration::from_secs(600), "timed out waiting for {} to register", guest.name());
+        ensure!(
+            started_at.elapsed() < Duration::from_secs(600),
+            "timed out waiting for {} to register",
+            guest.name()
+        );
         sleep_before_fault(Duration::from_millis(1));
     }
 }
@@ -86,7 +96,8 @@ fn wait_until_registering(fixture: &VmFixture, guest: &mut GuestVm) -> anyhow::R
 /// Describes the state of the share after the power cut.
 fn describe_share_state(fixture: &VmFixture) -> String {
     let exists = |name: &str| fixture.lab.storage.forest_dir().join(name).exists();
-    let entries = fixture.entries().map_or_else(|err| format!("{err:#}"), |entries| entries.len().to_string());
+    let entries =
+        fixture.entries().map_or_else(|err| format!("{err:#}"), |entries| entries.len().to_string());
     let lease = if exists(".registry.lease") { "a lease" } else { "no lease" };
     let bootstrap_state = if exists("secrets/grove.json") { "bootstrapped" } else { "not bootstrapped" };
     format!("share state: {entries} registry entries, {lease}, {bootstrap_state}")
@@ -110,7 +121,8 @@ impl ExpectedNodeState {
         let instance = entries[0]["metadata"]["instance"].as_str().map(str::to_owned);
         let cluster_record =
             std::fs::read(fixture.lab.storage.forest_dir().join("secrets").join(format!("{FOREST}.json")))?;
-        let cluster_record: serde_json::Value = serde_json::from_slice(&cluster_record).context("failed to parse the cluster record")?;
+        let cluster_record: serde_json::Value =
+            serde_json::from_slice(&cluster_record).context("failed to parse the cluster record")?;
         let bootstrapped_at = cluster_record["bootstrapped_at"].as_str().map(str::to_owned);
         ensure!(
             instance.is_some() && bootstrapped_at.is_some() && cluster_record["founder"] == *id,
@@ -122,7 +134,10 @@ impl ExpectedNodeState {
             "the instance ID changed from {:?} to {instance:?}",
             self.instance_id
         );
-        ensure!(self.bootstrapped_at.is_none() || self.bootstrapped_at == bootstrapped_at, "the forest was bootstrapped twice");
+        ensure!(
+            self.bootstrapped_at.is_none() || self.bootstrapped_at == bootstrapped_at,
+            "the forest was bootstrapped twice"
+        );
         (self.instance_id, self.bootstrapped_at) = (instance, bootstrapped_at);
         let message_count = self.count_messages(guest)?;
         ensure!(
@@ -132,7 +147,10 @@ impl ExpectedNodeState {
         );
         print_observation(
             "    node identity preserved",
-            format!("{id}, instance {}, {message_count} messages", self.instance_id.as_deref().unwrap_or_default()),
+            format!(
+                "{id}, instance {}, {message_count} messages",
+                self.instance_id.as_deref().unwrap_or_default()
+            ),
         );
         Ok(())
     }
@@ -149,8 +167,11 @@ impl ExpectedNodeState {
     /// Publishes messages and flushes them to disk.
     fn publish_and_sync(&mut self, guest: &GuestVm) -> anyhow::Result<()> {
         with_jetstream(guest, |jetstream| async move {
-            let config =
-                stream::Config { name: STREAM.into(), subjects: vec!["orders.>".into()], ..Default::default() };
+            let config = stream::Config {
+                name: STREAM.into(),
+                subjects: vec!["orders.>".into()],
+                ..Default::default()
+            };
             jetstream.get_or_create_stream(config).await?;
             for n in 0..MESSAGES {
                 jetstream.publish("orders.n", n.to_string().into()).await?.await?;

@@ -7,7 +7,7 @@ use crate::machines::storage_box::PASSWORD_FRAGMENT;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 
-use crate::stage::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmFixture, print_observation};
 
 pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
     let started_at = Instant::now();
@@ -33,7 +33,10 @@ fn check_cloud_init(guest: &GuestVm) -> anyhow::Result<()> {
     print_observation("cloud-init", &status);
     ensure!(status == "status: done");
     let result: Value = serde_json::from_str(&guest.sh("cat /run/cloud-init/result.json")?)?;
-    ensure!(result["v1"]["errors"].as_array().is_some_and(Vec::is_empty), "cloud-init reported errors: {result}");
+    ensure!(
+        result["v1"]["errors"].as_array().is_some_and(Vec::is_empty),
+        "cloud-init reported errors: {result}"
+    );
     let warnings = guest.sh("grep -E 'WARNING|ERROR|CRITICAL' /var/log/cloud-init.log || true")?;
     ensure!(warnings.is_empty(), "cloud-init logged warnings or errors:\n{warnings}");
     let schema = guest.sh("cloud-init schema --config-file /var/lib/cloud/instance/user-data.txt 2>&1")?;
@@ -76,7 +79,10 @@ fn check_share(guest: &GuestVm) -> anyhow::Result<()> {
     {
         ensure!(options.contains(&option), "{option} is missing: {mount}");
     }
-    ensure!(guest.sh("cat /etc/fstab")?.is_empty(), "/etc/fstab is not empty; the agent must not write to it");
+    ensure!(
+        guest.sh("cat /etc/fstab")?.is_empty(),
+        "/etc/fstab is not empty; the agent must not write to it"
+    );
     Ok(())
 }
 
@@ -93,7 +99,10 @@ fn check_node(fixture: &VmFixture, guest: &GuestVm) -> anyhow::Result<()> {
     ensure!(!data.is_empty(), "the JetStream directory is empty");
     let processes = guest.sh("ps -eo pid,rss,args | grep '[n]ats-server\\|[f]orest-agent'")?;
     print_observation("processes", format!("\n{processes}"));
-    ensure!(processes.matches("nats-server -c").count() == 2, "expected an engine and a witness: {processes}");
+    ensure!(
+        processes.matches("nats-server -c").count() == 2,
+        "expected an engine and a witness: {processes}"
+    );
     Ok(())
 }
 
@@ -118,17 +127,26 @@ fn check_no_password_leak(guest: &GuestVm) -> anyhow::Result<()> {
         &format!("{PASSWORD_FRAGMENT}\n"),
     )?;
     print_observation("files with the password", format!("\n{files}"));
-    ensure!(files.contains("/etc/morpheus/storagebox.password"), "the scan missed the password file: {files}");
+    ensure!(
+        files.contains("/etc/morpheus/storagebox.password"),
+        "the scan missed the password file: {files}"
+    );
     for line in files.lines() {
         let mode = line.split(' ').next().unwrap_or_default();
-        ensure!(mode.ends_with("00") && line.contains(" root "), "non-root users can read the password: {line}");
+        ensure!(
+            mode.ends_with("00") && line.contains(" root "),
+            "non-root users can read the password: {line}"
+        );
         ensure!(!line.contains("/var/log/"), "a log file contains the password: {line}");
     }
     let output = guest.sh(
         "cat /proc/[0-9]*/cmdline /proc/[0-9]*/environ 2>/dev/null | tr '\\0' '\\n' | grep -cFf /run/needle; \
          journalctl --no-pager -a | grep -cFf /run/needle; dmesg | grep -cFf /run/needle; rm /run/needle",
     )?;
-    print_observation("password matches in command lines and environments, journal, kernel log", output.replace('\n', " "));
+    print_observation(
+        "password matches in command lines and environments, journal, kernel log",
+        output.replace('\n', " "),
+    );
     ensure!(output == "0\n0\n0", "the password leaked: {output}");
     Ok(())
 }

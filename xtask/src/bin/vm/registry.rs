@@ -16,16 +16,17 @@ use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::storage_box::{PASSWORD, USER};
 use anyhow::{Context, bail, ensure};
 use forest_core::registry::{
-    Clock as _, SharedDocument as _, FsBackend, RegistryTimeouts, ProcessIdentity, Registry, SystemClock, UpdateOptions, add_tombstone, update,
+    Clock as _, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument as _, SystemClock,
+    UpdateOptions, add_tombstone, update,
 };
 use forest_core::secret::Secret;
-use forest_tests::crowd::CONCURRENT_FOREST_ID;
+use forest_tests::concurrent_register::CONCURRENT_FOREST_ID;
 use forest_tests::readers::{ReadStats, read_once};
 use forest_tests::wait::sleep_before_fault;
-use morpheus::testing::webdav::{WebDavClient, WebDavCredentials, WebDavLocation, WebDavBackend};
+use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation};
 use serde_json::Value;
 
-use crate::stage::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmFixture, print_observation};
 
 /// The number of updates per writer.
 const UPDATES: usize = 100;
@@ -69,7 +70,9 @@ fn register_concurrently(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Res
     for mode in ["alone", "together"] {
         let started_at = Instant::now();
         let register = |guest: &GuestVm, half| {
-            guest.spawn_ssh(&format!("share-client register /etc/morpheus/agent.yaml {mode}-{half} {NODES_PER_VM} {mode}"))
+            guest.spawn_ssh(&format!(
+                "share-client register /etc/morpheus/agent.yaml {mode}-{half} {NODES_PER_VM} {mode}"
+            ))
         };
         for machine in [register(&guests[0], "a")?, register(&guests[1], "b")?] {
             let output = machine.wait_with_output()?;
@@ -82,15 +85,22 @@ fn register_concurrently(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Res
             &format!("concurrent registrations ({mode})"),
             format!("{registered_count} in {:.1} s", started_at.elapsed().as_secs_f32()),
         );
-        ensure!(registered_count == 2 * NODES_PER_VM, "only {registered_count} of {} nodes registered", 2 * NODES_PER_VM);
+        ensure!(
+            registered_count == 2 * NODES_PER_VM,
+            "only {registered_count} of {} nodes registered",
+            2 * NODES_PER_VM
+        );
     }
     Ok(())
 }
 
 fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> anyhow::Result<Vec<String>> {
     let started_at = Instant::now();
-    let writers =
-        [RegistryWriter::start_on_vm(&guests[0], "a")?, RegistryWriter::start_on_vm(&guests[1], "b")?, RegistryWriter::start_over_webdav("cli")?];
+    let writers = [
+        RegistryWriter::start_on_vm(&guests[0], "a")?,
+        RegistryWriter::start_on_vm(&guests[1], "b")?,
+        RegistryWriter::start_over_webdav("cli")?,
+    ];
     let total_updates = |writers: &[RegistryWriter]| writers.iter().map(RegistryWriter::count).sum::<usize>();
     wait_for("a third of the updates", || total_updates(&writers) > UPDATES)?;
     fixture.lab.storage.kill_samba();
@@ -109,7 +119,10 @@ fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> any
             outcome.errors
         );
         let failed = outcome.errors.lines().count();
-        print_observation(&name, format!("{} updates acknowledged, {failed} attempts failed", outcome.names.len()));
+        print_observation(
+            &name,
+            format!("{} updates acknowledged, {failed} attempts failed", outcome.names.len()),
+        );
         acknowledged.extend(outcome.names);
     }
     print_observation(
@@ -169,13 +182,19 @@ fn try_kill_lease_holder(
     if victim_holds_lease {
         let before = writers[0].count() + writers[2].count();
         wait_for("the other writers to resume", || writers[0].count() + writers[2].count() > before + 1)?;
-        print_observation("    the other writers resumed after", format!("{:.0} s", cut_at.elapsed().as_secs_f32()));
+        print_observation(
+            "    the other writers resumed after",
+            format!("{:.0} s", cut_at.elapsed().as_secs_f32()),
+        );
     }
     for (writer, is_victim) in writers.into_iter().zip([false, true, false]) {
         let (name, outcome) = (writer.name.clone(), writer.join()?);
         let count = outcome.names.len();
         ensure!(is_victim || count == UPDATES, "{name} completed only {count} updates: {}", outcome.errors);
-        print_observation(&name, format!("{count} updates acknowledged{}", if is_victim { " before the power cut" } else { "" }));
+        print_observation(
+            &name,
+            format!("{count} updates acknowledged{}", if is_victim { " before the power cut" } else { "" }),
+        );
         acknowledged.extend(outcome.names);
     }
     Ok(victim_holds_lease)
@@ -212,7 +231,11 @@ fn check_no_update_lost(fixture: &VmFixture, names: &[String]) -> anyhow::Result
         }
     }
     ensure!(lost.is_empty(), "lost {} of {} acknowledged updates: {lost:?}", lost.len(), names.len());
-    ensure!(registry.entries(&forest).len() == 2, "expected two node entries: {:?}", registry.entries(&forest));
+    ensure!(
+        registry.entries(&forest).len() == 2,
+        "expected two node entries: {:?}",
+        registry.entries(&forest)
+    );
     print_observation("updates lost", format!("0 of {}", names.len()));
     Ok(())
 }
@@ -275,7 +298,12 @@ impl RegistryWriter {
                     &RegistryTimeouts::default(),
                     &UpdateOptions::default(),
                     |registry: &Registry| {
-                        Ok::<_, std::convert::Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))
+                        Ok::<_, std::convert::Infallible>(add_tombstone(
+                            registry,
+                            &forest,
+                            &node,
+                            SystemClock.now(),
+                        ))
                     },
                 );
                 match result {
@@ -285,11 +313,7 @@ impl RegistryWriter {
                     }
                 }
                 shared_count.store(outcome.names.len(), Ordering::Relaxed);
-                ensure!(
-                    outcome.errors.len() < 10_000,
-                    "too many WebDAV updates failed: {}",
-                    outcome.errors
-                );
+                ensure!(outcome.errors.len() < 10_000, "too many WebDAV updates failed: {}", outcome.errors);
             }
             Ok(outcome)
         });
@@ -307,7 +331,7 @@ impl RegistryWriter {
 
 fn webdav_backend() -> anyhow::Result<WebDavBackend> {
     let location = WebDavLocation::parse(&format!("https://[{STORAGE_BOX_IP}]/morpheus/registry.json"))?;
-    forest_agent::testing::jetstream::monitor::install_crypto_provider();
+    forest_agent::testing::nats::monitor::install_crypto_provider();
     let login = WebDavCredentials { username: USER.into(), password: Secret::from(PASSWORD) };
     let client = WebDavClient::new(&location, login).map_err(|err| anyhow::anyhow!("{err:?}"))?;
     Ok(WebDavBackend::new(location, Box::new(client)))
@@ -343,7 +367,10 @@ impl RegistryReaders {
             drop(child.stdin.take());
             let output = child.wait_with_output()?;
             let readings: ReadStats = serde_json::from_slice(&output.stdout).with_context(|| {
-                format!("the reader on {name} printed invalid JSON: {}", String::from_utf8_lossy(&output.stderr))
+                format!(
+                    "the reader on {name} printed invalid JSON: {}",
+                    String::from_utf8_lossy(&output.stderr)
+                )
             })?;
             results.push((name, readings));
         }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 
-use crate::stage::{VmFixture, print_observation};
+use crate::fixture::{VmFixture, print_observation};
 
 /// The maximum exposure level that `systemd-analyze security` may report.
 const MAX_EXPOSURE: f32 = 3.0;
@@ -40,8 +40,10 @@ fn check_systemd_analyze(guest: &GuestVm) -> anyhow::Result<()> {
     print_observation("systemd-analyze verify", "no warnings");
     let unit = format!("{UNIT_DIR}/forest-agent.service");
     let security = guest.sh(&format!("systemd-analyze security --offline=true --no-pager {unit} 2>&1"))?;
-    let summary =
-        security.lines().find(|line| line.contains("Overall exposure level")).context("systemd-analyze reported no exposure level")?;
+    let summary = security
+        .lines()
+        .find(|line| line.contains("Overall exposure level"))
+        .context("systemd-analyze reported no exposure level")?;
     print_observation("systemd-analyze security", summary.trim());
     let level = summary.split(':').nth(1).and_then(|rest| rest.split_whitespace().next());
     let level: f32 = level.context("failed to parse the exposure level")?.parse()?;
@@ -59,10 +61,16 @@ fn check_privileges(guest: &GuestVm) -> anyhow::Result<()> {
     let is_unprivileged = |line: &&str| {
         !line.starts_with("0 ") && line.ends_with(" 0000000000000000 0000000000000000 1 nimsforest")
     };
-    ensure!(servers.lines().count() == 2 && servers.lines().filter(is_unprivileged).count() == 2, "{servers}");
+    ensure!(
+        servers.lines().count() == 2 && servers.lines().filter(is_unprivileged).count() == 2,
+        "{servers}"
+    );
     let pid = unit_property(guest, "MainPID")?;
     let agent = guest.sh(&format!("awk '/^CapBnd:/ {{ print $2 }}' /proc/{pid}/status"))?;
-    ensure!(u64::from_str_radix(&agent, 16)? & CAP_SYS_ADMIN_BIT == 0, "the agent's bounding set includes CAP_SYS_ADMIN: {agent}");
+    ensure!(
+        u64::from_str_radix(&agent, 16)? & CAP_SYS_ADMIN_BIT == 0,
+        "the agent's bounding set includes CAP_SYS_ADMIN: {agent}"
+    );
     guest
         .sh(&format!("nsenter -t {pid} -m sh -c 'test -w /mnt/forest/registry.json && ! test -w /usr'"))
         .context("the agent must be able to write to the share but not to /usr")
@@ -103,15 +111,22 @@ fn check_agent_restarted(
 ) -> anyhow::Result<()> {
     guest.wait_until(description, |guest| {
         let active = unit_property(guest, "SubState")? == "running";
-        Ok((self::restart_count(guest)? > restarts && active && unit_property(guest, "MainPID")? != previous_pid)
+        Ok((restart_count(guest)? > restarts && active && unit_property(guest, "MainPID")? != previous_pid)
             .then_some(()))
     })?;
     guest.wait_until_healthy()?;
-    let new_restarts = self::restart_count(guest)? - restarts;
+    let new_restarts = restart_count(guest)? - restarts;
     ensure!(new_restarts <= 2, "the agent was restarted {new_restarts} times");
-    ensure!(server_processes(guest)? == servers_before, "the servers restarted: {servers_before} -> {}", server_processes(guest)?);
+    ensure!(
+        server_processes(guest)? == servers_before,
+        "the servers restarted: {servers_before} -> {}",
+        server_processes(guest)?
+    );
     let pid = unit_property(guest, "MainPID")?;
-    print_observation(description, format!("agent pid {previous_pid} -> {pid}; engine and witness: {servers_before}"));
+    print_observation(
+        description,
+        format!("agent pid {previous_pid} -> {pid}; engine and witness: {servers_before}"),
+    );
     Ok(())
 }
 
@@ -121,9 +136,16 @@ fn restart_count(guest: &GuestVm) -> anyhow::Result<u64> {
 }
 
 fn check_restart_after_freeze(guest: &mut GuestVm) -> anyhow::Result<()> {
-    let (pid, servers, restarts) = (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
+    let (pid, servers, restarts) =
+        (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
     guest.sh(&format!("kill -STOP {pid}"))?;
-    check_agent_restarted(guest, "frozen (SIGSTOP), and restarted by the watchdog", restarts, &pid, &servers)?;
+    check_agent_restarted(
+        guest,
+        "frozen (SIGSTOP), and restarted by the watchdog",
+        restarts,
+        &pid,
+        &servers,
+    )?;
     let journal = guest.sh("journalctl -u forest-agent --no-pager -o cat | grep -i watchdog || true")?;
     print_observation("    the journal", journal.replace('\n', "; "));
     ensure!(journal.contains("Watchdog timeout"), "the journal shows no watchdog timeout: {journal}");
@@ -131,7 +153,8 @@ fn check_restart_after_freeze(guest: &mut GuestVm) -> anyhow::Result<()> {
 }
 
 fn check_restart_after_kill(guest: &mut GuestVm) -> anyhow::Result<()> {
-    let (pid, servers, restarts) = (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
+    let (pid, servers, restarts) =
+        (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
     guest.sh(&format!("kill -KILL {pid}"))?;
     check_agent_restarted(guest, "killed (SIGKILL), and restarted", restarts, &pid, &servers)
 }
@@ -147,7 +170,8 @@ fn check_restart_while_share_hangs(fixture: &VmFixture, guest: &mut GuestVm) -> 
     let killed_at = Instant::now();
     guest.sh(&format!("kill -KILL {pid}"))?;
     guest.wait_until("a new agent runs", |guest| {
-        let restarted = unit_property(guest, "MainPID")? != pid && unit_property(guest, "SubState")? == "running";
+        let restarted =
+            unit_property(guest, "MainPID")? != pid && unit_property(guest, "SubState")? == "running";
         Ok(restarted.then_some(()))
     })?;
     let elapsed = killed_at.elapsed();
@@ -176,7 +200,11 @@ fn check_in_place_upgrade(guest: &mut GuestVm) -> anyhow::Result<()> {
         state == "active" && restarts == restarts_before && unit_property(guest, "MainPID")? == pid,
         "the agent was not upgraded in place: unit {state}, {restarts} restarts"
     );
-    ensure!(server_processes(guest)? == servers_before, "the servers restarted: {servers_before} -> {}", server_processes(guest)?);
+    ensure!(
+        server_processes(guest)? == servers_before,
+        "the servers restarted: {servers_before} -> {}",
+        server_processes(guest)?
+    );
     print_observation(
         "upgraded by `systemctl reload`",
         format!("agent {pid} executes inode {new_inode}; engine and witness: {servers_before}"),

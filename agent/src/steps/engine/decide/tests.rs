@@ -36,9 +36,13 @@ struct EngineModel {
 
 impl EngineModel {
     fn new() -> Self {
-        let command = crate::child::ChildCommand::new("/opt/nats-server");
-        let spec =
-            LaunchSpec { command, config_path: "/run/nats.conf".into(), config: config(0, 1, "a"), extra_files: Vec::new() };
+        let command = crate::supervisor::ChildCommand::new("/opt/nats-server");
+        let spec = LaunchSpec {
+            command,
+            config_path: "/run/nats.conf".into(),
+            config: config(0, 1, "a"),
+            extra_files: Vec::new(),
+        };
         Self {
             now: Instant::now(),
             time: Timestamp::UNIX_EPOCH,
@@ -61,7 +65,8 @@ impl EngineModel {
         let current = self.file.as_ref().filter(|(config, _)| *config == self.spec.config);
         let previous = self.state.requested_spec().map(|spec| spec.config);
         let previous = self.file.clone().filter(|(config, _)| Some(config) == previous.as_ref());
-        let has_pending_routes = pid.is_some_and(|pid| self.pending_routes == Some((pid, self.spec.config.without_routes())));
+        let has_pending_routes =
+            pid.is_some_and(|pid| self.pending_routes == Some((pid, self.spec.config.without_routes())));
         let inputs = EngineInputs {
             now: self.now,
             child: ChildSummary { pid, active: pid.is_some(), stopped: false },
@@ -105,10 +110,18 @@ impl EngineModel {
         self.start();
         if let EngineAction::Reload(pid, config) = action {
             let (all_routes_up, server) = (self.all_routes_up, self.server.as_mut().unwrap());
-            assert!(server.pid == pid && server.is_responding, "the reload signal would kill a starting server");
+            assert!(
+                server.pid == pid && server.is_responding,
+                "the reload signal would kill a starting server"
+            );
             let is_retained =
                 |route: &&RouteUrl| self.spec.config.routes.iter().any(|spec| spec.target == route.target);
-            let closed = server.loaded_config.routes.iter().filter(is_retained).any(|route| !config.routes.contains(route));
+            let closed = server
+                .loaded_config
+                .routes
+                .iter()
+                .filter(is_retained)
+                .any(|route| !config.routes.contains(route));
             assert!(
                 !(closed && all_routes_up && self.state.loaded_config(pid).is_some()),
                 "the reload closed a connected route"
@@ -136,8 +149,12 @@ impl EngineModel {
     fn start(&mut self) {
         if let (true, None, Some((config, _))) = (self.auto_restart, &self.server, &self.file) {
             self.starts += 1;
-            self.server =
-                Some(ModelServer { pid: self.starts, loaded_config: config.clone(), loaded_at: self.time, is_responding: false });
+            self.server = Some(ModelServer {
+                pid: self.starts,
+                loaded_config: config.clone(),
+                loaded_at: self.time,
+                is_responding: false,
+            });
         }
     }
 
@@ -149,7 +166,9 @@ impl EngineModel {
             ModelEvent::ConfigChanged(password, routes, rest) => {
                 self.spec.config = config(*password, *routes, if *rest { "a" } else { "b" });
             }
-            ModelEvent::ServerResponds => self.server.iter_mut().for_each(|server| server.is_responding = true),
+            ModelEvent::ServerResponds => {
+                self.server.iter_mut().for_each(|server| server.is_responding = true)
+            }
             ModelEvent::RoutesUp(all_routes_up) => self.all_routes_up = *all_routes_up,
             ModelEvent::ServerCrashes => {
                 self.server = None;
@@ -191,8 +210,8 @@ fn config(password: u8, routes: u8, rest: &str) -> RenderedConfig {
 }
 
 fn launch_digest() -> LaunchDigest {
-    let settings = crate::state::tests::settings(std::path::Path::new("/nowhere"));
-    LaunchDigest::new(&settings, &crate::child::ChildCommand::new("/opt/nats-server"))
+    let settings = crate::state_file::tests::settings(std::path::Path::new("/nowhere"));
+    LaunchDigest::new(&settings, &crate::supervisor::ChildCommand::new("/opt/nats-server"))
 }
 
 fn desired_run(spec: &LaunchSpec) -> DesiredEngine {
@@ -231,7 +250,12 @@ proptest! {
     }
 }
 
-fn decide_with(desired: &DesiredEngine, child: ChildSummary, state: &mut EngineStepState, actual: ActualEngine<'_>) -> Decision<EngineAction> {
+fn decide_with(
+    desired: &DesiredEngine,
+    child: ChildSummary,
+    state: &mut EngineStepState,
+    actual: ActualEngine<'_>,
+) -> Decision<EngineAction> {
     let inputs = EngineInputs {
         now: Instant::now(),
         child,
@@ -253,7 +277,10 @@ fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
     let [hold, id_conflict] = [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
     state.record_request(EngineRunRequest::Run(Box::new(EngineModel::new().spec)));
     assert!(matches!(decide_with(&hold, RUNNING, state, ActualEngine::default()), Decision::Waiting(_)));
-    assert!(matches!(decide_with(&id_conflict, RUNNING, state, ActualEngine::default()), Decision::Pending(..)));
+    assert!(matches!(
+        decide_with(&id_conflict, RUNNING, state, ActualEngine::default()),
+        Decision::Pending(..)
+    ));
     let exited = ChildSummary { pid: None, ..RUNNING };
     assert!(
         matches!(decide_with(&hold, exited, state, ActualEngine::default()), Decision::Pending(..)),
@@ -275,7 +302,11 @@ fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
     assert!(run.spec_for(Some(EngineKind::NatsServer)) == Some(&spec));
     run.nimsforest_spec = Some(spec.clone());
     assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_some());
-    let actual = ActualEngine { config_written_at: Some(Timestamp::UNIX_EPOCH), launch_match: LaunchOptionsMatch::NoLaunchSpec, ..ActualEngine::default() };
+    let actual = ActualEngine {
+        config_written_at: Some(Timestamp::UNIX_EPOCH),
+        launch_match: LaunchOptionsMatch::NoLaunchSpec,
+        ..ActualEngine::default()
+    };
     assert!(matches!(decide_with(&desired_run(&spec), RUNNING, state, actual), Decision::InSync(_)));
 }
 
@@ -290,7 +321,8 @@ fn engine_is_not_restarted_if_its_binary_could_not_start_again() {
         restart: Some(RestartReason::requested(7)),
         ..ActualEngine::default()
     };
-    let decide_for = |actual, state: &mut EngineStepState| decide_with(&desired_run(&model.spec), RUNNING, state, actual);
+    let decide_for =
+        |actual, state: &mut EngineStepState| decide_with(&desired_run(&model.spec), RUNNING, state, actual);
     assert!(matches!(decide_for(actual(None), state), Decision::Pending(_, EngineAction::Restart(_))));
     let blocked = decide_for(actual(Some(Reason::EngineDowngrade)), state);
     assert!(matches!(blocked, Decision::Waiting(fault) if fault.reason == Reason::EngineDowngrade));

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::calls::HetznerClient;
+use super::endpoints::HetznerClient;
 use super::error::{ApiError, ApiErrorCode};
-use super::wire::{ApiAction, ActionStatus};
+use super::types::{ActionStatus, ApiAction};
 
 /// Maximum number of actions per poll request.
 const MAX_ACTIONS_PER_POLL: usize = 25;
@@ -35,7 +35,8 @@ impl HetznerClient {
         actions: impl IntoIterator<Item = ApiAction>,
         timeout: Duration,
     ) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
-        let mut actions_by_id: BTreeMap<u64, ApiAction> = actions.into_iter().map(|action| (action.id, action)).collect();
+        let mut actions_by_id: BTreeMap<u64, ApiAction> =
+            actions.into_iter().map(|action| (action.id, action)).collect();
         let started_at = Instant::now();
         loop {
             let is_running = |action: &&ApiAction| action.status == ActionStatus::Running;

@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::transport::RequestLine;
-use crate::failure::CliError;
+use crate::error::CliError;
 
 /// An error code returned by the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -162,7 +162,13 @@ impl ApiError {
     pub(super) fn is_transient(&self) -> bool {
         match self {
             Self::Rejected { code, .. } => {
-                matches!(code, ApiErrorCode::Conflict | ApiErrorCode::RateLimit | ApiErrorCode::Timeout | ApiErrorCode::BadGateway)
+                matches!(
+                    code,
+                    ApiErrorCode::Conflict
+                        | ApiErrorCode::RateLimit
+                        | ApiErrorCode::Timeout
+                        | ApiErrorCode::BadGateway
+                )
             }
             Self::NoResponse { kind, .. } => *kind == NoResponseKind::TimedOutOrDropped,
             _ => false,
@@ -200,7 +206,7 @@ impl From<ApiError> for CliError {
         let reason = err.reason();
         Self::new(
             reason,
-            format!("Hetzner Cloud: {}; {}", crate::plain::line(&err.to_string()), reason.remedy()),
+            format!("Hetzner Cloud: {}; {}", crate::sanitize::line(&err.to_string()), reason.remedy()),
         )
     }
 }
@@ -279,7 +285,11 @@ mod tests {
             ("protected", false, Reason::HetznerProtected),
             ("an_unknown_code", false, Reason::HetznerRefused),
         ] {
-            assert_eq!((error_with_code(code).is_transient(), error_with_code(code).reason()), (is_transient, reason), "{code}");
+            assert_eq!(
+                (error_with_code(code).is_transient(), error_with_code(code).reason()),
+                (is_transient, reason),
+                "{code}"
+            );
         }
         for (status, is_transient, reason) in [
             (502, true, Reason::HetznerFault),

@@ -1,7 +1,7 @@
 //! A thin client for the parts of the Hetzner Cloud API that morpheus uses.
 //!
-//! - [`access`] resolves the token and the endpoints.
-//! - [`wire`] has the request and response types, and [`calls`] has the requests.
+//! - [`credentials`] resolves the token and the endpoints.
+//! - [`types`] has the request and response types, and [`endpoints`] has the requests.
 //! - [`storage`] and [`subaccounts`] cover Storage Boxes, which a different host serves.
 //! - `transport` adds the token, the limits, rate limiting and all retries to each request.
 //! - [`error`] maps failures to reason codes and remedies.
@@ -9,17 +9,17 @@
 //! Unknown values and missing fields in a response are tolerated. A request that may have taken effect is retried only
 //! if the API would reject a duplicate by its name. The token never appears in an error or in `Debug` output.
 
-pub mod access;
 pub mod actions;
-mod budget;
-pub mod calls;
+pub mod credentials;
+pub mod endpoints;
 pub mod error;
+mod rate_limit;
 pub mod storage;
 pub mod subaccounts;
 mod transport;
-pub mod wire;
+pub mod types;
 
-pub use access::ApiCredentials;
-pub use calls::HetznerClient;
+pub use credentials::ApiCredentials;
+pub use endpoints::HetznerClient;
 pub use error::{ApiError, ApiErrorCode};
 pub use transport::ApiTiming;

@@ -8,12 +8,12 @@ use forest_core::secret::Secret;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::json;
 
-use super::access::ApiCredentials;
-use super::calls::HetznerClient;
+use super::credentials::ApiCredentials;
+use super::endpoints::HetznerClient;
 use super::error::ApiError;
 use super::transport::ApiTiming;
-use super::wire::{ApiAction, DeprecationNotice, ResourceLabels, NamedResource, LocationPrice};
-use crate::failure::CliError;
+use super::types::{ApiAction, DeprecationNotice, LocationPrice, NamedResource, ResourceLabels};
+use crate::error::CliError;
 
 /// A Storage Box.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -115,7 +115,10 @@ pub struct StorageBoxClient(pub(super) HetznerClient);
 impl StorageBoxClient {
     /// Creates a client. The TLS provider must already be installed.
     pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
-        Ok(Self(HetznerClient { actions_path: "storage_boxes/actions", ..HetznerClient::new(credentials, timing)? }))
+        Ok(Self(HetznerClient {
+            actions_path: "storage_boxes/actions",
+            ..HetznerClient::new(credentials, timing)?
+        }))
     }
 
     /// Returns the interval for polling slow operations.
@@ -146,7 +149,10 @@ impl StorageBoxClient {
             "labels": params.labels,
             "access_settings": AccessSettings::REQUIRED,
         });
-        self.0.post_once::<StorageActionResponse>("/storage_boxes", body).await.map(|response| response.action)
+        self.0
+            .post_once::<StorageActionResponse>("/storage_boxes", body)
+            .await
+            .map(|response| response.action)
     }
 
     /// Enables the access settings that forests require, and leaves the others unchanged.
@@ -159,12 +165,21 @@ impl StorageBoxClient {
         self.post_action(storage_box, "change_protection", json!({"delete": true})).await
     }
 
-    async fn post_action(&self, id: u64, action: &str, body: serde_json::Value) -> Result<ApiAction, ApiError> {
+    async fn post_action(
+        &self,
+        id: u64,
+        action: &str,
+        body: serde_json::Value,
+    ) -> Result<ApiAction, ApiError> {
         self.0.post_and_extract(format!("/storage_boxes/{id}/actions/{action}"), body, "action").await
     }
 
     /// Waits for an action; see [`Hetzner::wait_for_actions`].
-    pub async fn wait_for_action(&self, action: ApiAction, timeout: Duration) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
+    pub async fn wait_for_action(
+        &self,
+        action: ApiAction,
+        timeout: Duration,
+    ) -> Result<BTreeMap<u64, ApiAction>, ApiError> {
         self.0.wait_for_actions([action], timeout).await
     }
 }
@@ -181,6 +196,9 @@ mod tests {
         assert_eq!(storage_box.access_settings.disabled_names(), ["WebDAV", "SMB", "external reachability"]);
         assert_eq!(AccessSettings::REQUIRED.disabled_names(), [""; 0]);
         let partial = r#"{"reachable_externally":true,"zfs_enabled":true}"#;
-        assert_eq!(serde_json::from_str::<AccessSettings>(partial).unwrap().disabled_names(), ["WebDAV", "SMB"]);
+        assert_eq!(
+            serde_json::from_str::<AccessSettings>(partial).unwrap().disabled_names(),
+            ["WebDAV", "SMB"]
+        );
     }
 }

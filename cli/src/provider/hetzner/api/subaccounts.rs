@@ -7,9 +7,9 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::error::ApiError;
-use super::storage::{StorageActionResponse, StorageBoxClient, AccessSettings, or_default};
+use super::storage::{AccessSettings, StorageActionResponse, StorageBoxClient, or_default};
 use super::transport::ApiRequest;
-use super::wire::{ApiAction, ResourceLabels};
+use super::types::{ApiAction, ResourceLabels};
 
 /// A Storage Box subaccount.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -93,7 +93,11 @@ impl StorageBoxClient {
     }
 
     /// Enables the access settings that the CLI requires on a subaccount.
-    pub async fn enable_subaccount_access(&self, storage_box: u64, subaccount: u64) -> Result<ApiAction, ApiError> {
+    pub async fn enable_subaccount_access(
+        &self,
+        storage_box: u64,
+        subaccount: u64,
+    ) -> Result<ApiAction, ApiError> {
         let path =
             format!("/storage_boxes/{storage_box}/subaccounts/{subaccount}/actions/update_access_settings");
         self.0.post_and_extract(path, json!(AccessSettings::REQUIRED), "action").await
@@ -112,7 +116,10 @@ impl StorageBoxClient {
     /// Builds the error for an invalid response about a box's subaccounts.
     pub fn invalid_response_error(&self, storage_box: u64, cause: &str) -> ApiError {
         let request = ApiRequest::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
-        ApiError::InvalidResponse { request: self.0.transport.request_line(&request), cause: cause.to_owned() }
+        ApiError::InvalidResponse {
+            request: self.0.transport.request_line(&request),
+            cause: cause.to_owned(),
+        }
     }
 }
 
@@ -124,6 +131,9 @@ mod tests {
     fn initializing_subaccount_has_no_user_and_no_host() {
         let text = r#"{"id":7,"username":null,"server":null,"home_directory":"morpheus","labels":null,"description":"x"}"#;
         let subaccount: Subaccount = serde_json::from_str(text).unwrap();
-        assert_eq!((subaccount.username, subaccount.server, subaccount.home_directory.as_str()), (None, None, "morpheus"));
+        assert_eq!(
+            (subaccount.username, subaccount.server, subaccount.home_directory.as_str()),
+            (None, None, "morpheus")
+        );
     }
 }

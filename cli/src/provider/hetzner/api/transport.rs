@@ -12,10 +12,10 @@ use serde_json::Value;
 use tokio::sync::Semaphore;
 use url::Url;
 
-use super::access::ApiCredentials;
-use super::budget::RateLimiter;
+use super::credentials::ApiCredentials;
 use super::error::{ApiError, ApiErrorCode, NoResponseKind};
-use crate::failure::{CliError, format_error_chain};
+use super::rate_limit::RateLimiter;
+use crate::error::{CliError, format_error_chain};
 
 /// Maximum size of a response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
@@ -65,7 +65,9 @@ impl ApiTiming {
 
     /// Returns a backoff of five retries, with jitter so that clients do not retry in step.
     fn backoff(&self) -> ExponentialBackoff {
-        let builder = ExponentialBuilder::new().with_min_delay(self.min_retry_delay).with_max_delay(self.max_retry_delay);
+        let builder = ExponentialBuilder::new()
+            .with_min_delay(self.min_retry_delay)
+            .with_max_delay(self.max_retry_delay);
         builder.with_max_times(5).with_jitter().build()
     }
 
@@ -128,29 +130,52 @@ impl ApiTransport {
         let builder = if credentials.is_loopback { builder.no_proxy() } else { builder };
         // Plain HTTP needs no trust roots, so skip loading the system's certificates.
         let builder = if credentials.is_plain_http { builder.tls_certs_only([]) } else { builder };
-        let client = builder
-            .build()
-            .map_err(|err| CliError::new(Reason::NotSupported, format!("failed to create the HTTP client: {}", format_error_chain(&err))))?;
-        Ok(Self { client, credentials, timing, concurrency_limit: Semaphore::new(MAX_CONCURRENT_REQUESTS), rate_limiter: Mutex::default() })
+        let client = builder.build().map_err(|err| {
+            CliError::new(
+                Reason::NotSupported,
+                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
+            )
+        })?;
+        Ok(Self {
+            client,
+            credentials,
+            timing,
+            concurrency_limit: Semaphore::new(MAX_CONCURRENT_REQUESTS),
+            rate_limiter: Mutex::default(),
+        })
     }
 
     /// Sends a request and retries transient failures. Returns `Null` if the response has no body.
     pub(super) async fn send_with_retries(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
-        let with_backoff = || (|| self.send_once(api_request)).retry(RetryPolicy(self.timing)).when(ApiError::is_transient).into_future();
-        with_backoff.retry(self.timing.locked_retry_policy()).when(|err| err.has_code(&ApiErrorCode::Locked)).await
+        let with_backoff = || {
+            (|| self.send_once(api_request))
+                .retry(RetryPolicy(self.timing))
+                .when(ApiError::is_transient)
+                .into_future()
+        };
+        with_backoff
+            .retry(self.timing.locked_retry_policy())
+            .when(|err| err.has_code(&ApiErrorCode::Locked))
+            .await
     }
 
     /// Sends a request that is not safe to repeat. It is retried only if it certainly had no effect.
     pub(super) async fn send_non_idempotent(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
         let is_retryable = ApiError::is_transient_without_effect;
-        let with_backoff = || (|| self.send_once(api_request)).retry(RetryPolicy(self.timing)).when(is_retryable).into_future();
-        with_backoff.retry(self.timing.locked_retry_policy()).when(|err| err.has_code(&ApiErrorCode::Locked)).await
+        let with_backoff = || {
+            (|| self.send_once(api_request)).retry(RetryPolicy(self.timing)).when(is_retryable).into_future()
+        };
+        with_backoff
+            .retry(self.timing.locked_retry_policy())
+            .when(|err| err.has_code(&ApiErrorCode::Locked))
+            .await
     }
 
     async fn send_once(&self, api_request: &ApiRequest<'_>) -> Result<Value, ApiError> {
         let request_line = self.request_line(api_request);
-        let url = Url::parse_with_params(&request_line.url, &api_request.query)
-            .map_err(|err| ApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() })?;
+        let url = Url::parse_with_params(&request_line.url, &api_request.query).map_err(|err| {
+            ApiError::InvalidResponse { request: request_line.clone(), cause: err.to_string() }
+        })?;
         // Acquiring cannot fail because the semaphore is never closed.
         let _permit = self.concurrency_limit.acquire().await.ok();
         let delay = self.rate_limiter().reserve(Instant::now());
@@ -161,7 +186,8 @@ impl ApiTransport {
         if let Some(body) = &api_request.body {
             request = request.json(body);
         }
-        let to_error = |err: reqwest::Error| no_response_error(request_line.clone(), &err, self.timing.request_timeout);
+        let to_error =
+            |err: reqwest::Error| no_response_error(request_line.clone(), &err, self.timing.request_timeout);
         let mut response = request.send().await.map_err(to_error)?;
         self.rate_limiter().update(response.headers());
         let status = response.status();
@@ -170,13 +196,18 @@ impl ApiTransport {
         while let Some(chunk) = response.chunk().await.map_err(to_error)? {
             body.extend_from_slice(&chunk);
             if body.len() > MAX_BODY_BYTES {
-                return Err(ApiError::InvalidResponse { request: request_line, cause: "the body exceeds the size limit".to_owned() });
+                return Err(ApiError::InvalidResponse {
+                    request: request_line,
+                    cause: "the body exceeds the size limit".to_owned(),
+                });
             }
         }
         match status.is_success() {
             true if body.is_empty() => Ok(Value::Null),
-            true => serde_json::from_slice(&body)
-                .map_err(|err| ApiError::InvalidResponse { request: request_line, cause: format!("the body is not JSON: {err}") }),
+            true => serde_json::from_slice(&body).map_err(|err| ApiError::InvalidResponse {
+                request: request_line,
+                cause: format!("the body is not JSON: {err}"),
+            }),
             false => Err(ApiError::from_response(request_line, status.as_u16(), &body)),
         }
     }
@@ -187,7 +218,10 @@ impl ApiTransport {
 
     /// Describes the request for messages.
     pub(super) fn request_line(&self, api_request: &ApiRequest<'_>) -> RequestLine {
-        RequestLine::new(api_request.method.as_str(), format!("{}{}", self.credentials.endpoint, api_request.path))
+        RequestLine::new(
+            api_request.method.as_str(),
+            format!("{}{}", self.credentials.endpoint, api_request.path),
+        )
     }
 }
 

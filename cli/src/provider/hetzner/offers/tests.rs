@@ -11,7 +11,10 @@ fn sample_server_type(name: &str, arch: &str, price: &str, location_names: &[&st
         .iter()
         .map(|location_name| json!({"location": location_name, "price_monthly": {"net": price, "gross": price}}))
         .collect();
-    let locations: Vec<_> = location_names.iter().map(|location_name| json!({"name": location_name, "available": true})).collect();
+    let locations: Vec<_> = location_names
+        .iter()
+        .map(|location_name| json!({"name": location_name, "available": true}))
+        .collect();
     let text = json!({"name": name, "cores": 2, "memory": 4.0, "architecture": arch, "prices": prices, "locations": locations});
     serde_json::from_value(text).unwrap()
 }
@@ -34,7 +37,12 @@ fn catalogue() -> ServerCatalogue {
             sample_server_type("cx23", "x86", "3.49", &["fsn1", "nbg1"]),
             sample_server_type("cax11", "arm", "3.29", &["fsn1"]),
         ],
-        locations: vec![location("nbg1", "eu"), location("fsn1", "eu"), location("hel1", "eu"), location("ash", "us")],
+        locations: vec![
+            location("nbg1", "eu"),
+            location("fsn1", "eu"),
+            location("hel1", "eu"),
+            location("ash", "us"),
+        ],
         images: vec![image(1, "x86"), image(2, "arm")],
         currency: "EUR".to_owned(),
     }
@@ -50,15 +58,24 @@ fn machine(server_type: Option<&str>, fallback: &[&str]) -> MachineConfig {
 
 fn offer_summaries(config: &MachineConfig, catalogue: &ServerCatalogue) -> Vec<String> {
     let offers = rank_offers(config, catalogue, now()).unwrap();
-    offers.iter().map(|offer| format!("{}@{} {}", offer.server_type, offer.location, offer.image_id)).collect()
+    offers
+        .iter()
+        .map(|offer| format!("{}@{} {}", offer.server_type, offer.location, offer.image_id))
+        .collect()
 }
 
 #[test]
 fn offers_list_all_types_in_the_preferred_location_before_its_neighbours() {
     let config = machine(Some("cx23"), &["cpx22"]);
-    assert_eq!(offer_summaries(&config, &catalogue()), ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]);
-    assert_eq!(offer_summaries(&machine(Some("cax11"), &["cx23"]), &catalogue()), ["cax11@fsn1 2"],
-        "fallback types of another architecture must be skipped");
+    assert_eq!(
+        offer_summaries(&config, &catalogue()),
+        ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"]
+    );
+    assert_eq!(
+        offer_summaries(&machine(Some("cax11"), &["cx23"]), &catalogue()),
+        ["cax11@fsn1 2"],
+        "fallback types of another architecture must be skipped"
+    );
     assert_eq!(
         offer_summaries(&machine(None, &[]), &catalogue()),
         ["cx23@fsn1 1", "cpx22@fsn1 1", "cx23@nbg1 1", "cpx22@hel1 1"],
@@ -87,12 +104,19 @@ fn error_names_the_config_value_that_matches_nothing() {
         err.message
     };
     let message = error_message(&machine(Some("cx24"), &[]));
-    assert!(message.contains("unknown value `cx24` (did you mean cx23?); valid values: cpx22, cx23, cax11"), "{message}");
+    assert!(
+        message.contains("unknown value `cx24` (did you mean cx23?); valid values: cpx22, cx23, cax11"),
+        "{message}"
+    );
     let message = error_message(&MachineConfig { location: "fsn2".to_owned(), ..machine(None, &[]) });
     assert!(message.contains("location: unknown value `fsn2` (did you mean fsn1?)"), "{message}");
     let message = error_message(&MachineConfig { location: "ash".to_owned(), ..machine(Some("cx23"), &[]) });
     assert!(message.contains("cx23 is not available in ash"), "{message}");
     let without_images = ServerCatalogue { images: Vec::new(), ..catalogue() };
-    assert!(rank_offers(&machine(None, &[]), &without_images, now()).unwrap_err().message.contains(
-        "no image debian-12 exists for x86"));
+    assert!(
+        rank_offers(&machine(None, &[]), &without_images, now())
+            .unwrap_err()
+            .message
+            .contains("no image debian-12 exists for x86")
+    );
 }

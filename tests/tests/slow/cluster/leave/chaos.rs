@@ -4,9 +4,11 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use forest_tests::bounded::RunningCommand;
-use forest_tests::client::{JetStreamClient, BackgroundPublisher, create_stream_with_retry, publish_with_retry};
-use forest_tests::stored::stored_numbers;
+use forest_tests::client::{
+    BackgroundPublisher, JetStreamClient, create_stream_with_retry, publish_with_retry,
+};
+use forest_tests::command::RunningCommand;
+use forest_tests::stream_contents::stored_numbers;
 use forest_tests::wait::{sleep_before_fault, wait_until};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};

@@ -6,7 +6,7 @@ use std::time::Instant;
 use async_nats::jetstream::stream;
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::nats;
-use forest_tests::stored::stored_numbers;
+use forest_tests::stream_contents::stored_numbers;
 
 use crate::common::cluster::TestForest;
 use crate::common::streams::replicated_stream_config;
@@ -46,7 +46,12 @@ fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
     client.run(|js| async move {
         let tags = vec![format!("node:{id}")];
         let placement = stream::Placement { tags, ..Default::default() };
-        js.create_stream(stream::Config { placement: Some(placement), ..replicated_stream_config("mine", 1) }).await.unwrap();
+        js.create_stream(stream::Config {
+            placement: Some(placement),
+            ..replicated_stream_config("mine", 1)
+        })
+        .await
+        .unwrap();
         create_stream_with_retry(&js, replicated_stream_config("ours", 2)).await;
         for number in 1..=MESSAGES {
             for subject in ["mine.x", "ours.x"] {

@@ -28,7 +28,8 @@ fn entry_count(forest: &TestForest) -> usize {
 fn last_node_with_streams_leaves_only_with_force() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 1);
     let client = JetStreamClient::connect(&forest.client_addresses());
-    client.run(|js| async move { create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await });
+    client
+        .run(|js| async move { create_stream_with_retry(&js, replicated_stream_config("orders", 1)).await });
     let error = run_expecting_error(&forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_last_node");
     assert!(error["message"].as_str().unwrap().contains("orders"), "{error:#}");
@@ -79,8 +80,11 @@ fn leave_is_refused_if_no_other_node_has_space_for_a_stream() {
     let capacity = jsz["config"]["max_storage"].as_i64().unwrap();
     for (name, node) in [("here", "grove-node-1"), ("there", "grove-node-2")] {
         let placement = stream::Placement { tags: vec![format!("node:{node}")], ..Default::default() };
-        let config =
-            stream::Config { max_bytes: capacity / 5 * 3, placement: Some(placement), ..replicated_stream_config(name, 1) };
+        let config = stream::Config {
+            max_bytes: capacity / 5 * 3,
+            placement: Some(placement),
+            ..replicated_stream_config(name, 1)
+        };
         client.run(|js| async move { create_stream_with_retry(&js, config).await });
     }
     let error = run_expecting_error(&forest, 0, &["leave"]);

@@ -2,7 +2,7 @@
 
 use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::nats;
-use forest_tests::stored::stored_numbers;
+use forest_tests::stream_contents::stored_numbers;
 use serde_json::Value;
 
 use crate::common::cluster::TestForest;

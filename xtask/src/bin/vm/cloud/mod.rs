@@ -16,18 +16,19 @@ use crate::machines::GuestVm;
 use crate::machines::lab::STORAGE_BOX_IP;
 use crate::machines::storage_box::{SUBACCOUNT_HOST, USER};
 use anyhow::{Context, ensure};
-use forest_tests::hetzner::SubaccountCredentials;
+use forest_tests::fake_hetzner::SubaccountCredentials;
 use forest_tests::nats;
 use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval};
 use serde_json::Value;
 
-use crate::stage::{FOREST, VmFixture, print_observation};
+use crate::fixture::{FOREST, VmFixture, print_observation};
 use project::{CloudProject, CommandResult};
 
 /// The number of nodes in a `medium` forest.
 const NODES: usize = 3;
 /// The files that remain after teardown: those of the empty registry, and Apache's own.
-const FILES_AFTER_TEARDOWN: [&str; 4] = ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
+const FILES_AFTER_TEARDOWN: [&str; 4] =
+    ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
 
 pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
     // Start from a Storage Box that has never had a forest.
@@ -64,7 +65,11 @@ fn report_and_check_success(result: &CommandResult, command_line: &str) -> anyho
     Ok(())
 }
 
-fn init_and_plant(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
+fn init_and_plant(
+    fixture: &VmFixture,
+    guests: &mut Vec<GuestVm>,
+    project: &mut CloudProject,
+) -> anyhow::Result<()> {
     let mut init = project.morpheus(&["init", "cloud", "--yes"])?;
     let result = project.run(fixture, guests, &mut init)?;
     report_and_check_success(&result, "morpheus init cloud --yes")?;
@@ -74,7 +79,11 @@ fn init_and_plant(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut 
     report_and_check_success(&result, "morpheus plant cloud medium --name grove")?;
     let expected: BTreeSet<String> = (1..=NODES).map(|n| format!("{FOREST}-node-{n}")).collect();
     let servers = project.api.project().names("servers");
-    ensure!(servers == expected && guests.len() == NODES, "unexpected servers {servers:?} ({} VMs)", guests.len());
+    ensure!(
+        servers == expected && guests.len() == NODES,
+        "unexpected servers {servers:?} ({} VMs)",
+        guests.len()
+    );
     Ok(())
 }
 
@@ -84,14 +93,22 @@ fn check_user_data(guests: &[GuestVm], project: &CloudProject) -> anyhow::Result
     let servers = project.api.project().resources("servers");
     for (id, request) in &project.created_servers {
         let name = request["name"].as_str().context("the create request has no server name")?;
-        let guest = guests.iter().find(|guest| guest.name() == name).context("no VM has the server's name")?;
+        let guest =
+            guests.iter().find(|guest| guest.name() == name).context("no VM has the server's name")?;
         let received = guest.sh("cat /var/lib/cloud/instance/user-data.txt")?;
         let sent = request["user_data"].as_str().context("the create request has no user data")?;
         ensure!(received == sent.trim_end(), "{name} received different user data than was sent to the API");
-        let server = servers.iter().find(|server| server["id"] == *id).context("the API does not list the created server")?;
+        let server = servers
+            .iter()
+            .find(|server| server["id"] == *id)
+            .context("the API does not list the created server")?;
         let network = &server["public_net"]["ipv6"]["ip"];
         let reported_ip = network.as_str().context("the server has no IPv6 network")?.replace("::/64", "::1");
-        ensure!(reported_ip == guest.ip().to_string(), "{name} has address {}, but the API reports {reported_ip}", guest.ip());
+        ensure!(
+            reported_ip == guest.ip().to_string(),
+            "{name} has address {}, but the API reports {reported_ip}",
+            guest.ip()
+        );
         let hostname = guest.sh("hostname")?;
         ensure!(hostname == name, "{name} has the unexpected hostname {hostname}");
     }
@@ -118,7 +135,8 @@ fn check_machines(fixture: &VmFixture, guests: &mut [GuestVm]) -> anyhow::Result
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
         ensure!(mount.starts_with(&format!("//box.test/{USER}-sub")), "{mount}");
         let unit = guest.sh("systemctl show forest-agent -p ActiveState -p NRestarts")?;
-        let is_running = ["ActiveState=active", "NRestarts=0"].iter().all(|line| unit.lines().any(|l| l == *line));
+        let is_running =
+            ["ActiveState=active", "NRestarts=0"].iter().all(|line| unit.lines().any(|l| l == *line));
         ensure!(is_running, "the unit is inactive or was restarted: {unit}");
         let uptime = guest.sh("cut -d' ' -f1 /proc/uptime")?;
         let engine = guest.sh("ps -eo args | grep '[n]ats-server -c' | head -n 1")?;
@@ -129,7 +147,11 @@ fn check_machines(fixture: &VmFixture, guests: &mut [GuestVm]) -> anyhow::Result
 
 /// Checks that the three nodes form one cluster, that the registry has their VMs' addresses, and that `status`
 /// succeeds.
-fn check_cluster(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
+fn check_cluster(
+    fixture: &VmFixture,
+    guests: &mut Vec<GuestVm>,
+    project: &mut CloudProject,
+) -> anyhow::Result<()> {
     // Poll, because a healthy node may briefly warn on a loaded machine and the witness leaves asynchronously.
     for guest in guests.iter_mut() {
         let size = |health: &Value| health["checks"]["nats:jetstream"][0]["observedValue"].clone();
@@ -139,9 +161,14 @@ fn check_cluster(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut C
     }
     let entries = fixture.entries()?;
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let registered_nodes: BTreeSet<_> = entries.iter().map(|entry| (text(&entry["id"]), text(&entry["ip"]))).collect();
-    let running_nodes: BTreeSet<_> = guests.iter().map(|guest| (guest.name(), guest.ip().to_string())).collect();
-    ensure!(entries.len() == NODES && registered_nodes == running_nodes, "the registry entries do not match the VMs: {entries:?}");
+    let registered_nodes: BTreeSet<_> =
+        entries.iter().map(|entry| (text(&entry["id"]), text(&entry["ip"]))).collect();
+    let running_nodes: BTreeSet<_> =
+        guests.iter().map(|guest| (guest.name(), guest.ip().to_string())).collect();
+    ensure!(
+        entries.len() == NODES && registered_nodes == running_nodes,
+        "the registry entries do not match the VMs: {entries:?}"
+    );
     let started_at = Instant::now();
     loop {
         let mut status = project.morpheus(&["status", FOREST])?;
@@ -154,7 +181,11 @@ fn check_cluster(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut C
 }
 
 /// Checks that `morpheus logs` fetches every node's log over ssh, with the operator's key.
-fn check_logs(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
+fn check_logs(
+    fixture: &VmFixture,
+    guests: &mut Vec<GuestVm>,
+    project: &mut CloudProject,
+) -> anyhow::Result<()> {
     let mut logs = project.morpheus(&["logs", FOREST])?;
     let result = project.run(fixture, guests, &mut logs)?;
     for guest in guests.iter() {
@@ -167,17 +198,31 @@ fn check_logs(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut Clou
 
 /// Checks that each node has its own sub-account on the share. Rotation replaces it while the node runs and revokes the
 /// old one. Removing the node revokes the new one.
-fn check_subaccounts(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
+fn check_subaccounts(
+    fixture: &VmFixture,
+    guests: &mut Vec<GuestVm>,
+    project: &mut CloudProject,
+) -> anyhow::Result<()> {
     let last_node = format!("{FOREST}-node-{NODES}");
     let old_account = project.api.subaccount(&last_node).context("the node has no subaccount")?;
-    ensure!(probe_share_access(&guests[0], &old_account)? == [true; 2], "{old_account:?} cannot access the share");
+    ensure!(
+        probe_share_access(&guests[0], &old_account)? == [true; 2],
+        "{old_account:?} cannot access the share"
+    );
     let mut rotate = project.morpheus(&["rotate-secrets", FOREST, "--share"])?;
     let result = project.run(fixture, guests, &mut rotate)?;
     report_and_check_success(&result, "morpheus rotate-secrets grove --share")?;
-    let new_account = project.api.subaccount(&last_node).context("the node has no subaccount after the rotation")?;
+    let new_account =
+        project.api.subaccount(&last_node).context("the node has no subaccount after the rotation")?;
     ensure!(new_account.username != old_account.username, "{new_account:?}");
-    ensure!(probe_share_access(&guests[0], &old_account)? == [false; 2], "the old subaccount was not revoked");
-    ensure!(probe_share_access(&guests[0], &new_account)? == [true; 2], "the new subaccount cannot access the share");
+    ensure!(
+        probe_share_access(&guests[0], &old_account)? == [false; 2],
+        "the old subaccount was not revoked"
+    );
+    ensure!(
+        probe_share_access(&guests[0], &new_account)? == [true; 2],
+        "the new subaccount cannot access the share"
+    );
     for guest in guests.iter_mut() {
         let account = project.api.subaccount(&guest.name()).context("the node has no subaccount")?;
         let mount = guest.sh("grep ' /mnt/forest ' /proc/self/mounts")?;
@@ -185,7 +230,9 @@ fn check_subaccounts(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &m
             mount.lines().count() == 1 && mount.starts_with(&format!("//box.test/{} ", account.username)),
             "{mount}"
         );
-        guest.wait_for_health("the node is healthy with its new subaccount", |health| health["status"] == "pass")?;
+        guest.wait_for_health("the node is healthy with its new subaccount", |health| {
+            health["status"] == "pass"
+        })?;
     }
     let mut shrink = project.morpheus(&["shrink", FOREST, &last_node, "--yes"])?;
     let result = project.run(fixture, guests, &mut shrink)?;
@@ -213,7 +260,11 @@ fn probe_share_access(guest: &GuestVm, account: &SubaccountCredentials) -> anyho
 
 /// Runs teardown and checks that no server, firewall, placement group, ssh key, registry record, secret or binary
 /// remains.
-fn check_teardown(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut CloudProject) -> anyhow::Result<()> {
+fn check_teardown(
+    fixture: &VmFixture,
+    guests: &mut Vec<GuestVm>,
+    project: &mut CloudProject,
+) -> anyhow::Result<()> {
     let mut teardown = project.morpheus(&["teardown", FOREST, "--yes"])?;
     let result = project.run(fixture, guests, &mut teardown)?;
     report_and_check_success(&result, "morpheus teardown grove --yes")?;
@@ -235,7 +286,9 @@ fn check_teardown(fixture: &VmFixture, guests: &mut Vec<GuestVm>, project: &mut 
     let mut files = list_file_names(&fixture.lab.storage.forest_dir())?;
     // A VM that was deleted in the middle of an update leaves its staged lease files until another writer cleans them
     // up.
-    files.retain(|name| !FILES_AFTER_TEARDOWN.contains(&name.as_str()) && !name.starts_with(".registry.lease."));
+    files.retain(|name| {
+        !FILES_AFTER_TEARDOWN.contains(&name.as_str()) && !name.starts_with(".registry.lease.")
+    });
     print_observation("files left apart from the empty registry", files.len());
     ensure!(files.is_empty(), "teardown left files on the share: {files:?}");
     Ok(())

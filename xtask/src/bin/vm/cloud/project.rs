@@ -10,14 +10,14 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use crate::machines::storage_box::{SUBACCOUNT_HOST, PASSWORD_FRAGMENT, USER};
+use crate::machines::storage_box::{PASSWORD_FRAGMENT, SUBACCOUNT_HOST, USER};
 use crate::machines::{GuestVm, VmHost};
 use anyhow::{Context, bail, ensure};
-use forest_tests::hetzner::{FakeHetzner, ApiHooks, TOKEN};
+use forest_tests::fake_hetzner::{ApiHooks, FakeHetzner, TOKEN};
 use forest_tests::programs::built_binary;
 use serde_json::Value;
 
-use crate::stage::VmFixture;
+use crate::fixture::VmFixture;
 
 /// Prefix length of the network that contains all servers. Each server gets a /64, as with a real provider.
 const PREFIX_LEN: u8 = 48;
@@ -90,7 +90,13 @@ impl CloudProject {
         let api = FakeHetzner::with_hooks(ApiHooks { on_subaccount_changed, ..hooks(sender) });
         api.project().new_storage_box = (USER.to_owned(), "box.test".to_owned());
         api.project().subaccount_host = Some(SUBACCOUNT_HOST.to_owned());
-        Ok(Self { api, created_servers: Vec::new(), requests, home, certificate: fixture.lab.image().join("box.crt") })
+        Ok(Self {
+            api,
+            created_servers: Vec::new(),
+            requests,
+            home,
+            certificate: fixture.lab.image().join("box.crt"),
+        })
     }
 
     /// Returns a morpheus command that inherits none of this process's environment.
@@ -151,13 +157,20 @@ impl CloudProject {
         Ok(())
     }
 
-    fn handle_request(&mut self, fixture: &VmFixture, guests: &mut Vec<GuestVm>, vm_request: VmRequest) -> anyhow::Result<()> {
+    fn handle_request(
+        &mut self,
+        fixture: &VmFixture,
+        guests: &mut Vec<GuestVm>,
+        vm_request: VmRequest,
+    ) -> anyhow::Result<()> {
         match vm_request.event {
             ServerEvent::Created(id, request) => {
                 guests.push(self.boot_vm(fixture, id, &request)?);
                 self.created_servers.push((id, request));
             }
-            ServerEvent::Deleted(id) => guests.retain(|guest| guest.ip() != lab_address(subnet_number(id), 1)),
+            ServerEvent::Deleted(id) => {
+                guests.retain(|guest| guest.ip() != lab_address(subnet_number(id), 1))
+            }
         }
         // The send fails only if the fake API has stopped waiting.
         let _ = vm_request.done.send(());
@@ -166,8 +179,13 @@ impl CloudProject {
 
     /// Powers on the VM for a new server, with the request's user data and the server's name and address.
     fn boot_vm(&self, fixture: &VmFixture, id: u64, request: &Value) -> anyhow::Result<GuestVm> {
-        let text = |key: &str| request[key].as_str().with_context(|| format!("the create request has no `{key}`"));
-        let host = VmHost { name: text("name")?.to_owned(), ip: lab_address(subnet_number(id), 1), prefix_len: PREFIX_LEN };
+        let text =
+            |key: &str| request[key].as_str().with_context(|| format!("the create request has no `{key}`"));
+        let host = VmHost {
+            name: text("name")?.to_owned(),
+            ip: lab_address(subnet_number(id), 1),
+            prefix_len: PREFIX_LEN,
+        };
         let n = u8::try_from(self.created_servers.len() + 1)?;
         let mut guest = fixture.lab.create_guest_with_host(n, host, text("user_data")?)?;
         guest.set_vendor_data(VENDOR_DATA)?;
@@ -181,7 +199,9 @@ fn hooks(sender: Sender<VmRequest>) -> ApiHooks {
     let (created_sender, deleted_sender) = (sender.clone(), sender);
     ApiHooks {
         server_network: Arc::new(|id| format!("{}/64", lab_address(subnet_number(id), 0))),
-        on_server_created: Some(Arc::new(move |id, request| send_and_wait(&created_sender, ServerEvent::Created(id, request)))),
+        on_server_created: Some(Arc::new(move |id, request| {
+            send_and_wait(&created_sender, ServerEvent::Created(id, request))
+        })),
         on_server_deleted: Arc::new(move |id| send_and_wait(&deleted_sender, ServerEvent::Deleted(id))),
         ..ApiHooks::default()
     }
@@ -200,7 +220,8 @@ fn create_home(home: &Path, image: &Path) -> anyhow::Result<()> {
     let _ = fs::remove_dir_all(home);
     fs::create_dir_all(home)?;
     for name in ["id", "id.pub"] {
-        fs::copy(image.join(name), home.join(name)).with_context(|| format!("failed to copy {name} from the image"))?;
+        fs::copy(image.join(name), home.join(name))
+            .with_context(|| format!("failed to copy {name} from the image"))?;
     }
     let config = home.join("config.yaml");
     let text = format!("machine:\n  ssh:\n    key_path: {}\n", home.join("id.pub").display());

@@ -12,7 +12,7 @@ use anyhow::{Context, bail, ensure};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
-use super::alarm::ClockTicker;
+use super::clock_tick::ClockTicker;
 use super::run;
 use forest_tests::http;
 use forest_tests::wait::{sleep_poll_interval, sleep_poll_intervals, wait_until};
@@ -51,7 +51,13 @@ pub(crate) struct GuestVm {
 }
 
 impl GuestVm {
-    pub(super) fn new(number: u8, host: VmHost, dir: &Path, image: &Path, user_data: &str) -> anyhow::Result<Self> {
+    pub(super) fn new(
+        number: u8,
+        host: VmHost,
+        dir: &Path,
+        image: &Path,
+        user_data: &str,
+    ) -> anyhow::Result<Self> {
         let (dir, image) = (dir.to_owned(), image.to_owned());
         let this = Self { number, host, dir, image, process: None, clock_ticker: None };
         this.write_seed(user_data)?;
@@ -218,7 +224,11 @@ impl GuestVm {
             if let Some(status) = self.process.as_mut().and_then(|child| child.try_wait().ok().flatten()) {
                 bail!("{} died ({status}) while waiting until {description}", self.name());
             }
-            ensure!(started_at.elapsed() < timeout, "timed out after {} s waiting until {description}", timeout.as_secs());
+            ensure!(
+                started_at.elapsed() < timeout,
+                "timed out after {} s waiting until {description}",
+                timeout.as_secs()
+            );
             sleep_poll_intervals(POLL_INTERVAL_FACTOR);
         }
     }
@@ -351,7 +361,10 @@ impl GuestVm {
             Ok(last_health.clone().filter(|health| condition(health)))
         });
         result.with_context(|| {
-            format!("last /health response: {}", last_health.map_or_else(|| "none".into(), |health| health.to_string()))
+            format!(
+                "last /health response: {}",
+                last_health.map_or_else(|| "none".into(), |health| health.to_string())
+            )
         })
     }
 

@@ -61,7 +61,12 @@ impl VmLab {
     ///
     /// # Errors
     /// Fails if its network device or seed ISO cannot be created.
-    pub(crate) fn create_guest_with_host(&self, n: u8, host: VmHost, user_data: &str) -> anyhow::Result<GuestVm> {
+    pub(crate) fn create_guest_with_host(
+        &self,
+        n: u8,
+        host: VmHost,
+        user_data: &str,
+    ) -> anyhow::Result<GuestVm> {
         let tap = format!("tap{n}");
         if !Path::new("/sys/class/net").join(&tap).exists() {
             // This fails if a previous VM left the tap device, which is then reused.

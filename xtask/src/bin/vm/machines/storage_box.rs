@@ -161,7 +161,11 @@ impl StorageBox {
     /// Fails if `smbpasswd` fails.
     pub(crate) fn set_samba_password(&self, password: &str) -> anyhow::Result<()> {
         let config = self.write_samba_config(false)?;
-        run_with_stdin("smbpasswd", &["-c", &config, "-s", "-a", FILE_OWNER], &format!("{password}\n{password}\n"))
+        run_with_stdin(
+            "smbpasswd",
+            &["-c", &config, "-s", "-a", FILE_OWNER],
+            &format!("{password}\n{password}\n"),
+        )
     }
 
     /// Starts Samba. With `read_only`, it rejects all writes.
@@ -313,7 +317,8 @@ impl StorageBox {
         );
         fs::write(&path, text.replace("CustomLog", "#CustomLog"))?;
         let log = dir.join("out.log");
-        self.apache = Some(spawn_server("apache2", &["-f", &path.to_string_lossy(), "-D", "FOREGROUND"], &log)?);
+        self.apache =
+            Some(spawn_server("apache2", &["-f", &path.to_string_lossy(), "-D", "FOREGROUND"], &log)?);
         wait_until_listening("Apache", 443);
         Ok(())
     }

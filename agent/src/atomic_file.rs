@@ -1,0 +1,336 @@
+//! Atomic file writes: the data goes to a temporary file in the same directory, which is synced and renamed into place.
+//!
+//! A power cut or a kill at any point leaves either the old file or the new one. The next writer of the same file
+//! removes leftover temporary files whose process has exited.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
+
+use forest_core::registry::ProcessIdentity;
+use forest_core::secret::Secret;
+use tempfile::NamedTempFile;
+
+/// Identity of this process, which is embedded in the names of its temporary files.
+static CURRENT_PROCESS: LazyLock<ProcessIdentity> = LazyLock::new(|| ProcessIdentity::current("files"));
+
+/// Device, inode and ctime in nanoseconds. The value changes whenever a file is replaced or modified.
+pub type FileIdentity = (u64, u64, i128);
+
+/// Returns the identity of the file at `path`, or `None` if its metadata cannot be read.
+pub fn file_identity(path: &Path) -> Option<FileIdentity> {
+    fs::metadata(path).ok().as_ref().map(identity_from_metadata)
+}
+
+/// Returns the identity of a file from its metadata.
+pub fn identity_from_metadata(meta: &fs::Metadata) -> FileIdentity {
+    let ctime_ns = i128::from(meta.ctime()) * 1_000_000_000 + i128::from(meta.ctime_nsec());
+    (meta.dev(), meta.ino(), ctime_ns)
+}
+
+/// A failed file operation, with the action and the path.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {action} {}", path.display())]
+pub struct FileError {
+    pub action: &'static str,
+    pub path: PathBuf,
+    pub source: io::Error,
+}
+
+fn to_file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FileError {
+    let path = path.to_owned();
+    move |source| FileError { action, path, source }
+}
+
+/// A temporary file that will replace its target. Dropping it without [`Pending::commit`] deletes it.
+#[derive(Debug)]
+pub struct AtomicFile {
+    file: NamedTempFile,
+    target: PathBuf,
+    mode: u32,
+    group: Option<u32>,
+}
+
+impl AtomicFile {
+    /// Creates a temporary file that will become `target` with the permission bits `mode`. Until then only the owner
+    /// can read it.
+    ///
+    /// # Errors
+    /// Fails if the directory is missing or not writable.
+    pub fn create(target: &Path, mode: u32) -> Result<Self, FileError> {
+        let name = target.file_name().unwrap_or_default().to_string_lossy();
+        let dir = containing_dir(target);
+        remove_orphaned_temp_files(dir, &name);
+        let prefix = format!(".{name}.{}-{}-", CURRENT_PROCESS.pid, CURRENT_PROCESS.pid_start);
+        let open = |path: &Path| OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
+        let file = tempfile::Builder::new().prefix(&prefix).suffix(".tmp").make_in(dir, open);
+        Ok(Self {
+            file: file.map_err(to_file_error("create", target))?,
+            target: target.to_owned(),
+            mode,
+            group: None,
+        })
+    }
+
+    /// Appends `bytes`.
+    ///
+    /// # Errors
+    /// Fails if the file system is full or reports an I/O error.
+    pub fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        self.file.as_file_mut().write_all(bytes).map_err(to_file_error("write", self.file.path()))
+    }
+
+    /// Renames the file into place. Once this returns, the file survives a power cut.
+    ///
+    /// # Errors
+    /// Fails if the file system is full or reports an I/O error. The old file is then unchanged, unless only the final
+    /// sync of the directory failed.
+    pub fn commit(self) -> Result<(), FileError> {
+        self.file.as_file().sync_all().map_err(to_file_error("sync", self.file.path()))?;
+        let target = self.rename_into_place()?;
+        let dir = containing_dir(&target);
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(to_file_error("sync", dir))
+    }
+
+    fn rename_into_place(self) -> Result<PathBuf, FileError> {
+        let (file, temp) = (self.file.as_file(), self.file.path());
+        if self.group.is_some() {
+            std::os::unix::fs::fchown(file, None, self.group)
+                .map_err(to_file_error("change the group of", temp))?;
+        }
+        let mode = fs::Permissions::from_mode(self.mode);
+        file.set_permissions(mode).map_err(to_file_error("set the mode of", temp))?;
+        let result = self.file.persist(&self.target);
+        result.map_err(|err| to_file_error("rename the temporary file to", &self.target)(err.error))?;
+        Ok(self.target)
+    }
+}
+
+/// Writes `bytes` to `target` atomically and durably, with the permission bits `mode`.
+pub fn write_atomic(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
+    let mut file = AtomicFile::create(target, mode)?;
+    file.write(bytes)?;
+    file.commit()
+}
+
+/// Writes `bytes` to `target` atomically and durably, with mode 0640 and the group id `group`.
+pub fn write_atomic_for_group(target: &Path, bytes: &[u8], group: u32) -> Result<(), FileError> {
+    let mut file = AtomicFile::create(target, 0o640)?;
+    file.group = Some(group);
+    file.write(bytes)?;
+    file.commit()
+}
+
+/// Writes `bytes` to `target` atomically but without syncing. This is for data that changes often and is cheap to lose.
+/// After a power cut the file may have its old contents or be empty.
+pub fn write_atomic_unsynced(target: &Path, bytes: &[u8], mode: u32) -> Result<(), FileError> {
+    let mut file = AtomicFile::create(target, mode)?;
+    file.write(bytes)?;
+    file.rename_into_place().map(drop)
+}
+
+/// Reads a text file that only its owner may access, truncated to `max_bytes`.
+///
+/// # Errors
+/// Fails if the file is missing, unreadable, not a regular file, not UTF-8 or accessible to others. The error is a
+/// phrase to append to the file's name and never includes its contents.
+pub fn read_secret_file(path: &Path, max_bytes: usize) -> Result<Secret, String> {
+    let map_error = |err: io::Error| match err.kind() {
+        io::ErrorKind::NotFound => "is missing".to_owned(),
+        io::ErrorKind::InvalidData => "is not valid UTF-8".to_owned(),
+        _ => format!("cannot be read: {err}"),
+    };
+    // Open with `O_NONBLOCK`, because opening a FIFO would otherwise block.
+    let nonblock = i32::try_from(rustix::fs::OFlags::NONBLOCK.bits()).unwrap_or(0);
+    let file = File::options().read(true).custom_flags(nonblock).open(path).map_err(map_error)?;
+    let meta = file.metadata().map_err(map_error)?;
+    if !meta.is_file() {
+        return Err("is not a regular file".to_owned());
+    }
+    let mode = meta.mode() & 0o7777;
+    if mode & 0o077 != 0 {
+        return Err(format!(
+            "is accessible to other users (mode {mode:04o}); run chmod 600 {}",
+            path.display()
+        ));
+    }
+    Secret::read(&file, max_bytes).map_err(map_error)
+}
+
+/// Creates `path` and its parents. New directories get mode 0700.
+pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
+    let result = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    result.map_err(to_file_error("create the directory", path))
+}
+
+/// Creates a private directory and verifies it with [`check_trusted_dir`]. This is for directories whose files the agent trusts
+/// and starts its children from.
+pub fn create_trusted_dir(path: &Path) -> Result<(), FileError> {
+    create_private_dir(path)?;
+    check_trusted_dir(path)
+}
+
+/// Checks that the directory, if it exists, belongs to this user or root and is not writable by anyone else.
+///
+/// # Errors
+/// Fails otherwise. The error names the path and the command that fixes it.
+pub fn check_trusted_dir(path: &Path) -> Result<(), FileError> {
+    let Ok(meta) = fs::metadata(path) else { return Ok(()) };
+    let (current_uid, owner, mode) = (rustix::process::geteuid().as_raw(), meta.uid(), meta.mode() & 0o7777);
+    let display_path = path.display();
+    let problem = if owner != current_uid && owner != 0 {
+        format!(
+            "it is owned by another user ({owner}), who could tamper with it; run chown {current_uid} {display_path}"
+        )
+    } else if mode & 0o022 != 0 {
+        format!("it is writable by other users (mode {mode:04o}); run chmod go-w {display_path}")
+    } else {
+        return Ok(());
+    };
+    Err(to_file_error("use", path)(io::Error::other(problem)))
+}
+
+/// Adds search permission for everyone to `path`. Other users can then reach entries that they have access to, but gain
+/// no right to list the directory.
+pub fn allow_traversal(path: &Path) -> Result<(), FileError> {
+    let map_error = || to_file_error("set the mode of", path);
+    let mode = fs::metadata(path).map_err(map_error())?.permissions().mode() & 0o7777;
+    match mode & 0o111 {
+        0o111 => Ok(()),
+        _ => fs::set_permissions(path, fs::Permissions::from_mode(mode | 0o111)).map_err(map_error()),
+    }
+}
+
+/// Creates the parent directories of `target`, which a fresh host does not have for our binaries. New directories get
+/// mode 0755 regardless of the umask, because other users must be able to run the binaries.
+pub fn create_parent_dirs(target: &Path) -> Result<(), FileError> {
+    create_public_dir(containing_dir(target))
+}
+
+/// Creates `dir` and its parents. New directories get mode 0755.
+pub fn create_public_dir(dir: &Path) -> Result<(), FileError> {
+    let missing_dirs: Vec<_> =
+        dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
+    fs::create_dir_all(dir).map_err(to_file_error("create the directory", dir))?;
+    let set_public_mode = |dir: &&Path| fs::set_permissions(dir, fs::Permissions::from_mode(0o755));
+    match missing_dirs.iter().find_map(|dir| set_public_mode(dir).err().map(|err| (dir, err))) {
+        Some((dir, err)) => Err(to_file_error("set the mode of", dir)(err)),
+        None => Ok(()),
+    }
+}
+
+fn containing_dir(target: &Path) -> &Path {
+    match target.parent() {
+        Some(dir) if !dir.as_os_str().is_empty() => dir,
+        _ => Path::new("."),
+    }
+}
+
+/// Removes temporary files of `name` whose writer has exited, which means that its pid is unused or has been reused.
+fn remove_orphaned_temp_files(dir: &Path, name: &str) {
+    let prefix = format!(".{name}.");
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let file_name = entry.file_name();
+        let writer = file_name.to_str().and_then(|text| parse_writer(text.strip_prefix(&prefix)?));
+        if writer.is_some_and(|writer| writer.has_exited(&CURRENT_PROCESS)) {
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+/// Parses the writer from `PID-START-RANDOM.tmp`. The name has no boot id, so the current boot is assumed. A writer
+/// from an earlier boot then matches no running process.
+fn parse_writer(name: &str) -> Option<ProcessIdentity> {
+    let (pid, rest) = name.strip_suffix(".tmp")?.split_once('-')?;
+    let (start, _) = rest.split_once('-')?;
+    Some(ProcessIdentity {
+        pid: pid.parse().ok()?,
+        pid_start: start.parse().ok()?,
+        ..CURRENT_PROCESS.clone()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file_names(dir: &Path) -> Vec<String> {
+        let mut names: Vec<_> = fs::read_dir(dir)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .collect();
+        names.sort();
+        names
+    }
+
+    #[test]
+    fn replaces_the_whole_file_with_its_mode() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.conf");
+        write_atomic(&path, b"one", 0o644).unwrap();
+        write_atomic(&path, b"two", 0o600).unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"two");
+        assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+        assert_eq!(file_names(dir.path()), ["x.conf"]);
+    }
+
+    #[test]
+    fn dropped_and_orphaned_temporary_files_are_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.conf");
+        let (pid, start) = (CURRENT_PROCESS.pid, CURRENT_PROCESS.pid_start);
+        for dead_writer in [format!("{}-1-0", i32::MAX), format!("{pid}-{}-0", start + 1)] {
+            fs::write(dir.path().join(format!(".x.conf.{dead_writer}.tmp")), b"half").unwrap();
+        }
+        let mut file = AtomicFile::create(&path, 0o600).unwrap();
+        file.write(b"half").unwrap();
+        drop(file);
+        assert_eq!(file_names(dir.path()), [""; 0]);
+    }
+
+    #[test]
+    fn two_writers_in_one_process_do_not_interfere() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.conf");
+        let mut first = AtomicFile::create(&path, 0o600).unwrap();
+        let mut second = AtomicFile::create(&path, 0o600).unwrap();
+        first.write(b"first").unwrap();
+        second.write(b"second").unwrap();
+        second.commit().unwrap();
+        first.commit().unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"first");
+        assert_eq!(file_names(dir.path()), ["x.conf"]);
+    }
+
+    #[test]
+    fn directory_that_others_can_modify_is_rejected_with_a_remedy() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state");
+        assert_eq!(
+            check_trusted_dir(&path).map_err(|err| err.to_string()),
+            Ok(()),
+            "a missing directory is accepted"
+        );
+        create_trusted_dir(&path).unwrap();
+        for (mode, is_accepted) in [(0o700, true), (0o755, true), (0o770, false), (0o1777, false)] {
+            fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
+            let outcome = create_trusted_dir(&path).map_err(|err| err.source.to_string());
+            assert_eq!(outcome.is_ok(), is_accepted, "{outcome:?}");
+            assert!(outcome.is_ok() || outcome.unwrap_err().contains("chmod go-w /"));
+        }
+        fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
+        // Only root can change the owner.
+        if std::os::unix::fs::chown(&path, Some(4711), None).is_ok() {
+            let outcome = create_trusted_dir(&path).unwrap_err();
+            assert!(outcome.source.to_string().contains("another user (4711)"), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn an_error_names_the_path() {
+        let err = write_atomic(Path::new("/nowhere/at/all"), b"", 0o600).unwrap_err();
+        assert!(err.to_string().starts_with("cannot create /nowhere/at/"), "{err}");
+    }
+}

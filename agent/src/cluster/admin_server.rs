@@ -1,0 +1,142 @@
+//! The admin server: a temporary nats-server without JetStream that joins the cluster to send one system account
+//! request. Only NimsForest clusters need it, because their servers have no system account user.
+//!
+//! It listens on the witness's ports, so it is used only while no witness runs on this node.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::address::NodeAddress;
+use forest_core::cluster_record::ClusterRecord;
+use forest_core::reason::Reason;
+use futures::future::BoxFuture;
+use tokio::time::{Instant, sleep};
+
+use crate::config::AgentSettings;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::nats_server;
+use crate::fault::Fault;
+use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::monitor::RequestError;
+use crate::node::{ChildName, DesiredRunSender, JetStreamLimits};
+use crate::supervisor::DesiredRun;
+
+/// Name of the admin server's configuration file in `runtime_dir`.
+const CONFIG_FILE_NAME: &str = "admin-server.conf";
+/// Timeout for starting, joining the cluster and getting a response. This normally takes a fraction of a second.
+const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Handle for starting an admin server.
+#[derive(Debug, Clone)]
+pub struct AdminServer {
+    settings: Arc<AgentSettings>,
+    binary: Result<PathBuf, Fault>,
+    supervisor_tx: DesiredRunSender,
+}
+
+/// The cluster that the admin server joins.
+#[derive(Debug, Clone, Copy)]
+pub struct TargetCluster<'a> {
+    /// The cluster name that NimsForest uses.
+    pub cluster: &'a str,
+    /// Route addresses of the servers on all nodes.
+    pub routes: &'a [SocketAddr],
+    pub address: NodeAddress,
+    pub record: &'a ClusterRecord,
+}
+
+/// Guard that stops the admin server when dropped.
+struct AdminServerGuard<'a>(&'a DesiredRunSender);
+
+impl Drop for AdminServerGuard<'_> {
+    fn drop(&mut self) {
+        stop_admin_server(self.0, "the admin request has finished");
+    }
+}
+
+fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
+    // Sending fails only while the agent is shutting down.
+    let _ = supervisor_tx.send((ChildName::AdminServer, DesiredRun::Stop { reason: reason.to_owned() }));
+}
+
+impl AdminServer {
+    /// Creates the handle and stops any admin server left by a previous agent run. `binary` is a nats-server.
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        binary: Result<PathBuf, Fault>,
+        supervisor_tx: DesiredRunSender,
+    ) -> Self {
+        stop_admin_server(&supervisor_tx, "no admin request is pending");
+        Self { settings, binary, supervisor_tx }
+    }
+
+    /// Starts an admin server, retries the request `request` through it until that succeeds, and stops the server.
+    ///
+    /// # Errors
+    /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
+    pub async fn run_request(
+        &self,
+        target: TargetCluster<'_>,
+        request: impl Fn(NatsClient) -> BoxFuture<'static, Result<(), RequestError>> + Send,
+    ) -> Result<(), Fault> {
+        let spec = self.launch_spec(target)?;
+        spec.write()?;
+        nats_server::check_config(&spec.command, &spec.config_path).await?;
+        let _guard = AdminServerGuard(&self.supervisor_tx);
+        // Sending fails only while the agent is shutting down.
+        let _ = self.supervisor_tx.send((ChildName::AdminServer, DesiredRun::Run(spec.command)));
+        let (mut cached_client, deadline) = (CachedClient::default(), Instant::now() + ADMIN_REQUEST_TIMEOUT);
+        loop {
+            // Retry, because the server has no routes just after it starts and the request then has no responders.
+            let addr = self.settings.witness_listen().client;
+            let error = match cached_client
+                .get_or_connect(addr, Some(target.record.active_credentials().sys), Duration::from_secs(1))
+                .await
+            {
+                Ok(nats) => match request(nats).await {
+                    Ok(()) => return Ok(()),
+                    Err(err) => err,
+                },
+                Err(err) => err,
+            };
+            if Instant::now() >= deadline {
+                let message = format!("system account request through the admin server failed: {error}");
+                return Err(Fault::new(Reason::WitnessDown, message));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    fn launch_spec(&self, target: TargetCluster<'_>) -> Result<LaunchSpec, Fault> {
+        let (settings, binary) = (&self.settings, self.binary.clone()?);
+        let listen = settings.witness_listen();
+        let name = format!("c-{}", settings.node);
+        let config = NatsConfig {
+            name: &name,
+            role: ServerRole::Admin,
+            client_listen: listen.client,
+            store_dir: &settings.state_dir,
+            limits: JetStreamLimits { max_memory: 0, max_file: 0 },
+            cluster: Some(ClusterConfig {
+                name: target.cluster,
+                listen: listen.cluster,
+                advertise: SocketAddr::new(target.address.ip(), listen.cluster.port()),
+                routes: target.routes,
+                expected_voters: 0,
+                route_auth: None,
+                dial_credentials: &[],
+                system_user: target.record.active_credentials().sys,
+                tls: None,
+            }),
+        };
+        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+        // The admin server has no store and needs no writable directory.
+        let command = nats_server::command(&binary, &config_path, Path::new("/"));
+        let command = command.run_as(settings.engine.user.as_deref(), None);
+        Ok(LaunchSpec { command, config: config.render(), config_path, extra_files: Vec::new() })
+    }
+}

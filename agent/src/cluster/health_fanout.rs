@@ -1,0 +1,172 @@
+//! Collects the health of the whole forest with one request.
+//!
+//! Every agent subscribes to a subject in the system account through its local server. NimsForest's servers have no
+//! user in that account, so there each agent is queried over HTTP. A node that does not respond in time is reported as
+//! unreachable.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::Credentials;
+use forest_core::registry::PeerNode;
+use futures::StreamExt;
+use futures::future::{BoxFuture, join_all};
+use jiff::Timestamp;
+use serde::Deserialize;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{timeout, timeout_at};
+
+use crate::config::{AgentSettings, EngineKind};
+use crate::health::{CallerTrust, ForestHealthSource, NodeHealth, build_report, client};
+use crate::nats::client::{CachedClient, NatsClient};
+use crate::nats::monitor::RequestError;
+use crate::node::{EventRecord, NodeSnapshot, ObservedState, SystemEndpoint};
+
+/// Timeout for collecting all responses.
+const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Number of recent events that each node includes in its response.
+const MAX_RECENT_EVENTS: usize = 30;
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+
+/// One agent's side of the health fan-out. It both sends and serves requests.
+#[derive(Debug, Clone)]
+pub struct HealthFanout {
+    settings: Arc<AgentSettings>,
+    observed: watch::Receiver<ObservedState>,
+    snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+    cached_client: Arc<Mutex<CachedClient>>,
+}
+
+impl HealthFanout {
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        observed: watch::Receiver<ObservedState>,
+        snapshots: watch::Receiver<Arc<NodeSnapshot>>,
+    ) -> Self {
+        Self { settings, observed, snapshots, cached_client: Arc::default() }
+    }
+
+    fn subject(&self) -> String {
+        format!("forest-agent.{}.health", self.settings.forest)
+    }
+
+    /// Serves health requests forever, reconnecting after the server has been down.
+    pub async fn serve_requests(self) {
+        loop {
+            let user = self.credentials();
+            if let Ok(nats) = self.system_client().await
+                && let Ok(mut requests) = nats.client().subscribe(self.subject()).await
+            {
+                let mut observed = self.observed.clone();
+                // Reconnect when the credentials are rotated, because the old ones would be rejected forever.
+                let mut credentials_changed =
+                    pin!(observed.wait_for(|observed| system_credentials(&self.settings, observed) != user));
+                while let Some(request) = tokio::select! {
+                    request = requests.next() => request,
+                    _ = &mut credentials_changed => None,
+                } {
+                    let Some(reply) = request.reply else { continue };
+                    let body = encode_response(&self.local_health());
+                    // The requester may have disconnected by now.
+                    let _ = nats.client().publish(reply, body.into()).await;
+                }
+            }
+            tokio::time::sleep(RECONNECT_DELAY).await;
+        }
+    }
+
+    fn credentials(&self) -> Option<Credentials> {
+        system_credentials(&self.settings, &self.observed.borrow())
+    }
+
+    fn local_health(&self) -> NodeHealth {
+        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let report = build_report(&snapshot, CallerTrust::Trusted, Instant::now(), Timestamp::now());
+        let skip_count = snapshot.events.count().saturating_sub(MAX_RECENT_EVENTS);
+        NodeHealth { report, events: snapshot.events.after(skip_count) }
+    }
+
+    async fn system_client(&self) -> Result<NatsClient, RequestError> {
+        let sys = SystemEndpoint::select(&self.settings, &self.observed.borrow());
+        let SystemEndpoint { address: addr, credentials, .. } = sys.ok_or_else(|| RequestError {
+            request: "failed to connect to the system account".to_owned(),
+            cause: "no local server accepts system requests yet".to_owned(),
+        })?;
+        self.cached_client.lock().await.get_or_connect(addr, Some(&credentials), CONNECT_TIMEOUT).await
+    }
+
+    async fn query_over_nats(&self, responses: &mut BTreeMap<String, Option<NodeHealth>>) -> Option<()> {
+        let nats = self.system_client().await.ok()?;
+        let client = nats.client();
+        let inbox = client.new_inbox();
+        let mut replies = client.subscribe(inbox.clone()).await.ok()?;
+        client.publish_with_reply(self.subject(), inbox, "".into()).await.ok()?;
+        let deadline = tokio::time::Instant::now() + FANOUT_TIMEOUT;
+        while responses.values().any(Option::is_none) {
+            let reply = timeout_at(deadline, replies.next()).await.ok()??;
+            if let Some(node_health) = decode_response(&reply.payload) {
+                responses.insert(node_health.report.node_id.clone(), Some(node_health));
+            }
+        }
+        Some(())
+    }
+
+    async fn collect_all(self) -> BTreeMap<String, Option<NodeHealth>> {
+        let peers = self.observed.borrow().peers().peers.clone().into_iter();
+        let local = self.local_health();
+        let mut responses: BTreeMap<_, _> = match self.settings.engine.kind {
+            EngineKind::NatsServer => peers.map(|node| (node.id.into(), None)).collect(),
+            EngineKind::Nimsforest => join_all(peers.map(query_over_http)).await.into_iter().collect(),
+        };
+        responses.insert(local.report.node_id.clone(), Some(local));
+        if self.settings.engine.kind == EngineKind::NatsServer {
+            // If the request fails, the other nodes are reported as unreachable.
+            let _ = self.query_over_nats(&mut responses).await;
+        }
+        responses
+    }
+}
+
+fn system_credentials(settings: &AgentSettings, observed: &ObservedState) -> Option<Credentials> {
+    SystemEndpoint::select(settings, observed).map(|addr| addr.credentials)
+}
+
+/// Serializes the health report with the recent events under the extra key `events`.
+fn encode_response(node_health: &NodeHealth) -> Vec<u8> {
+    let mut body = serde_json::to_value(&node_health.report).unwrap_or_default();
+    body["events"] = serde_json::to_value(&node_health.events).unwrap_or_default();
+    serde_json::to_vec(&body).unwrap_or_default()
+}
+
+fn decode_response(body: &[u8]) -> Option<NodeHealth> {
+    #[derive(Deserialize)]
+    struct EventsField {
+        events: Vec<EventRecord>,
+    }
+    let report = serde_json::from_slice(body).ok()?;
+    let EventsField { events } = serde_json::from_slice(body).ok()?;
+    Some(NodeHealth { report, events })
+}
+
+/// Queries another node's agent over HTTP. A report with a different node id is discarded.
+async fn query_over_http(node: PeerNode) -> (String, Option<NodeHealth>) {
+    let requests = async {
+        tokio::join!(client::fetch_health(node.agent_addr()), client::fetch_events(node.agent_addr()))
+    };
+    let (report, events) = match timeout(FANOUT_TIMEOUT, requests).await {
+        Ok((report, events)) => (report.ok(), events.unwrap_or_default()),
+        Err(_) => (None, Vec::new()),
+    };
+    let report = report.filter(|report| report.node_id == node.id.as_str());
+    let events = events[events.len().saturating_sub(MAX_RECENT_EVENTS)..].to_vec();
+    (node.id.into(), report.map(|report| NodeHealth { report, events }))
+}
+
+impl ForestHealthSource for HealthFanout {
+    fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+        Box::pin(self.clone().collect_all())
+    }
+}

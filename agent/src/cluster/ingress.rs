@@ -1,0 +1,70 @@
+//! The ingress server: a nats-server without JetStream that accepts external clients over TLS, each with its own key.
+//!
+//! It is an ordinary member of the cluster. The engine is unchanged and still accepts only local clients.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use forest_core::address::NodeAddress;
+use forest_core::cluster_record::{ClusterRecord, ExternalUser};
+use forest_core::id::NodeId;
+
+use crate::config::AgentSettings;
+use crate::engine::certificate::TlsFiles;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::{nats_server, routes};
+use crate::node::JetStreamLimits;
+
+/// Name of the ingress server's configuration file in `runtime_dir`.
+const CONFIG_FILE_NAME: &str = "ingress.conf";
+
+/// Returns the server name of a node's ingress server.
+pub fn ingress_server_name(node: &NodeId) -> String {
+    format!("f-{node}")
+}
+
+/// Inputs for the ingress server's command line and configuration.
+#[derive(Debug, Clone, Copy)]
+pub struct IngressLaunchInputs<'a> {
+    pub settings: &'a AgentSettings,
+    pub binary: &'a Path,
+    pub record: &'a ClusterRecord,
+    pub address: NodeAddress,
+    /// Route addresses of the engines on all nodes.
+    pub routes: &'a [SocketAddr],
+    pub users: &'a [ExternalUser],
+    pub tls: &'a TlsFiles,
+}
+
+impl IngressLaunchInputs<'_> {
+    pub fn launch_spec(&self) -> LaunchSpec {
+        let Self { settings, users, tls, .. } = *self;
+        let (listen, credentials) = (settings.ingress_listen(), self.record.active_credentials());
+        let dial = routes::witness_dial_credentials(self.record);
+        let name = ingress_server_name(&settings.node);
+        let config = NatsConfig {
+            name: &name,
+            role: ServerRole::Ingress { users, tls },
+            client_listen: listen.client,
+            store_dir: &settings.state_dir,
+            limits: JetStreamLimits { max_memory: 0, max_file: 0 },
+            cluster: Some(ClusterConfig {
+                name: settings.forest.as_str(),
+                listen: listen.cluster,
+                advertise: SocketAddr::new(self.address.ip(), listen.cluster.port()),
+                routes: self.routes,
+                expected_voters: 0,
+                route_auth: Some(credentials.accept),
+                dial_credentials: &dial,
+                system_user: credentials.sys,
+                tls: Some(tls),
+            }),
+        };
+        let config_path = settings.runtime_dir.join(CONFIG_FILE_NAME);
+        // The ingress server has no store and needs no writable directory.
+        let command = nats_server::command(self.binary, &config_path, Path::new("/"));
+        let command = command.run_as(settings.engine.user.as_deref(), None);
+        LaunchSpec { command, config: config.render(), config_path, extra_files: tls.files() }
+    }
+}

@@ -1,0 +1,153 @@
+//! Collects the inputs of the membership plan from the observed state and the local disk.
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use forest_core::address::NodeAddress;
+use forest_core::cluster_record::ClusterRecord;
+use forest_core::registry::PeerNode;
+use jiff::Timestamp;
+
+use crate::cluster::join_marker::JoinMarkerFile;
+use crate::cluster::membership::{
+    LocalWitnessState, MembershipPlan, MembershipPlanInputs, WitnessPlan, plan_membership,
+    witness_assignment_for,
+};
+use crate::cluster::witness;
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::store::{self, StoreKind};
+use crate::fault::Fault;
+use crate::node::ObservedState;
+
+/// Data from the share is stale once it is older than this many poll intervals plus the slack below.
+const MAX_FRESH_POLL_INTERVALS: u32 = 3;
+const FRESHNESS_MARGIN: Duration = Duration::from_secs(5);
+/// Maximum time that the founder waits for a bootstrap peer. Starting a witness costs less than waiting longer.
+const BOOTSTRAP_PEER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The membership plan and the inputs that it was derived from.
+#[derive(Debug, Clone)]
+pub struct MembershipInputs {
+    /// The planned actions.
+    pub plan: MembershipPlan,
+    /// The cluster record, if it is known.
+    pub record: Option<ClusterRecord>,
+    /// The nodes of the forest, except those that were deliberately removed.
+    pub nodes: BTreeSet<String>,
+    /// Route addresses to put in the server configuration, including this node's own.
+    pub routes: Vec<SocketAddr>,
+    /// The founder's route address, if this node is its bootstrap peer.
+    pub founder_route: Option<SocketAddr>,
+    store: StoreKind,
+    has_peers: bool,
+}
+
+impl MembershipInputs {
+    /// Computes the current plan. Reads this node's join marker and inspects its stores.
+    ///
+    /// # Errors
+    /// Fails if a store or the marker cannot be read, because no decision is safe without them.
+    pub fn collect(settings: &AgentSettings, observed: &ObservedState) -> Result<Self, Fault> {
+        let stale = observed.join_slot_tracker.expired(Instant::now());
+        let record = observed.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
+        let marker = JoinMarkerFile::new(settings).try_read()?;
+        let peer_set = observed.peers();
+        let nodes = peer_set.node_ids();
+        let assignment =
+            record.as_ref().and_then(|record| witness_assignment_for(record, settings.node.as_str()));
+        let has_store = match assignment {
+            Some(assignment) => {
+                store::classify(&witness::store_dir(settings, &assignment.name))? != StoreKind::Empty
+            }
+            None => false,
+        };
+        let store = store::classify(&settings.engine.data_dir)?;
+        let view = &observed.view;
+        let plan = plan_membership(&MembershipPlanInputs {
+            local_node: settings.node.as_str(),
+            nodes: &nodes,
+            record: record.as_ref(),
+            is_fresh: is_share_data_fresh(settings, observed),
+            marker: marker.as_ref(),
+            store,
+            engine_running: observed.engine.pid.is_some(),
+            witness: LocalWitnessState { running: observed.witness.active, has_store },
+            peer_reports_leader: view.peer_reported_leader.is_some(),
+            stale_slot_holders: &stale,
+            bootstrap_peer_overdue: record.as_ref().is_some_and(is_bootstrap_peer_overdue),
+            local_reports_leader: view.reported_leader.is_some()
+                && view.responding_pid == observed.engine.pid,
+            group: view.meta_group.as_ref(),
+        });
+        let mut plan = plan;
+        let has_peers = !peer_set.peers.is_empty();
+        let is_nimsforest_cluster = has_peers && settings.engine.kind == EngineKind::Nimsforest;
+        if plan.witness == WitnessPlan::AssignHere
+            && is_nimsforest_cluster
+            && !observed.is_active_node(settings)
+        {
+            // With fewer than three nodes, all data is on the node that runs NimsForest, so the witness belongs there
+            // too.
+            plan.witness = WitnessPlan::NoChange;
+        }
+        let founder =
+            peer_set.peers.iter().find(|node| plan.bootstrap_founder.as_deref() == Some(node.id.as_str()));
+        let route_peers = if plan.is_bootstrapping {
+            founder.map_or(&[][..], std::slice::from_ref)
+        } else {
+            &peer_set.peers
+        };
+        let (routes, founder_route) =
+            (route_addresses(settings, observed.address, route_peers), founder.map(PeerNode::cluster_addr));
+        Ok(Self { routes, founder_route, plan, record, nodes, store, has_peers })
+    }
+
+    /// Returns whether the engine will bootstrap a meta group. Otherwise an engine with an empty store joins one.
+    #[must_use]
+    pub fn will_bootstrap(&self) -> bool {
+        self.store == StoreKind::Empty && self.plan.is_bootstrapping
+    }
+
+    /// Returns whether this is a NimsForest that started standalone and has no peers. It keeps running standalone.
+    #[must_use]
+    pub fn is_permanently_standalone(&self, settings: &AgentSettings) -> bool {
+        let started_standalone = self.store == StoreKind::Standalone && !self.has_peers;
+        started_standalone && settings.engine.kind == EngineKind::Nimsforest
+    }
+
+    /// Returns whether the engine's store is empty.
+    #[must_use]
+    pub fn has_empty_store(&self) -> bool {
+        self.store == StoreKind::Empty
+    }
+}
+
+/// Returns whether the wait for a bootstrap peer has timed out. A new machine's clock may jump in either direction,
+/// which also ends the wait.
+fn is_bootstrap_peer_overdue(record: &ClusterRecord) -> bool {
+    record
+        .bootstrapped_at
+        .is_none_or(|time| Timestamp::now().duration_since(time).unsigned_abs() >= BOOTSTRAP_PEER_TIMEOUT)
+}
+
+/// Returns the sorted route addresses of the engines on this node and on `others`.
+pub(crate) fn route_addresses(
+    settings: &AgentSettings,
+    own_address: Option<NodeAddress>,
+    others: &[PeerNode],
+) -> Vec<SocketAddr> {
+    let own_address =
+        own_address.map(|own_address| SocketAddr::new(own_address.ip(), settings.listen.cluster.port()));
+    let routes: BTreeSet<_> =
+        own_address.into_iter().chain(others.iter().map(PeerNode::cluster_addr)).collect();
+    routes.into_iter().collect()
+}
+
+/// Returns whether both the registry and the cluster record were read recently.
+pub(crate) fn is_share_data_fresh(settings: &AgentSettings, observed: &ObservedState) -> bool {
+    let limit = settings.poll_interval * MAX_FRESH_POLL_INTERVALS + FRESHNESS_MARGIN;
+    let is_recent = |time: Option<Instant>| time.is_some_and(|time| time.elapsed() <= limit);
+    is_recent(observed.registry.as_ref().and_then(|read| read.read_at))
+        && is_recent(observed.secrets.as_ref().and_then(|read| read.read_at))
+}

@@ -1,0 +1,44 @@
+//! The join marker: a small file in `state_dir` that records how this node entered the meta group. It is written before
+//! the action that it describes.
+//!
+//! - `bootstrapping`: this node may start the meta group's first server on an empty store.
+//! - `joining`: the server was started on an empty store to join, and has not been observed as a member yet.
+//! - `member`: the server has been observed as a member.
+//!
+//! The marker also holds the bootstrap id, which identifies a store left by a previous forest with the same name.
+
+use serde::{Deserialize, Serialize};
+
+use crate::fault::Fault;
+use crate::state_file::{Persisted, StateFile, StateFileKind};
+
+/// This node's progress towards meta group membership.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JoinPhase {
+    /// The node is bootstrapping the meta group, or is about to.
+    Bootstrapping,
+    /// The server was started to join an existing meta group.
+    Joining,
+    Member,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JoinMarker {
+    /// The bootstrap id from the cluster record.
+    pub bootstrap_id: String,
+    pub phase: JoinPhase,
+}
+
+impl Persisted for JoinMarker {
+    const KIND: StateFileKind = StateFileKind::JoinMarker;
+}
+
+pub type JoinMarkerFile = StateFile<JoinMarker>;
+
+impl JoinMarkerFile {
+    /// Writes the phase. It is durable when this returns.
+    pub fn write_phase(&self, bootstrap_id: &str, phase: JoinPhase) -> Result<(), Fault> {
+        self.write(&JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase })
+    }
+}

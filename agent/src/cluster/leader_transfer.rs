@@ -1,0 +1,77 @@
+//! Transfers meta leadership to an upgraded server during a rolling upgrade.
+//!
+//! An older leader does not know the stream settings of the newer version and cannot restore its snapshots.
+
+use std::time::Duration;
+
+use forest_core::cluster_record::ClusterDocument;
+use forest_core::version::NatsVersion;
+use tokio::time::{Instant, sleep};
+
+use crate::config::{AgentSettings, EngineKind};
+use crate::nats::client::NatsClient;
+use crate::nats::jetstream::node_tag;
+use crate::nats::monitor::RequestError;
+use crate::nats::system;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const META_GROUP_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// Timeout for a newly started server to catch up with the meta leader and become the leader.
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The outcome of checking the meta leader's version after an upgrade.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LeaderTransferOutcome {
+    /// No transfer was needed.
+    NotNeeded,
+    /// Leadership moved away from the named older server.
+    TransferredFrom(String),
+}
+
+/// Transfers meta leadership to this node's server if the current leader runs an older version.
+///
+/// # Errors
+/// Fails if an older server is still the leader after the timeout, or if a request fails. The next upgraded node tries
+/// again.
+pub async fn transfer_from_older_leader(
+    settings: &AgentSettings,
+    document: Option<&ClusterDocument>,
+) -> Result<LeaderTransferOutcome, RequestError> {
+    if settings.engine.kind != EngineKind::NatsServer {
+        return Ok(LeaderTransferOutcome::NotNeeded);
+    }
+    let Some(record) = document.and_then(ClusterDocument::record) else {
+        return Ok(LeaderTransferOutcome::NotNeeded);
+    };
+    let nats = NatsClient::connect_as(
+        settings.listen.client,
+        Some(record.active_credentials().sys),
+        REQUEST_TIMEOUT,
+    )
+    .await?;
+    let local_node = settings.node.as_str();
+    let local_version = server_version(&nats, local_node).await?;
+    let (deadline, mut older_leader) = (Instant::now() + LEADER_TRANSFER_TIMEOUT, None);
+    while Instant::now() < deadline {
+        // There is no response during an election.
+        if let Some(group) = system::fetch_meta_group(&nats, META_GROUP_QUERY_TIMEOUT).await? {
+            let leader_version = server_version(&nats, &group.leader).await?;
+            if group.leader == local_node || leader_version >= local_version {
+                return Ok(older_leader
+                    .map_or(LeaderTransferOutcome::NotNeeded, LeaderTransferOutcome::TransferredFrom));
+            }
+            if group.has_current_member(local_node) {
+                system::transfer_meta_leader_to_tag(&nats, &node_tag(local_node), REQUEST_TIMEOUT).await?;
+                older_leader = Some(group.leader);
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    let cause = format!("timed out after {} s", LEADER_TRANSFER_TIMEOUT.as_secs());
+    Err(RequestError { request: "meta leadership transfer to this node".to_owned(), cause })
+}
+
+async fn server_version(nats: &NatsClient, name: &str) -> Result<Option<NatsVersion>, RequestError> {
+    Ok(system::fetch_server_info(nats, name, REQUEST_TIMEOUT).await?.ver.parse().ok())
+}

@@ -1,0 +1,111 @@
+//! The leave request: a file in `state_dir` that records that this node should leave, and the result.
+//!
+//! `forest-agent leave` writes the request and the daemon updates it, so it survives the exit of either process.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::nats::evacuation::StreamStatus;
+use crate::state_file::{Persisted, StateFile, StateFileKind};
+
+/// The status of a leave request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum LeaveStatus {
+    /// The operator has requested the leave, and it is not finished.
+    Requested,
+    /// The request was refused and the node stays.
+    Refused,
+    /// The node has left.
+    Left,
+}
+
+/// The original settings of a stream that was pinned to another node or scaled up in order to move it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OriginalPlacement {
+    /// The placement before the move.
+    pub placement: Value,
+    /// The last sequence number before the move. The new replica must have reached at least this number.
+    pub last_seq: u64,
+    /// The replica count before the move, if the stream was scaled up to move it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas: Option<usize>,
+}
+
+impl OriginalPlacement {
+    /// Returns the configuration of `stream` with its original placement and replica count.
+    #[must_use]
+    pub fn restored_config(&self, stream: &StreamStatus) -> Value {
+        let replicas = self.replicas.unwrap_or(stream.replicas);
+        let placed = StreamStatus {
+            config: stream.config_with("placement", self.placement.clone()),
+            ..stream.clone()
+        };
+        placed.config_with("num_replicas", replicas.into())
+    }
+}
+
+/// A leave request and its progress, as stored in the file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LeaveRequest {
+    /// Id of the forest.
+    pub forest_id: String,
+    /// Id of the leaving node.
+    pub node_id: String,
+    /// Random id that distinguishes this request from others.
+    pub request: String,
+    /// Whether to leave even if data is lost.
+    pub force: bool,
+    /// Status of the request.
+    pub state: LeaveStatus,
+    /// Stable reason code if the request was refused.
+    pub reason: Option<String>,
+    /// Description of the current activity or of the result.
+    pub message: String,
+    /// Streams that are temporarily reconfigured for a move, by name.
+    pub pinned: BTreeMap<String, OriginalPlacement>,
+    /// Streams whose only replica was moved.
+    pub moved: Vec<String>,
+    /// Streams that were scaled down because too few nodes remain.
+    pub scaled_down: Vec<String>,
+    /// Streams that would be lost (if the request was refused) or were lost (if it was forced).
+    pub lost: Vec<String>,
+    /// Whether this node has moved, or abandoned by force, all data that only it had. Other nodes can record on the
+    /// share that this node was removed, but they cannot set this local flag.
+    pub evacuated: bool,
+}
+
+impl Persisted for LeaveRequest {
+    const KIND: StateFileKind = StateFileKind::LeaveRequest;
+
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        Some((&self.forest_id, &self.node_id))
+    }
+}
+
+/// The state file that holds the leave request.
+pub type LeaveRequestFile = StateFile<LeaveRequest>;
+
+impl LeaveRequestFile {
+    /// Builds a new request with a random id. It is not written yet.
+    #[must_use]
+    pub fn new_request(&self, force: bool) -> LeaveRequest {
+        let (forest_id, node_id) = self.owner_ids();
+        LeaveRequest {
+            forest_id,
+            node_id,
+            request: format!("{:016x}", rand::random::<u64>()),
+            force,
+            state: LeaveStatus::Requested,
+            reason: None,
+            message: String::new(),
+            pinned: BTreeMap::new(),
+            moved: Vec::new(),
+            scaled_down: Vec::new(),
+            lost: Vec::new(),
+            evacuated: false,
+        }
+    }
+}

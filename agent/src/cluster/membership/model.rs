@@ -1,0 +1,397 @@
+//! Model of a whole forest: agents follow the membership plan, servers form a meta group when they can, and injected
+//! faults kill them or disconnect the share.
+//!
+//! The servers behave like the oldest supported version. Empty servers that meet immediately form their own meta group,
+//! even if a leader exists, provided that they are more than half of the voters that one of them expects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use forest_core::cluster_record::ClusterDocument;
+use forest_core::registry::SharedDocument;
+use jiff::Timestamp;
+use proptest::prelude::*;
+
+use super::*;
+use crate::nats::system::MetaGroupMember;
+
+/// One server and its store. `group` numbers the meta group that the store belongs to.
+#[derive(Debug, Clone, Copy, Default)]
+struct ServerModel {
+    has_store: bool,
+    group: Option<u32>,
+    running: bool,
+    /// Whether the server was peer-removed while running. It rejoins only after a restart.
+    peer_removed: bool,
+    /// Number of voters that the server expected at its first start.
+    expected_voters: usize,
+}
+
+#[derive(Debug, Clone, Default)]
+struct NodeModel {
+    agent_running: bool,
+    registered: bool,
+    cache: Option<(ClusterDocument, BTreeSet<String>)>,
+    marker: Option<JoinMarker>,
+    engine: ServerModel,
+    witnesses: BTreeMap<String, ServerModel>,
+}
+
+#[derive(Debug, Clone)]
+struct ForestModel {
+    nodes: BTreeMap<String, NodeModel>,
+    share: Option<(ClusterDocument, BTreeSet<String>)>,
+    share_unreachable: bool,
+    voters: BTreeSet<String>,
+    leader: Option<String>,
+    groups: u32,
+    founders: BTreeSet<String>,
+    /// Whether the CLI has announced three or more nodes, regardless of how many arrive.
+    planted_together: bool,
+    bootstrap_peer_overdue: bool,
+}
+
+#[derive(Debug, Clone)]
+enum InjectedFault {
+    KillAgent(usize),
+    KillEngine(usize),
+    KillWitness(usize),
+    KillHost(usize),
+    ShareUnreachable(bool),
+    WipeNode(usize),
+    /// The founder's wait for a bootstrap peer times out.
+    BootstrapPeerTimeout,
+}
+
+impl ForestModel {
+    fn new(count: usize, planted_together: bool) -> Self {
+        let nodes = (1..=count).map(|n| (format!("n{n}"), NodeModel::default())).collect();
+        Self {
+            nodes,
+            share: Some((ClusterDocument::empty(), BTreeSet::new())),
+            share_unreachable: false,
+            voters: BTreeSet::new(),
+            leader: None,
+            groups: 0,
+            founders: BTreeSet::new(),
+            planted_together,
+            bootstrap_peer_overdue: false,
+        }
+    }
+
+    fn servers(&mut self) -> BTreeMap<String, &mut ServerModel> {
+        let mut servers = BTreeMap::new();
+        for (id, node) in &mut self.nodes {
+            servers.insert(id.clone(), &mut node.engine);
+            servers.extend(node.witnesses.iter_mut().map(|(name, server)| (name.clone(), server)));
+        }
+        servers
+    }
+
+    /// Simulates the servers: they elect a leader, admit new members, or form a new meta group if enough are empty.
+    fn step_servers(&mut self) {
+        let voters = self.voters.clone();
+        let leader = self.leader.take();
+        let number = self.groups + 1;
+        let mut servers = self.servers();
+        servers.retain(|_, server| server.running);
+        let up: Vec<String> = servers
+            .iter()
+            .filter(|(name, server)| voters.contains(*name) && server.group == Some(1))
+            .map(|(name, _)| name.clone())
+            .collect();
+        let mut empty: Vec<_> = servers.iter_mut().filter(|(_, server)| server.group.is_none()).collect();
+        let count = empty.len();
+        if count >= 2 && empty.iter().any(|(_, server)| count * 2 > server.expected_voters) {
+            let names = empty.iter_mut().map(|(name, server)| {
+                server.group = Some(number);
+                (*name).clone()
+            });
+            let names: BTreeSet<_> = names.collect();
+            self.groups = number;
+            if number == 1 {
+                self.leader = names.last().cloned();
+                self.voters = names;
+            }
+        } else if !voters.is_empty() && up.len() * 2 > voters.len() {
+            empty.into_iter().for_each(|(_, server)| server.group = Some(1));
+            // A peer-removed server rejoins when it is restarted.
+            let rejoining =
+                servers.iter().filter(|(_, server)| server.group == Some(1) && !server.peer_removed);
+            let rejoining: Vec<_> = rejoining.map(|(name, _)| name.clone()).collect();
+            self.leader = leader.filter(|name| up.contains(name)).or_else(|| up.last().cloned());
+            self.voters.extend(rejoining);
+        }
+    }
+
+    /// Runs one reconcile pass of one agent.
+    fn reconcile(&mut self, id: &str) {
+        let mut node = self.nodes[id].clone();
+        if !node.agent_running {
+            return;
+        }
+        let fresh = !self.share_unreachable;
+        if let (true, Some((document, entries))) = (fresh, &mut self.share) {
+            let has_other_nodes = entries.iter().any(|entry| entry != id);
+            let cached = node.cache.as_ref().is_some_and(|(cached, _)| cached.record().is_some());
+            match plan_cluster_record(document.record().is_some(), cached, has_other_nodes) {
+                ClusterRecordAction::Bootstrap => {
+                    node.marker =
+                        Some(JoinMarker { bootstrap_id: format!("f-{id}"), phase: JoinPhase::Bootstrapping });
+                    let bootstrap_id = format!("f-{id}");
+                    *document = document
+                        .bootstrap(&id.parse().unwrap(), &bootstrap_id, Timestamp::UNIX_EPOCH)
+                        .unwrap();
+                    if self.planted_together {
+                        *document = document.with_pair_bootstrap().unwrap();
+                    }
+                    self.founders.insert(id.to_owned());
+                }
+                ClusterRecordAction::RestoreFromCache => *document = node.cache.clone().unwrap().0,
+                ClusterRecordAction::Nothing | ClusterRecordAction::Refuse => {}
+            }
+            entries.insert(id.to_owned());
+            node.registered = true;
+            node.cache = Some((document.clone(), entries.clone()));
+        }
+        let empty = BTreeSet::new();
+        let record = node.cache.as_ref().and_then(|(document, _)| document.record().cloned());
+        let entries = node.cache.as_ref().map_or(&empty, |(_, entries)| entries).clone();
+        let plan = self.plan(id, &node, record.as_ref(), &entries, fresh);
+        if let (Some(phase), Some(record)) = (plan.phase, &record) {
+            node.marker = Some(JoinMarker { bootstrap_id: record.bootstrap_id.clone(), phase });
+        }
+        if plan.engine == EnginePlan::Run && record.is_some() {
+            if !node.engine.has_store {
+                node.engine.expected_voters = plan.expected_voters.unwrap_or(2);
+            }
+            node.engine.running = true;
+            node.engine.has_store = true;
+        }
+        if let EnginePlan::YieldJoinSlot(_) = &plan.engine {
+            node.engine.running = false;
+        }
+        if let EnginePlan::AcquireJoinSlot(stale) = &plan.engine {
+            let expects = expected_voter_count(entries.len(), !node.engine.has_store);
+            self.update_document(|document| document.acquire_join_slot(&id.parse().unwrap(), expects, stale));
+        }
+        if plan.engine == EnginePlan::BecomeBootstrapPeer {
+            self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));
+        }
+        if plan.releases_join_slot {
+            self.update_document(|document| document.release_join_slot(&id.parse().unwrap()));
+        }
+        self.apply_witness_plan(&mut node, id, &plan.witness);
+        self.nodes.insert(id.to_owned(), node);
+    }
+
+    fn plan(
+        &self,
+        id: &str,
+        node: &NodeModel,
+        record: Option<&ClusterRecord>,
+        entries: &BTreeSet<String>,
+        is_fresh: bool,
+    ) -> MembershipPlan {
+        let name =
+            record.and_then(|record| record.witness.as_ref()).map(|assignment| assignment.name.clone());
+        let witness = name.and_then(|name| node.witnesses.get(&name)).copied();
+        let joined = node.engine.running && self.voters.contains(id) && node.engine.group == Some(1);
+        let has_running_peer = self.nodes.iter().any(|(other, node)| {
+            other != id && node.engine.running && node.engine.group == Some(1) && self.voters.contains(other)
+        });
+        let has_leader = self.leader.is_some();
+        let current = |name: &String| {
+            let servers = self.nodes.iter().flat_map(|(id, node)| {
+                let engine = std::iter::once((id, &node.engine));
+                engine.chain(&node.witnesses)
+            });
+            let mut servers = servers.filter(|(id, _)| *id == name);
+            servers.any(|(_, server)| server.running && server.group == Some(1))
+        };
+        let members =
+            self.voters.iter().map(|name| MetaGroupMember { name: name.clone(), current: current(name) });
+        let group = self.leader.clone().map(|leader| MetaGroup { leader, members: members.collect() });
+        let is_stale = |node: &&String| {
+            self.nodes.get(*node).is_some_and(|node| !node.engine.running && !node.agent_running)
+        };
+        let slot_holders = record.iter().flat_map(|record| &record.join_slots).map(|slot| &slot.node);
+        let stale = slot_holders.filter(is_stale).cloned().collect();
+        plan_membership(&MembershipPlanInputs {
+            local_node: id,
+            nodes: entries,
+            record,
+            is_fresh,
+            marker: node.marker.as_ref(),
+            store: match node.engine {
+                ServerModel { group: Some(_), .. } => StoreKind::Clustered,
+                ServerModel { has_store: true, .. } => StoreKind::NeverJoined,
+                ServerModel { .. } => StoreKind::Empty,
+            },
+            engine_running: node.engine.running,
+            witness: LocalWitnessState {
+                running: witness.is_some_and(|server| server.running),
+                has_store: witness.is_some_and(|server| server.has_store),
+            },
+            peer_reports_leader: has_leader && has_running_peer,
+            stale_slot_holders: &stale,
+            bootstrap_peer_overdue: self.bootstrap_peer_overdue,
+            local_reports_leader: has_leader && joined,
+            group: group.as_ref().filter(|_| joined),
+        })
+    }
+
+    fn apply_witness_plan(&mut self, node: &mut NodeModel, id: &str, plan: &WitnessPlan) {
+        match plan {
+            WitnessPlan::NoChange | WitnessPlan::Wait(_) => {}
+            WitnessPlan::Absent => node.witnesses.clear(),
+            WitnessPlan::Run(assignment) => {
+                let server = node.witnesses.entry(assignment.name.clone()).or_default();
+                server.peer_removed &= server.running;
+                (server.running, server.has_store) = (true, true);
+            }
+            WitnessPlan::BootstrapWithWitness(peer) => {
+                self.bootstrap_peer_overdue |= peer.is_some();
+                self.update_document(|document| {
+                    document.fall_back_to_witness(&id.parse().unwrap(), peer.as_deref())
+                });
+            }
+            WitnessPlan::AssignHere => {
+                self.update_document(|document| document.assign_witness(&id.parse().unwrap()))
+            }
+            WitnessPlan::PeerRemoveOrphan(name) => {
+                assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS && name.starts_with('w'));
+                self.voters.remove(name);
+            }
+            WitnessPlan::MarkRetiring(assignment) => {
+                self.update_document(|document| document.retire_witness(&assignment.name))
+            }
+            WitnessPlan::StepDown(assignment) => {
+                assert_eq!(self.leader.as_deref(), Some(assignment.name.as_str()));
+                self.leader = self.voters.iter().find(|name| **name != assignment.name).cloned();
+            }
+            WitnessPlan::PeerRemove(assignment) => {
+                assert_ne!(self.leader.as_deref(), Some(assignment.name.as_str()));
+                assert!(self.voters.len() > MIN_NODES_WITHOUT_WITNESS);
+                self.voters.remove(&assignment.name);
+                let server = node.witnesses.entry(assignment.name.clone()).or_default();
+                server.peer_removed = server.running;
+            }
+            WitnessPlan::Stop(assignment) => {
+                node.witnesses.get_mut(&assignment.name).unwrap().running = false
+            }
+            WitnessPlan::Unassign(assignment) => {
+                node.witnesses.remove(&assignment.name);
+                self.update_document(|document| document.unassign_witness(&assignment.name));
+            }
+        }
+    }
+
+    fn update_document(&mut self, change: impl Fn(&ClusterDocument) -> Option<ClusterDocument>) {
+        if let Some((document, _)) = &mut self.share
+            && let Some(next) = change(document)
+        {
+            *document = next;
+        }
+    }
+
+    fn inject(&mut self, fault: &InjectedFault, count: usize) {
+        let id = |n: &usize| format!("n{}", n % count + 1);
+        match fault {
+            InjectedFault::ShareUnreachable(unreachable) => self.share_unreachable = *unreachable,
+            InjectedFault::BootstrapPeerTimeout => self.bootstrap_peer_overdue = true,
+            InjectedFault::KillAgent(n) => self.nodes.get_mut(&id(n)).unwrap().agent_running = false,
+            InjectedFault::KillEngine(n) => self.nodes.get_mut(&id(n)).unwrap().engine.running = false,
+            InjectedFault::KillWitness(n) => {
+                let node = self.nodes.get_mut(&id(n)).unwrap();
+                node.witnesses.values_mut().for_each(|server| server.running = false);
+            }
+            InjectedFault::KillHost(n) => {
+                let node = self.nodes.get_mut(&id(n)).unwrap();
+                node.agent_running = false;
+                node.engine.running = false;
+                node.witnesses.values_mut().for_each(|server| server.running = false);
+            }
+            // Wipe a node only if the quorum survives. Permanent data loss needs the operator.
+            InjectedFault::WipeNode(n) => {
+                let (id, voters) = (id(n), self.voters.clone());
+                let servers = self.servers();
+                let intact = |name: &&String| {
+                    **name != id && servers.get(*name).is_some_and(|server| server.group == Some(1))
+                };
+                let intact_voters = voters.iter().filter(intact).count();
+                let hosts_witness = !self.nodes[&id].witnesses.is_empty();
+                if intact_voters * 2 > self.voters.len()
+                    && !hosts_witness
+                    && self.nodes[&id].engine.group == Some(1)
+                {
+                    *self.nodes.get_mut(&id).unwrap() = NodeModel::default();
+                }
+            }
+        }
+    }
+}
+
+fn faults() -> impl Strategy<Value = InjectedFault> {
+    prop_oneof![
+        any::<usize>().prop_map(InjectedFault::KillAgent),
+        any::<usize>().prop_map(InjectedFault::KillEngine),
+        any::<usize>().prop_map(InjectedFault::KillWitness),
+        any::<usize>().prop_map(InjectedFault::KillHost),
+        any::<bool>().prop_map(InjectedFault::ShareUnreachable),
+        any::<usize>().prop_map(InjectedFault::WipeNode),
+        Just(InjectedFault::BootstrapPeerTimeout),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(800))]
+
+    /// Under any faults there is at most one founder and one meta group. Once the faults stop, every node is a member,
+    /// and there is a witness exactly when there are fewer than three nodes.
+    #[test]
+    fn forest_converges_to_one_meta_group_under_faults(
+        count in 1usize..6,
+        together in any::<bool>(),
+        steps in proptest::collection::vec((any::<u8>(), proptest::option::weighted(0.3, faults())), 0..80),
+    ) {
+        let mut forest = ForestModel::new(count, together);
+        for (choice, fault) in &steps {
+            let id = format!("n{}", usize::from(*choice) % count + 1);
+            forest.nodes.get_mut(&id).unwrap().agent_running = true;
+            forest.reconcile(&id);
+            if *choice % 3 == 0 {
+                forest.step_servers();
+            }
+            if let Some(fault) = fault {
+                forest.step_servers();
+                forest.inject(fault, count);
+                forest.step_servers();
+            }
+            prop_assert!(forest.groups <= 1 && forest.founders.len() <= 1);
+        }
+        forest.share_unreachable = false;
+        forest.bootstrap_peer_overdue |= count < MIN_NODES_WITHOUT_WITNESS;
+        for _ in 0..16 {
+            for id in forest.nodes.keys().cloned().collect::<Vec<_>>() {
+                forest.nodes.get_mut(&id).unwrap().agent_running = true;
+                forest.reconcile(&id);
+            }
+            forest.step_servers();
+        }
+        prop_assert_eq!(forest.groups, 1);
+        prop_assert_eq!(forest.founders.len(), 1);
+        let mut expected_voters: BTreeSet<String> = forest.nodes.keys().cloned().collect();
+        let witness = forest.share.as_ref().unwrap().0.record().unwrap().witness.clone();
+        prop_assert_eq!(witness.is_some(), count < MIN_NODES_WITHOUT_WITNESS, "{:?}", forest);
+        expected_voters.extend(witness.map(|assignment| assignment.name));
+        prop_assert_eq!(&forest.voters, &expected_voters);
+        prop_assert!(forest.leader.is_some());
+        let has_leftover = forest.nodes.values().flat_map(|node| node.witnesses.keys()).any(|name| !expected_voters.contains(name));
+        prop_assert!(!has_leftover, "a witness is left over");
+        let document = &forest.share.as_ref().unwrap().0;
+        prop_assert!(!document.record().unwrap().is_pair_bootstrap, "the bootstrap did not finish");
+        if together && !forest.bootstrap_peer_overdue {
+            prop_assert_eq!(document.possible_witness_names(["n1"]).count(), 0, "an unnecessary witness was started");
+        }
+    }
+}

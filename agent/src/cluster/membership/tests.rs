@@ -1,0 +1,519 @@
+use forest_core::cluster_record::{ClusterDocument, LeaveRecord, LeaveStage};
+use forest_core::registry::SharedDocument;
+use jiff::Timestamp;
+use proptest::prelude::*;
+
+use super::*;
+use crate::nats::system::MetaGroupMember;
+
+/// Returns the cluster record of a forest bootstrapped by `n1`, with the witness assigned to `witness_host`.
+pub(super) fn record(witness_host: Option<&str>) -> ClusterRecord {
+    let node = |id: &str| id.parse().unwrap();
+    let bootstrapped = ClusterDocument::empty().bootstrap(&node("n1"), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    let document = match witness_host {
+        Some("n1") => bootstrapped,
+        None => bootstrapped.unassign_witness("w-n1-1").unwrap(),
+        Some(other) => {
+            let no_witness = bootstrapped.unassign_witness("w-n1-1").unwrap();
+            no_witness.assign_witness(&node(other)).unwrap()
+        }
+    };
+    document.record().unwrap().clone()
+}
+
+#[derive(Debug, Clone)]
+struct MembershipScenario {
+    nodes: BTreeSet<String>,
+    record: Option<ClusterRecord>,
+    is_fresh: bool,
+    marker: Option<JoinMarker>,
+    store: StoreKind,
+    engine_running: bool,
+    witness: LocalWitnessState,
+    peer_reports_leader: bool,
+    slot_is_stale: bool,
+    local_reports_leader: bool,
+    group: Option<MetaGroup>,
+}
+
+impl MembershipScenario {
+    fn plan(&self) -> MembershipPlan {
+        let slots = self.record.iter().flat_map(|record| &record.join_slots);
+        let stale = slots.filter(|_| self.slot_is_stale).map(|slot| slot.node.clone()).collect();
+        plan_membership(&MembershipPlanInputs {
+            local_node: "n1",
+            nodes: &self.nodes,
+            record: self.record.as_ref(),
+            is_fresh: self.is_fresh,
+            marker: self.marker.as_ref(),
+            store: self.store,
+            engine_running: self.engine_running,
+            witness: self.witness,
+            peer_reports_leader: self.peer_reports_leader,
+            stale_slot_holders: &stale,
+            bootstrap_peer_overdue: false,
+            local_reports_leader: self.local_reports_leader,
+            group: self.group.as_ref(),
+        })
+    }
+
+    /// Returns the state of a node that has just bootstrapped its forest.
+    fn founder() -> Self {
+        Self {
+            nodes: names(1),
+            record: Some(record(Some("n1"))),
+            is_fresh: true,
+            marker: marker("f1", JoinPhase::Bootstrapping),
+            store: StoreKind::Empty,
+            engine_running: false,
+            witness: LocalWitnessState::default(),
+            peer_reports_leader: false,
+            slot_is_stale: false,
+            local_reports_leader: false,
+            group: None,
+        }
+    }
+
+    /// Gives the join slot to `node`.
+    fn give_join_slot(&mut self, node: &str) {
+        self.record.as_mut().unwrap().join_slots = vec![exclusive_slot(node)];
+    }
+
+    /// Returns the state of a founder whose meta group of `node_count` nodes and a witness is healthy.
+    fn healthy_with_witness(node_count: usize) -> Self {
+        Self {
+            nodes: names(node_count),
+            marker: marker("f1", JoinPhase::Member),
+            store: StoreKind::Clustered,
+            engine_running: true,
+            witness: LocalWitnessState { running: true, has_store: true },
+            local_reports_leader: true,
+            group: Some(group(node_count, &["w-n1-1"])),
+            ..Self::founder()
+        }
+    }
+}
+
+/// Returns an exclusive join slot for `node`.
+fn exclusive_slot(node: &str) -> JoinSlot {
+    JoinSlot { node: node.to_owned(), expected_voters: None }
+}
+
+fn names(count: usize) -> BTreeSet<String> {
+    (1..=count).map(|n| format!("n{n}")).collect()
+}
+
+fn marker(bootstrap_id: &str, phase: JoinPhase) -> Option<JoinMarker> {
+    Some(JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase })
+}
+
+fn group(node_count: usize, extra_members: &[&str]) -> MetaGroup {
+    let names = names(node_count).into_iter().chain(extra_members.iter().map(|name| (*name).to_owned()));
+    let members = names.map(|name| MetaGroupMember { name, current: true }).collect();
+    MetaGroup { leader: "n1".to_owned(), members }
+}
+
+#[test]
+fn founder_starts_engine_and_witness_and_becomes_a_member() {
+    let plan = MembershipScenario::founder().plan();
+    assert_eq!(plan.engine, EnginePlan::Run);
+    assert!(matches!(plan.witness, WitnessPlan::Run(assignment) if assignment.name == "w-n1-1"));
+    let plan = MembershipScenario {
+        engine_running: true,
+        local_reports_leader: true,
+        ..MembershipScenario::founder()
+    }
+    .plan();
+    assert_eq!(plan.phase, Some(JoinPhase::Member));
+}
+
+#[test]
+fn bootstrapping_servers_list_no_other_nodes_until_a_leader_is_elected() {
+    let mut scenario = MembershipScenario { nodes: names(3), ..MembershipScenario::founder() };
+    assert!(scenario.plan().is_bootstrapping);
+    (scenario.engine_running, scenario.store) = (true, StoreKind::NeverJoined);
+    assert!(scenario.plan().is_bootstrapping);
+    scenario.local_reports_leader = true;
+    let plan = scenario.plan();
+    assert_eq!(plan.phase, Some(JoinPhase::Member));
+    scenario.marker = marker("f1", JoinPhase::Member);
+    assert!(!scenario.plan().is_bootstrapping);
+    // A joining node lists all peers.
+    scenario.marker = marker("f1", JoinPhase::Joining);
+    assert!(!scenario.plan().is_bootstrapping);
+}
+
+#[test]
+fn founder_with_a_wiped_store_waits_for_a_leader_and_then_joins() {
+    let rebuilt = MembershipScenario { marker: None, ..MembershipScenario::founder() };
+    assert_eq!(rebuilt.plan().engine, EnginePlan::Wait(MembershipWait::FounderStoreLost));
+    let mut joiner = rebuilt.clone();
+    joiner.record.as_mut().unwrap().founder = "n2".to_owned();
+    assert_eq!(joiner.plan().engine, EnginePlan::Wait(MembershipWait::NoMetaLeader("n2".to_owned())));
+    let mut joining = MembershipScenario { peer_reports_leader: true, ..rebuilt };
+    assert_eq!(joining.plan().engine, EnginePlan::AcquireJoinSlot(Vec::new()));
+    joining.give_join_slot("n2");
+    assert_eq!(
+        joining.plan().engine,
+        EnginePlan::AcquireJoinSlot(vec!["n2".to_owned()]),
+        "n2 is no longer registered"
+    );
+    joining.nodes = names(2);
+    assert_eq!(joining.plan().engine, EnginePlan::Wait(MembershipWait::JoinSlotHeld("n2".to_owned())));
+    let stale = MembershipScenario { slot_is_stale: true, ..joining.clone() };
+    assert_eq!(stale.plan().engine, EnginePlan::AcquireJoinSlot(vec!["n2".to_owned()]));
+    joining.give_join_slot("n1");
+    let plan = joining.plan();
+    assert_eq!(
+        (plan.engine, plan.phase, plan.releases_join_slot),
+        (EnginePlan::Run, Some(JoinPhase::Joining), false)
+    );
+    let joined = MembershipScenario {
+        engine_running: true,
+        local_reports_leader: true,
+        group: Some(group(2, &[])),
+        ..joining
+    };
+    assert!(joined.plan().releases_join_slot);
+}
+
+#[test]
+fn nodes_join_concurrently_with_a_raised_expected_voter_count() {
+    let mut joining = MembershipScenario {
+        marker: None,
+        peer_reports_leader: true,
+        nodes: names(3),
+        ..MembershipScenario::founder()
+    };
+    let slot = JoinSlot { node: "n2".to_owned(), expected_voters: expected_voter_count(2, true) };
+    joining.record.as_mut().unwrap().join_slots = vec![slot];
+    assert_eq!(joining.plan().engine, EnginePlan::AcquireJoinSlot(Vec::new()));
+    joining
+        .record
+        .as_mut()
+        .unwrap()
+        .join_slots
+        .push(JoinSlot { node: "n1".to_owned(), expected_voters: Some(14) });
+    let plan = joining.plan();
+    assert_eq!((plan.engine, plan.expected_voters), (EnginePlan::Run, Some(14)));
+    let joined = MembershipScenario {
+        engine_running: true,
+        local_reports_leader: true,
+        group: Some(group(3, &[])),
+        ..joining
+    };
+    assert_eq!((joined.plan().releases_join_slot, joined.plan().expected_voters), (true, None));
+}
+
+#[test]
+fn node_that_never_finished_joining_waits_for_a_leader_again() {
+    let halfway = MembershipScenario {
+        marker: marker("f1", JoinPhase::Joining),
+        store: StoreKind::NeverJoined,
+        ..MembershipScenario::founder()
+    };
+    assert!(matches!(halfway.plan().engine, EnginePlan::Wait(MembershipWait::FounderStoreLost)));
+}
+
+#[test]
+fn joining_engine_stops_when_another_node_holds_the_join_slot() {
+    let marker = marker("f1", JoinPhase::Joining);
+    let mut joining = MembershipScenario {
+        marker,
+        store: StoreKind::NeverJoined,
+        engine_running: true,
+        ..MembershipScenario::founder()
+    };
+    joining.give_join_slot("n1");
+    assert_eq!(joining.plan().engine, EnginePlan::Run);
+    joining.give_join_slot("n2");
+    assert_eq!(joining.plan().engine, EnginePlan::YieldJoinSlot("n2".to_owned()));
+    assert_eq!(
+        MembershipScenario { local_reports_leader: true, ..joining.clone() }.plan().engine,
+        EnginePlan::Run
+    );
+    assert_eq!(
+        MembershipScenario { is_fresh: false, ..joining.clone() }.plan().engine,
+        EnginePlan::Run,
+        "a stale record must not stop the engine"
+    );
+    let waiting =
+        MembershipScenario { engine_running: false, peer_reports_leader: true, nodes: names(2), ..joining };
+    assert_eq!(waiting.plan().engine, EnginePlan::Wait(MembershipWait::JoinSlotHeld("n2".to_owned())));
+}
+
+#[test]
+fn engine_does_not_start_on_a_standalone_or_previous_forest_store() {
+    let standalone = MembershipScenario {
+        store: StoreKind::Standalone,
+        peer_reports_leader: true,
+        ..MembershipScenario::founder()
+    };
+    assert_eq!(standalone.plan().engine, EnginePlan::Wait(MembershipWait::StandaloneStore));
+    assert_eq!(standalone.plan().witness, WitnessPlan::Wait(MembershipWait::StandaloneStore));
+    let other = MembershipScenario {
+        store: StoreKind::Clustered,
+        marker: marker("f0", JoinPhase::Member),
+        ..MembershipScenario::founder()
+    };
+    assert_eq!(other.plan().engine, EnginePlan::Wait(MembershipWait::BootstrapIdMismatch));
+}
+
+#[test]
+fn the_witness_retires_step_by_step() {
+    let assignment = record(Some("n1")).witness.unwrap();
+    assert_eq!(
+        MembershipScenario::healthy_with_witness(3).plan().witness,
+        WitnessPlan::MarkRetiring(assignment)
+    );
+    let retiring =
+        MembershipScenario { record: Some(retiring_record()), ..MembershipScenario::healthy_with_witness(3) };
+    let witness_leads = MembershipScenario {
+        group: Some(MetaGroup { leader: "w-n1-1".into(), ..group(3, &["w-n1-1"]) }),
+        ..retiring.clone()
+    };
+    let removed = MembershipScenario { group: Some(group(3, &[])), ..retiring.clone() };
+    let stopped = MembershipScenario {
+        witness: LocalWitnessState { running: false, has_store: true },
+        ..removed.clone()
+    };
+    let assignment = retiring_record().witness.unwrap();
+    assert_eq!(witness_leads.plan().witness, WitnessPlan::StepDown(assignment.clone()));
+    assert_eq!(retiring.plan().witness, WitnessPlan::PeerRemove(assignment.clone()));
+    assert_eq!(removed.plan().witness, WitnessPlan::Stop(assignment.clone()));
+    assert_eq!(stopped.plan().witness, WitnessPlan::Unassign(assignment));
+    let done = MembershipScenario { record: Some(record(None)), ..stopped };
+    assert_eq!(done.plan().witness, WitnessPlan::Absent);
+}
+
+/// Returns the cluster record of a forest whose witness is marked as retiring.
+fn retiring_record() -> ClusterRecord {
+    let bootstrapped =
+        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap();
+    bootstrapped.retire_witness("w-n1-1").unwrap().record().unwrap().clone()
+}
+
+#[test]
+fn witness_removed_while_a_node_starts_leaving_is_replaced() {
+    let leaving =
+        LeaveRecord { node: "n2".to_owned(), since: String::new(), stage: LeaveStage::Moving, witness: None };
+    let record = ClusterRecord { leaving: Some(leaving), ..retiring_record() };
+    let assignment = record.witness.clone().unwrap();
+    let still_voter =
+        MembershipScenario { record: Some(record), ..MembershipScenario::healthy_with_witness(3) };
+    assert_eq!(
+        still_voter.plan().witness,
+        WitnessPlan::Run(assignment.clone()),
+        "two nodes need the witness"
+    );
+    let peer_removed = MembershipScenario { group: Some(group(3, &[])), ..still_voter };
+    assert_eq!(peer_removed.plan().witness, WitnessPlan::Stop(assignment.clone()));
+    let stopped =
+        MembershipScenario { witness: LocalWitnessState { running: false, has_store: true }, ..peer_removed };
+    assert_eq!(stopped.plan().witness, WitnessPlan::Unassign(assignment.clone()));
+    let unassigned = ClusterRecord { witness: None, ..stopped.record.clone().unwrap() };
+    assert_eq!(
+        MembershipScenario { record: Some(unassigned), ..stopped.clone() }.plan().witness,
+        WitnessPlan::AssignHere
+    );
+    // A new witness is also missing from the meta group, but it must be started.
+    let fresh = ClusterRecord {
+        witness: Some(WitnessAssignment { retiring: false, ..assignment }),
+        ..stopped.record.clone().unwrap()
+    };
+    assert!(matches!(
+        MembershipScenario { record: Some(fresh), ..stopped }.plan().witness,
+        WitnessPlan::Run(_)
+    ));
+}
+
+#[test]
+fn forest_below_three_nodes_gets_a_witness_again() {
+    let shrunk = MembershipScenario {
+        nodes: names(2),
+        record: Some(record(None)),
+        ..MembershipScenario::healthy_with_witness(3)
+    };
+    assert_eq!(shrunk.plan().witness, WitnessPlan::AssignHere);
+    assert_eq!(MembershipScenario { is_fresh: false, ..shrunk }.plan().witness, WitnessPlan::NoChange);
+}
+
+#[test]
+fn missing_witness_on_a_stale_record_is_an_error_only_without_a_leader() {
+    // The cached record predates the witness's removal, its store is deleted, and the share is unreachable.
+    let scenario = MembershipScenario {
+        is_fresh: false,
+        witness: LocalWitnessState::default(),
+        ..MembershipScenario::healthy_with_witness(3)
+    };
+    assert_eq!(scenario.plan().witness, WitnessPlan::NoChange);
+    let leaderless = MembershipScenario { local_reports_leader: false, group: None, ..scenario };
+    assert_eq!(
+        leaderless.plan().witness,
+        WitnessPlan::Wait(MembershipWait::WitnessStoreLost("w-n1-1".to_owned()))
+    );
+}
+
+#[test]
+fn orphaned_witness_voter_is_peer_removed_by_the_leaders_node() {
+    let mut with_orphan = group(3, &["w-n2-1"]);
+    with_orphan.members[3].current = false;
+    let scenario = MembershipScenario {
+        record: Some(record(None)),
+        group: Some(with_orphan.clone()),
+        ..MembershipScenario::healthy_with_witness(3)
+    };
+    assert_eq!(scenario.plan().witness, WitnessPlan::PeerRemoveOrphan("w-n2-1".to_owned()));
+    let other = MetaGroup { leader: "n2".to_owned(), ..with_orphan };
+    assert_eq!(MembershipScenario { group: Some(other), ..scenario }.plan().witness, WitnessPlan::Absent);
+}
+
+#[test]
+fn lost_cluster_record_is_not_regenerated_while_other_nodes_exist() {
+    assert_eq!(plan_cluster_record(false, false, true), ClusterRecordAction::Refuse);
+    assert_eq!(plan_cluster_record(false, true, true), ClusterRecordAction::RestoreFromCache);
+    assert_eq!(plan_cluster_record(false, false, false), ClusterRecordAction::Bootstrap);
+}
+
+fn scenarios() -> impl Strategy<Value = MembershipScenario> {
+    let phases =
+        prop_oneof![Just(JoinPhase::Bootstrapping), Just(JoinPhase::Joining), Just(JoinPhase::Member)];
+    let markers = proptest::option::of((prop_oneof![Just("f1"), Just("f0")], phases));
+    let witness_hosts = prop_oneof![Just(Some("n1")), Just(Some("n2")), Just(None)];
+    let slots = prop_oneof![Just(None), Just(Some("n1")), Just(Some("n2"))];
+    let records = (witness_hosts, slots, any::<bool>()).prop_map(|(witness_host, slot, retiring)| {
+        let mut record = ClusterRecord {
+            join_slots: slot.map(exclusive_slot).into_iter().collect(),
+            ..record(witness_host)
+        };
+        if let Some(assignment) = &mut record.witness {
+            assignment.retiring = retiring;
+        }
+        record
+    });
+    let records = proptest::option::of(records);
+    let stores = prop_oneof![
+        Just(StoreKind::Empty),
+        Just(StoreKind::NeverJoined),
+        Just(StoreKind::Clustered),
+        Just(StoreKind::Standalone)
+    ];
+    let members = proptest::collection::vec((1usize..6, any::<bool>()), 0..6);
+    let groups =
+        (members, proptest::option::of(any::<bool>()), 0usize..6).prop_map(|(members, witness, leader)| {
+            let mut list: Vec<MetaGroupMember> = members
+                .into_iter()
+                .map(|(n, current)| MetaGroupMember { name: format!("n{n}"), current })
+                .collect();
+            list.extend(witness.map(|current| MetaGroupMember { name: "w-n1-1".to_owned(), current }));
+            let leader = list.get(leader).map_or("n1".to_owned(), |member| member.name.clone());
+            MetaGroup { leader, members: list }
+        });
+    let flags = any::<[bool; 7]>();
+    (0usize..6, records, markers, stores, proptest::option::of(groups), flags).prop_map(
+        |(
+            count,
+            record,
+            marker,
+            store,
+            group,
+            [is_fresh, engine_running, running, has_store, member, own, stale],
+        )| {
+            MembershipScenario {
+                nodes: names(count),
+                record,
+                is_fresh,
+                marker: marker
+                    .map(|(bootstrap_id, phase)| JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase }),
+                store,
+                engine_running,
+                witness: LocalWitnessState { running, has_store },
+                peer_reports_leader: member,
+                slot_is_stale: stale,
+                local_reports_leader: own,
+                group,
+            }
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2000))]
+
+    #[test]
+    fn engine_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
+        scenario.engine_running = false;
+        scenario.store = StoreKind::Empty;
+        let plan = scenario.plan();
+        if plan.engine == EnginePlan::Run && !scenario.peer_reports_leader {
+            prop_assert_eq!(&scenario.record.as_ref().unwrap().founder, "n1");
+            prop_assert_eq!(&scenario.marker, &marker("f1", JoinPhase::Bootstrapping));
+        }
+        if plan.engine == EnginePlan::Run && scenario.marker != marker("f1", JoinPhase::Bootstrapping) {
+            prop_assert_eq!(&scenario.record.as_ref().unwrap().join_slots, &[exclusive_slot("n1")]);
+        }
+        // A joining node writes its join marker before it starts.
+        if plan.engine == EnginePlan::Run && scenario.marker != marker("f1", JoinPhase::Bootstrapping) {
+            prop_assert!(plan.phase == Some(JoinPhase::Joining) || scenario.marker == marker("f1", JoinPhase::Joining));
+        }
+    }
+
+    #[test]
+    fn a_standalone_store_is_never_started(mut scenario in scenarios()) {
+        scenario.store = StoreKind::Standalone;
+        if scenario.record.is_some() {
+            prop_assert_eq!(scenario.plan().engine, EnginePlan::Wait(MembershipWait::StandaloneStore));
+        }
+    }
+
+    #[test]
+    fn witness_is_removed_only_by_its_host_with_three_current_nodes_and_never_as_leader(scenario in scenarios()) {
+        use WitnessPlan::{Unassign, PeerRemove, MarkRetiring, StepDown, Stop};
+        let plan = scenario.plan().witness;
+        if let MarkRetiring(assignment) | StepDown(assignment) | PeerRemove(assignment) | Stop(assignment) | Unassign(assignment) = &plan {
+            let group = scenario.group.as_ref().unwrap();
+            let enough = scenario.nodes.len() >= MIN_NODES_WITHOUT_WITNESS && scenario.nodes.iter().all(|node| group.has_current_member(node));
+            let peer_removed = assignment.retiring && !group.has_member(&assignment.name) && matches!(plan, Stop(_) | Unassign(_));
+            prop_assert!(scenario.is_fresh && (enough || peer_removed));
+            prop_assert_eq!(&assignment.node, "n1");
+            prop_assert_eq!(assignment.retiring, !matches!(plan, MarkRetiring(_)));
+        }
+        if let StepDown(assignment) | PeerRemove(assignment) | Stop(assignment) | Unassign(assignment) = &plan {
+            let group = scenario.group.as_ref().unwrap();
+            prop_assert_eq!(group.leader == assignment.name, matches!(plan, StepDown(_)));
+            prop_assert!(matches!(plan, StepDown(_) | PeerRemove(_)) || !group.has_member(&assignment.name));
+            prop_assert!(!matches!(plan, Unassign(_)) || !scenario.witness.running);
+        }
+    }
+
+    #[test]
+    fn running_engine_waits_only_for_a_standalone_or_previous_forest_store(mut scenario in scenarios()) {
+        scenario.engine_running = true;
+        if let EnginePlan::Wait(wait) = scenario.plan().engine {
+            prop_assert!(matches!(wait, MembershipWait::StandaloneStore | MembershipWait::BootstrapIdMismatch), "{wait:?}");
+        }
+    }
+
+    #[test]
+    fn witness_is_never_removed_based_on_a_stale_record(mut scenario in scenarios()) {
+        scenario.is_fresh = false;
+        let plan = scenario.plan().witness;
+        prop_assert!(matches!(plan, WitnessPlan::NoChange | WitnessPlan::Run(_) | WitnessPlan::Wait(_)), "{plan:?}");
+    }
+
+    #[test]
+    fn witness_is_not_reported_lost_while_a_leader_exists(scenario in scenarios()) {
+        if let WitnessPlan::Wait(MembershipWait::WitnessStoreLost(_)) = scenario.plan().witness {
+            prop_assert!(!scenario.local_reports_leader && !scenario.peer_reports_leader);
+        }
+    }
+
+    #[test]
+    fn witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
+        scenario.witness = LocalWitnessState::default();
+        if let WitnessPlan::Run(_) = scenario.plan().witness {
+            let bootstrap_id = scenario.marker == marker("f1", JoinPhase::Bootstrapping);
+            prop_assert!(bootstrap_id || scenario.peer_reports_leader || scenario.local_reports_leader);
+        }
+    }
+}

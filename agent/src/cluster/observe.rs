@@ -1,0 +1,116 @@
+//! Observes the cluster: the meta group, and whether any member reports a meta leader. All requests are read-only.
+
+use std::time::Duration;
+
+use forest_core::registry::PeerNode;
+use futures::future::join_all;
+
+use crate::nats::client::CachedClient;
+use crate::nats::monitor::{Jsz, MonitoringClient};
+use crate::nats::system::{self, MetaGroup};
+use crate::nats::witness_replicas::{self, WitnessReplica};
+use crate::node::{ClusterView, EngineProbeResult, JetStreamLimits, SystemEndpoint};
+
+/// Probes the cluster. `engine` is the latest probe result of the local engine, with its pid at that time.
+pub async fn observe_cluster(
+    cached_client: &mut CachedClient,
+    monitor: &MonitoringClient,
+    engine: Option<(&EngineProbeResult, u32)>,
+    sys: Option<SystemEndpoint>,
+    peers: &[PeerNode],
+) -> ClusterView {
+    let local_engine = engine
+        .filter(|(probe, _)| probe.varz.as_ref().is_ok_and(|varz| varz.server_name == probe.node.as_str()));
+    let varz = local_engine.and_then(|(probe, _)| probe.varz.as_ref().ok());
+    let cluster = varz.map(|varz| varz.cluster.name.clone());
+    let config_loaded_at = varz.and_then(|varz| varz.config_load_time.parse().ok());
+    let jsz = local_engine.and_then(|(probe, _)| probe.jsz.as_ref().ok());
+    let reported_leader = jsz.and_then(meta_leader_name);
+    let enabled = jsz.filter(|jsz| !jsz.disabled && jsz.config.max_storage > 0);
+    let limits = enabled
+        .map(|jsz| JetStreamLimits { max_memory: jsz.config.max_memory, max_file: jsz.config.max_storage });
+    let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
+    let (mut peer_reported_leader, mut meta_group, mut witness_replicas) = (None, None, Vec::new());
+    match (&reported_leader, sys) {
+        (None, _) => peer_reported_leader = find_peer_with_leader(monitor, peers).await,
+        (Some(_), Some(sys)) => {
+            (meta_group, witness_replicas) =
+                query_system_account(cached_client, sys, monitor.request_timeout()).await
+        }
+        (Some(leader), None) => {
+            let own_jsz = local_engine.filter(|(probe, _)| probe.node.as_str() == leader).and(jsz);
+            meta_group = match own_jsz {
+                Some(jsz) => MetaGroup::from_jsz(jsz),
+                None => fetch_group_from_leader(monitor, peers, leader).await,
+            };
+        }
+    }
+    ClusterView {
+        responding_pid: local_engine.map(|(_, pid)| pid),
+        version: varz.and_then(|varz| varz.version.parse().ok()),
+        config_loaded_at,
+        cluster_name: cluster.unwrap_or_default(),
+        reported_leader,
+        limits,
+        meta_group_size,
+        peer_reported_leader,
+        meta_group,
+        witness_replicas,
+    }
+}
+
+fn meta_leader_name(jsz: &Jsz) -> Option<String> {
+    let leader = &jsz.meta_cluster.as_ref()?.leader;
+    (!leader.is_empty()).then(|| leader.clone())
+}
+
+async fn find_peer_with_leader(monitor: &MonitoringClient, peers: &[PeerNode]) -> Option<(String, String)> {
+    let queries = peers.iter().map(|peer| async move {
+        let addr = peer.monitor_addr();
+        let leader = meta_leader_name(&monitor.jsz(addr).await.ok()?)?;
+        // Check the server name, because the address may now belong to an unrelated server.
+        let varz = monitor.varz(addr).await.ok()?;
+        (varz.server_name == peer.id.as_str()).then(|| (peer.id.to_string(), leader))
+    });
+    join_all(queries).await.into_iter().flatten().next()
+}
+
+/// Fetches the meta group from the leader's monitoring port, for nodes without a system account user. Returns `None` if
+/// the witness leads, because it has no monitoring port.
+async fn fetch_group_from_leader(
+    monitor: &MonitoringClient,
+    peers: &[PeerNode],
+    leader: &str,
+) -> Option<MetaGroup> {
+    let peer = peers.iter().find(|peer| peer.id.as_str() == leader)?;
+    let jsz = monitor.jsz(peer.monitor_addr()).await.ok()?;
+    MetaGroup::from_jsz(&jsz).filter(|group| group.leader == leader)
+}
+
+async fn query_system_account(
+    cached_client: &mut CachedClient,
+    target: SystemEndpoint,
+    request_timeout: Duration,
+) -> (Option<MetaGroup>, Vec<WitnessReplica>) {
+    let SystemEndpoint { address: target, credentials, witness } = target;
+    let log_failure = |err| tracing::debug!(%err, "system account query failed");
+    let nats = match cached_client.get_or_connect(target, Some(&credentials), request_timeout).await {
+        Ok(nats) => nats,
+        Err(err) => {
+            log_failure(err);
+            return (None, Vec::new());
+        }
+    };
+    let on_witness = async {
+        match &witness {
+            Some(name) => witness_replicas::list_replicas_on(&nats, name, request_timeout).await,
+            None => Ok(Vec::new()),
+        }
+    };
+    let (group, witness_replicas) =
+        futures::join!(system::fetch_meta_group(&nats, request_timeout), on_witness);
+    (
+        group.map_err(log_failure).unwrap_or_default(),
+        witness_replicas.map_err(log_failure).unwrap_or_default(),
+    )
+}

@@ -1,0 +1,358 @@
+//! Store identity: verifies that the JetStream store belongs to this node.
+//!
+//! An unmounted volume leaves an empty directory in its place, and another node's volume looks like any other. A server
+//! started on the wrong store acknowledges messages that disappear when the right store is back.
+//!
+//! The store therefore has a marker, `forest-store.json` in `engine.data_dir`, and `state_dir` has a matching record,
+//! `store.json`. Both are written before each engine start and count the starts, which exposes an old copy hidden under
+//! a mount point. Device numbers change on reboot and are never compared with earlier ones. The check uses only whether
+//! the store is on a separate file system.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Read};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use jiff::Timestamp;
+use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
+
+use crate::atomic_file;
+use crate::cluster::client_gate::ClientGate;
+use crate::cluster::join_marker::{JoinMarkerFile, JoinPhase};
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::nats_server;
+use crate::engine::nimsforest::standby::EmbeddedVersion;
+use crate::engine::store::downgrade_guard::DowngradeGuard;
+use crate::engine::store::{self, StoreKind};
+use crate::engine::version::VersionCache;
+use crate::fault::{Fault, format_chain};
+use crate::nats::quirks::needs_client_gate;
+use crate::nats::system::peer_id;
+use crate::share::mountinfo;
+use crate::state_file::{self, Persisted, StateFile};
+use crate::supervisor::PreStartHook;
+
+mod verify;
+
+pub use verify::StoreMismatch;
+use verify::{StoreEvidence, verify_store};
+
+/// Name of the store marker in `engine.data_dir`.
+const STORE_MARKER_FILE: &str = "forest-store.json";
+/// Path of the meta group's peer list, relative to a `store_dir`.
+const META_PEERS_PATH: &str = "jetstream/$SYS/_js_/_meta_/peers.idx";
+/// Maximum size of the store marker in bytes.
+const MAX_MARKER_BYTES: u64 = 64 << 10;
+
+/// The identity marker inside a store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct StoreMarker {
+    id: String,
+    forest_id: String,
+    node_id: String,
+    starts: u64,
+}
+
+/// The node's record of its store, kept in `state_dir`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoreRecord {
+    id: String,
+    /// Number of engine starts. It is 0 after the operator has accepted an empty store and before the next start.
+    starts: u64,
+    data_dir: PathBuf,
+    /// The store's file system, if it was not the root file system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    volume: Option<StoreVolume>,
+    /// Time at which the operator accepted the loss of the previous store.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    loss_accepted_at: Option<Timestamp>,
+}
+
+impl Persisted for StoreRecord {
+    const KIND: state_file::StateFileKind = state_file::StateFileKind::StoreIdentity;
+}
+
+/// A file system other than the root file system, as described by `mountinfo`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct StoreVolume {
+    mountpoint: PathBuf,
+    source: String,
+}
+
+/// The store of this node's engine.
+#[derive(Debug, Clone)]
+pub struct StoreIdentity {
+    data_dir: PathBuf,
+    record_file: StateFile<StoreRecord>,
+    join_marker: JoinMarkerFile,
+    forest: ForestId,
+    node: NodeId,
+    kind: EngineKind,
+}
+
+/// Returns the hook that runs before each engine start.
+///
+/// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
+/// standby server. It then closes the client gate if the version needs that, and counts the start.
+pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &VersionCache) -> PreStartHook {
+    let (identity, downgrade_guard) =
+        (StoreIdentity::new(settings), DowngradeGuard::for_engine(settings, versions));
+    let embedded_version =
+        (settings.engine.kind == EngineKind::Nimsforest).then(|| EmbeddedVersion::new(settings, versions));
+    let (config, gate) =
+        (settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME), ClientGate::new(settings));
+    let versions = versions.clone();
+    PreStartHook::new(move |command| {
+        identity.check()?;
+        let is_nats_server = command.args.iter().any(|arg| *arg == *config);
+        if let Some(embedded_version) = embedded_version.as_ref().filter(|_| is_nats_server) {
+            embedded_version.check_standby(&command.binary)?;
+        }
+        let downgrade_guard =
+            if is_nats_server { downgrade_guard.for_standby() } else { downgrade_guard.clone() };
+        downgrade_guard.check_and_record(&command.binary)?;
+        if is_nats_server
+            && versions.version_of(&command.binary, EngineKind::NatsServer)?.is_some_and(needs_client_gate)
+        {
+            gate.close()?;
+        }
+        identity.record_start()
+    })
+}
+
+impl StoreIdentity {
+    pub fn new(settings: &AgentSettings) -> Self {
+        Self {
+            data_dir: settings.engine.data_dir.clone(),
+            record_file: StateFile::new(settings),
+            join_marker: JoinMarkerFile::new(settings),
+            forest: settings.forest.clone(),
+            node: settings.node.clone(),
+            kind: settings.engine.kind,
+        }
+    }
+
+    /// Checks that `engine.data_dir` holds this node's store or may become it. Returns `false` if the store is
+    /// acceptable but the marker or `store.json` still has to be written.
+    ///
+    /// # Errors
+    /// Fails with `store_missing` or `store_mismatch` for the wrong store, and with `data_dir` if it cannot be inspected.
+    pub fn check(&self) -> Result<bool, Fault> {
+        let record = self.record_file.read();
+        let mismatch = match self.verify(record.as_ref())? {
+            Ok(is_recorded) => return Ok(is_recorded),
+            Err(mismatch) => mismatch,
+        };
+        Err(self.mismatch_fault(&mismatch, record.as_ref()))
+    }
+
+    fn verify(&self, record: Option<&StoreRecord>) -> Result<Result<bool, StoreMismatch>, Fault> {
+        let store_marker = self.read_marker()?;
+        let store = store::classify(&self.data_dir)?;
+        Ok(verify_store(&StoreEvidence {
+            record,
+            marker: store_marker.as_ref(),
+            store,
+            local_ids: (self.forest.as_str(), self.node.as_str()),
+            was_member: self.join_marker.read().is_some_and(|marker| marker.phase == JoinPhase::Member),
+            listed_in_meta_group: store == StoreKind::Empty || self.is_listed_in_meta_group(),
+            on_separate_volume: separate_volume(&self.data_dir).is_some(),
+        }))
+    }
+
+    /// Counts an engine start in the marker and in `store.json`. Both are durable when this returns.
+    ///
+    /// # Errors
+    /// Fails with `data_dir` or `state_dir` if a file cannot be written.
+    pub fn record_start(&self) -> Result<(), Fault> {
+        self.write_identity_files(1)
+    }
+
+    /// Restores a lost store marker or `store.json` while the server runs, without counting a start.
+    pub fn restore_identity_files(&self) -> Result<(), Fault> {
+        self.write_identity_files(0)
+    }
+
+    fn write_identity_files(&self, new_starts: u64) -> Result<(), Fault> {
+        let (marker, record) = (self.read_marker()?, self.record_file.read());
+        let own_marker = marker.filter(|marker| self.is_own_marker(marker));
+        let candidates = record.as_ref().map(|record| (record.id.clone(), record.starts));
+        let candidates = candidates.into_iter().chain(own_marker.map(|marker| (marker.id, marker.starts)));
+        // If the old store returns after an empty one was accepted in its place, it keeps its own id.
+        let (id, starts) =
+            candidates.max_by_key(|(_, starts)| *starts).unwrap_or_else(|| (new_store_id(), 0));
+        let starts = starts.saturating_add(new_starts).max(1);
+        let marker = StoreMarker {
+            id: id.clone(),
+            forest_id: self.forest.to_string(),
+            node_id: self.node.to_string(),
+            starts,
+        };
+        let record = StoreRecord {
+            id,
+            starts,
+            data_dir: self.data_dir.clone(),
+            volume: separate_volume(&self.data_dir),
+            loss_accepted_at: record.and_then(|record| record.loss_accepted_at),
+        };
+        // Write the marker first, because `store.json` without it would indicate a missing store.
+        write_marker_file(&self.data_dir.join(STORE_MARKER_FILE), &marker)?;
+        self.record_file.write(&record)
+    }
+
+    /// Records that the operator has accepted the permanent loss of the store. The node then joins like a new one.
+    pub fn accept_loss(&self) -> Result<(), Fault> {
+        let record = StoreRecord {
+            id: new_store_id(),
+            starts: 0,
+            data_dir: self.data_dir.clone(),
+            volume: None,
+            loss_accepted_at: Some(Timestamp::now()),
+        };
+        // Remove the join marker last, so that the store still counts as missing if the process is killed in between.
+        self.record_file.write(&record)?;
+        self.join_marker.remove()
+    }
+
+    /// Returns when the operator accepted the loss of the previous store, as long as the losses have not been reported
+    /// yet.
+    pub fn loss_accepted_at(&self) -> Option<Timestamp> {
+        self.record_file.read()?.loss_accepted_at
+    }
+
+    /// Records that the losses have been reported to the operator.
+    pub fn mark_loss_reported(&self) -> Result<(), Fault> {
+        let Some(record) = self.record_file.read() else { return Ok(()) };
+        self.record_file.write(&StoreRecord { loss_accepted_at: None, ..record })
+    }
+
+    /// Deletes the record of the store after the store was removed on purpose.
+    pub fn delete_record(&self) -> Result<(), Fault> {
+        self.record_file.remove()
+    }
+
+    fn read_marker(&self) -> Result<Option<StoreMarker>, Fault> {
+        let path = self.data_dir.join(STORE_MARKER_FILE);
+        read_marker_file(&path)
+            .map_err(|err| Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display())))
+    }
+
+    fn is_own_marker(&self, marker: &StoreMarker) -> bool {
+        (marker.forest_id.as_str(), marker.node_id.as_str()) == (self.forest.as_str(), self.node.as_str())
+    }
+
+    /// Returns whether the store's meta group lists this node. Returns `true` if that cannot be determined.
+    fn is_listed_in_meta_group(&self) -> bool {
+        let Ok(peers) = fs::read(self.data_dir.join(META_PEERS_PATH)) else { return true };
+        // The file has the expected and actual peer counts, 4 bytes each, followed by the peer ids.
+        let ids = peers.get(8..).unwrap_or_default().chunks_exact(8);
+        self.kind == EngineKind::Nimsforest
+            || peers.len() < 16
+            || ids.into_iter().any(|id| id == peer_id(self.node.as_str()).as_bytes())
+    }
+
+    fn mismatch_fault(&self, mismatch: &StoreMismatch, record: Option<&StoreRecord>) -> Fault {
+        let dir = self.data_dir.display();
+        let moved_record = record.filter(|record| record.data_dir != self.data_dir);
+        let volume_note = record.and_then(|record| record.volume.as_ref()).map_or(String::new(), |volume| {
+            format!(
+                "; this node's store was on {}, mounted at {}",
+                volume.source,
+                volume.mountpoint.display()
+            )
+        });
+        let remedy = format!(
+            "mount the correct volume and the agent continues automatically; if this is the correct store \
+             (for example, restored from a backup), delete {}",
+            self.record_file.path().display()
+        );
+        match (mismatch, moved_record) {
+            (StoreMismatch::Missing | StoreMismatch::Emptied, Some(record)) => {
+                let old = record.data_dir.display();
+                let message = format!(
+                    "no store in {dir}, which agent.yaml now specifies; this node's store was in {old}"
+                );
+                Fault::new(Reason::StoreMissing, message)
+                    .with_remedy(format!("move the contents of {old} to {dir}; {LOST_STORE_REMEDY}"))
+            }
+            (StoreMismatch::Missing, None) => {
+                let message = format!("this node's store is missing from {dir}{volume_note}");
+                Fault::new(Reason::StoreMissing, message)
+            }
+            (StoreMismatch::Emptied, None) => {
+                let message = format!("this node's store in {dir} was emptied: only its marker file remains");
+                Fault::new(Reason::StoreMissing, message)
+                    .with_remedy(format!("restore the jetstream/ directory in {dir}; {LOST_STORE_REMEDY}"))
+            }
+            (StoreMismatch::OtherNode { node, forest }, _) => {
+                let message =
+                    format!("the store in {dir} belongs to node {node} of forest {forest}{volume_note}");
+                Fault::new(Reason::StoreMismatch, message)
+            }
+            (StoreMismatch::OutdatedCopy, _) => {
+                let message =
+                    format!("the store in {dir} is an outdated copy of this node's store{volume_note}");
+                Fault::new(Reason::StoreMismatch, message).with_remedy(remedy)
+            }
+            (StoreMismatch::Unrecognized, _) => {
+                let message = format!("the store in {dir} is not the one this node used before{volume_note}");
+                Fault::new(Reason::StoreMismatch, message).with_remedy(remedy)
+            }
+        }
+    }
+}
+
+/// Remedy for a disk that is really lost.
+const LOST_STORE_REMEDY: &str =
+    "if the store is permanently lost, run: forest-agent restart --accept-empty-store";
+
+fn new_store_id() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}
+
+fn write_marker_file(path: &Path, marker: &StoreMarker) -> Result<(), Fault> {
+    let to_fault = |err: &dyn std::error::Error| Fault::new(Reason::DataDir, format_chain(err));
+    let text = serde_json::to_string(marker).map_err(|err| to_fault(&err))?;
+    atomic_file::write_atomic(path, text.as_bytes(), 0o600).map_err(|err| to_fault(&err))
+}
+
+/// Reads the store marker, or returns `None` if it is missing or damaged. The engine's user can write to the directory,
+/// so this neither follows symlinks nor blocks on special files.
+fn read_marker_file(path: &Path) -> io::Result<Option<StoreMarker>> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+    let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {
+        Ok(file) => file,
+        Err(err) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(None);
+        }
+        Err(err) if err.raw_os_error() == Some(rustix::io::Errno::LOOP.raw_os_error()) => return Ok(None),
+        Err(err) => return Err(err),
+    };
+    if !file.metadata()?.is_file() {
+        return Ok(None);
+    }
+    let mut text = Vec::new();
+    file.take(MAX_MARKER_BYTES).read_to_end(&mut text)?;
+    Ok(serde_json::from_slice(&text).ok())
+}
+
+/// Returns the file system that contains or would contain `dir`, unless it is the root file system.
+fn separate_volume(dir: &Path) -> Option<StoreVolume> {
+    let existing_ancestor = dir.ancestors().find_map(|path| path.canonicalize().ok())?;
+    let device = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    if device(&existing_ancestor) == device(Path::new("/")) {
+        return None;
+    }
+    let mounts = mountinfo::parse(&fs::read("/proc/self/mountinfo").unwrap_or_default());
+    let mount = existing_ancestor.ancestors().find_map(|path| mountinfo::topmost(&mounts, path));
+    Some(mount.map_or_else(
+        || StoreVolume { mountpoint: existing_ancestor.clone(), source: "a separate file system".to_owned() },
+        |mount| StoreVolume { mountpoint: mount.mountpoint.clone(), source: mount.source.clone() },
+    ))
+}
+
+#[cfg(test)]
+mod tests;

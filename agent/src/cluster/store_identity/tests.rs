@@ -1,0 +1,192 @@
+use proptest::prelude::*;
+
+use super::*;
+
+const LOCAL_IDS: (&str, &str) = ("grove", "n1");
+
+fn store_marker(id: &str, node: &str, starts: u64) -> StoreMarker {
+    StoreMarker { id: id.to_owned(), forest_id: "grove".to_owned(), node_id: node.to_owned(), starts }
+}
+
+fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> StoreRecord {
+    let volume =
+        on_separate_volume.then(|| StoreVolume { mountpoint: "/data".into(), source: "/dev/sdb".to_owned() });
+    StoreRecord { id: id.to_owned(), starts, data_dir: "/data/js".into(), volume, loss_accepted_at: None }
+}
+
+/// Returns the inputs for a meta group member whose store is on a separate volume.
+fn member_evidence<'a>(
+    record: Option<&'a StoreRecord>,
+    marker: Option<&'a StoreMarker>,
+    store: StoreKind,
+) -> StoreEvidence<'a> {
+    StoreEvidence {
+        record,
+        marker,
+        store,
+        local_ids: LOCAL_IDS,
+        was_member: true,
+        listed_in_meta_group: true,
+        on_separate_volume: true,
+    }
+}
+
+#[test]
+fn store_identity_is_classified_for_each_volume_scenario() {
+    let (own_marker, n2_marker) = (store_marker("a", "n1", 7), store_marker("b", "n2", 7));
+    let (old, previous_marker) = (store_marker("a", "n1", 3), store_marker("z", "n1", 9));
+    let (known, accepted) = (store_record("a", 7, true), store_record("c", 0, false));
+    let assert_result = |evidence: StoreEvidence<'_>, expected: Result<bool, StoreMismatch>| {
+        assert_eq!(verify_store(&evidence), expected, "{evidence:?}")
+    };
+    let clustered = StoreKind::Clustered;
+    assert_result(member_evidence(Some(&known), Some(&own_marker), clustered), Ok(true));
+    // The volume is unmounted. The directory under it is empty, has a store created by mistake, or has an old copy.
+    let unmounted =
+        |evidence: StoreEvidence<'static>| StoreEvidence { on_separate_volume: false, ..evidence };
+    let leak = |record: &StoreRecord| -> &'static StoreRecord { Box::leak(Box::new(record.clone())) };
+    let static_record = leak(&known);
+    assert_result(
+        unmounted(member_evidence(Some(static_record), None, StoreKind::Empty)),
+        Err(StoreMismatch::Missing),
+    );
+    assert_result(
+        unmounted(member_evidence(Some(static_record), None, clustered)),
+        Err(StoreMismatch::Unrecognized),
+    );
+    assert_result(
+        StoreEvidence { on_separate_volume: false, ..member_evidence(Some(&known), Some(&old), clustered) },
+        Err(StoreMismatch::OutdatedCopy),
+    );
+    // A restored snapshot of the volume, and a restored snapshot of the machine without its volume.
+    assert_result(member_evidence(Some(&known), Some(&old), clustered), Ok(true));
+    assert_result(member_evidence(Some(&store_record("a", 2, true)), Some(&own_marker), clustered), Ok(true));
+    // The whole store was deliberately moved to another file system.
+    assert_result(
+        StoreEvidence {
+            on_separate_volume: false,
+            ..member_evidence(Some(&known), Some(&own_marker), clustered)
+        },
+        Ok(true),
+    );
+    assert_result(
+        member_evidence(Some(&known), Some(&n2_marker), clustered),
+        Err(StoreMismatch::OtherNode { node: "n2".into(), forest: "grove".into() }),
+    );
+    assert_result(
+        member_evidence(Some(&known), Some(&previous_marker), clustered),
+        Err(StoreMismatch::Unrecognized),
+    );
+    assert_result(
+        member_evidence(Some(&known), Some(&own_marker), StoreKind::Empty),
+        Err(StoreMismatch::Emptied),
+    );
+    // The machine was rebuilt and kept its volume.
+    assert_result(
+        StoreEvidence { was_member: false, ..member_evidence(None, Some(&own_marker), clustered) },
+        Ok(false),
+    );
+    // Both identity files are lost: the store is accepted only if its meta group lists this node.
+    assert_result(member_evidence(None, None, clustered), Ok(false));
+    assert_result(
+        StoreEvidence { listed_in_meta_group: false, ..member_evidence(None, None, clustered) },
+        Err(StoreMismatch::Unrecognized),
+    );
+    assert_result(member_evidence(None, None, StoreKind::Empty), Err(StoreMismatch::Missing));
+    // A new node, or one whose store loss was accepted.
+    for record in [None, Some(&accepted)] {
+        assert_result(
+            StoreEvidence { was_member: false, ..member_evidence(record, None, StoreKind::Empty) },
+            Ok(false),
+        );
+        assert_result(
+            StoreEvidence {
+                was_member: false,
+                ..member_evidence(record, Some(&n2_marker), StoreKind::Empty)
+            },
+            Ok(false),
+        );
+    }
+}
+
+proptest! {
+    /// No server is started on another node's store, or on an empty directory where a store used to be.
+    #[test]
+    fn foreign_or_missing_store_is_always_rejected(
+        id in "[ab]", node in "n[12]", starts in 0..4_u64, recorded_starts in 1..4_u64, has_marker: bool, empty: bool,
+        was_member: bool, listed_in_meta_group: bool, on_separate_volume: bool, was_on_separate_volume: bool,
+    ) {
+        let (marker, record) = (store_marker(&id, &node, starts), store_record("a", recorded_starts, was_on_separate_volume));
+        let store = if empty { StoreKind::Empty } else { StoreKind::Clustered };
+        let marker = has_marker.then_some(&marker);
+        let evidence = StoreEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
+        let identity = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");
+        if verify_store(&evidence).is_ok() {
+            prop_assert!(identity || (marker.is_none() && !empty && on_separate_volume == was_on_separate_volume && listed_in_meta_group));
+        }
+    }
+}
+
+fn settings(dir: &Path, node: &str) -> AgentSettings {
+    let path_of = |name: &str| dir.join(name).display().to_string();
+    let text = format!(
+        "{{forest_id: grove, node_id: {node}, engine: {{data_dir: {}}}, state_dir: {}}}",
+        path_of("data"),
+        path_of("state")
+    );
+    AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap()
+}
+
+#[test]
+fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() {
+    let dir = tempfile::tempdir().unwrap();
+    let identity = StoreIdentity::new(&settings(dir.path(), "n1"));
+    let (data, moved_dir) = (dir.path().join("data"), dir.path().join("away"));
+    for name in ["data", "state"] {
+        fs::create_dir(dir.path().join(name)).unwrap();
+    }
+    assert_eq!(identity.check(), Ok(false));
+    identity.record_start().unwrap();
+    assert_eq!(identity.check(), Ok(true));
+    fs::create_dir_all(data.join("jetstream/$G/streams/ORDERS")).unwrap();
+    assert_eq!(identity.check(), Ok(true));
+    let other = StoreIdentity::new(&settings(dir.path(), "n2")).check().unwrap_err();
+    assert!(other.reason == Reason::StoreMismatch && other.message.contains("n1 of forest grove"), "{other}");
+
+    fs::rename(&data, &moved_dir).unwrap();
+    for _ in 0..2 {
+        assert_eq!(identity.check().unwrap_err().reason, Reason::StoreMissing);
+        fs::create_dir_all(&data).unwrap();
+    }
+    identity.accept_loss().unwrap();
+    assert_eq!(identity.check(), Ok(false));
+    identity.record_start().unwrap();
+    assert!(identity.loss_accepted_at().is_some());
+    identity.mark_loss_reported().unwrap();
+    assert_eq!((identity.loss_accepted_at(), identity.check()), (None, Ok(true)));
+    // The old store now counts as foreign until the operator deletes `store.json`.
+    fs::remove_dir_all(&data).unwrap();
+    fs::rename(&moved_dir, &data).unwrap();
+    let fault = identity.check().unwrap_err();
+    assert_eq!(fault.reason, Reason::StoreMismatch);
+    assert!(fault.remedy().contains(&dir.path().join("state/store.json").display().to_string()));
+    identity.delete_record().unwrap();
+    assert_eq!(identity.check(), Ok(false));
+}
+
+#[test]
+fn meta_group_membership_is_read_from_the_peers_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let peers = dir.path().join("data").join(META_PEERS_PATH);
+    fs::create_dir_all(peers.parent().unwrap()).unwrap();
+    // The format of 2.15: two counts, the peer ids of n3, n2 and n1, and two more bytes.
+    let text = [&[3, 0, 0, 0, 3, 0, 0, 0][..], b"BXScrY9i44jzkV9DfjFyEjc1", &[0, 0]].concat();
+    fs::write(peers, text).unwrap();
+    for (node, listed_in_meta_group) in [("n1", true), ("n3", true), ("n4", false)] {
+        assert_eq!(
+            StoreIdentity::new(&settings(dir.path(), node)).is_listed_in_meta_group(),
+            listed_in_meta_group,
+            "{node}"
+        );
+    }
+}

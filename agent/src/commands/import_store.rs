@@ -1,0 +1,429 @@
+//! `forest-agent import-store`: imports the streams of a standalone store into the forest. If it is killed, running it
+//! again resumes the import.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use forest_core::health::CheckName;
+use forest_core::reason::Reason;
+use forest_core::registry::{InstanceLock, InstanceLockError};
+use jiff::Timestamp;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+
+use super::output::{print, print_diagnostic, print_json};
+use super::{CommandError, CommandResult, block_on, status};
+use crate::atomic_file::create_trusted_dir;
+use crate::cli::CommonArgs;
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::store;
+use crate::fault::{Fault, format_chain};
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::RequestError;
+use crate::store_import::journal::{
+    ImportJournal, ImportJournalFile, ImportStage, ImportedStream, MessageRange, RestoreProgress,
+    SNAPSHOT_DIR_NAME,
+};
+use crate::store_import::plan::{ImportAction, ImportInputs, ObservedStream, next_import_action};
+use crate::store_import::snapshot;
+
+mod consumers;
+mod export;
+mod report;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum wait for the node to bootstrap or join its forest.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Maximum wait for a partly restored stream to complete, and for consumers to appear after their stream.
+const RESTORE_SETTLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, leave_behind: &[String]) -> CommandResult {
+    if settings.engine.kind == EngineKind::Nimsforest {
+        let message = "importing a store is not supported with the NimsForest engine";
+        return Err(Fault::new(Reason::NotSupported, message).into());
+    }
+    create_trusted_dir(&settings.runtime_dir)?;
+    create_trusted_dir(&settings.state_dir)?;
+    let _lock = acquire_import_lock(settings)?;
+    let excluded: BTreeSet<String> = leave_behind.iter().cloned().collect();
+    let command = ImportCommand {
+        settings,
+        journal_file: ImportJournalFile::new(settings),
+        excluded,
+        retry_count: Cell::default(),
+    };
+    let result = block_on(async {
+        tokio::select! {
+            result = command.run() => result,
+            err = wait_for_interrupt() => Err(err),
+        }
+    })??;
+    if common.json {
+        print_json(&report::format_json(settings, result.as_ref()));
+    } else {
+        print(&report::format_text(settings, result.as_ref()));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Takes the lock that allows only one import at a time.
+fn acquire_import_lock(settings: &AgentSettings) -> Result<InstanceLock, CommandError> {
+    InstanceLock::acquire(&settings.state_dir.join("store-import.lock")).map_err(|err| match err {
+        InstanceLockError::Held { .. } => CommandError::new(
+            Reason::Busy.code(),
+            anyhow!("another `forest-agent import-store` is already running: {err}"),
+        ),
+        InstanceLockError::Io { .. } => Fault::new(Reason::StateDir, format_chain(&err)).into(),
+    })
+}
+
+/// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with this command.
+async fn wait_for_interrupt() -> CommandError {
+    let wait = async {
+        let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} }
+        std::io::Result::Ok(())
+    };
+    let cause = match wait.await {
+        Ok(()) => anyhow!("import interrupted; run `forest-agent import-store` again to resume"),
+        Err(err) => anyhow!("failed to install signal handlers: {err}"),
+    };
+    CommandError::new(Reason::Interrupted.code(), cause)
+}
+
+struct ImportCommand<'a> {
+    settings: &'a AgentSettings,
+    journal_file: ImportJournalFile,
+    /// Streams that the operator excluded from the import.
+    excluded: BTreeSet<String>,
+    /// Number of restores that have been undone for a retry.
+    retry_count: Cell<u32>,
+}
+
+impl ImportCommand<'_> {
+    fn snapshot_dir(&self) -> PathBuf {
+        self.settings.engine.data_dir.join(SNAPSHOT_DIR_NAME)
+    }
+
+    /// Runs the import to completion. Returns `None` if there is nothing to import.
+    async fn run(&self) -> Result<Option<ImportJournal>, CommandError> {
+        let mut journal = self.journal_file.read()?;
+        let streams = journal.iter().flat_map(|journal| &journal.streams);
+        let mut unconfirmed: BTreeSet<_> =
+            streams.filter(|stream| stream.is_unconfirmed()).map(|stream| stream.name.clone()).collect();
+        if let Some(journal) = &mut journal {
+            journal.mark_for_verification();
+        }
+        self.drop_excluded_streams(journal.as_mut())?;
+        let mut forest: Option<(NatsClient, BTreeMap<String, ObservedStream>)> = None;
+        loop {
+            let old_store = journal.as_ref().map(|journal| &journal.old_store_path);
+            let inputs = ImportInputs {
+                journal: journal.as_ref(),
+                store: store::classify(&self.settings.engine.data_dir)?,
+                old_store_path_exists: old_store
+                    .is_some_and(|old_store| !old_store.as_os_str().is_empty() && old_store.exists()),
+                streams: forest.as_ref().map(|(_, streams)| streams),
+            };
+            let action = next_import_action(&inputs);
+            match (action, &mut journal, &mut forest) {
+                (ImportAction::Nothing, ..) => return Ok(None),
+                (ImportAction::TakeSnapshots, journal, _) => *journal = Some(self.export_store().await?),
+                (ImportAction::AlreadyDone, Some(journal), _) => {
+                    self.delete_snapshots();
+                    return Ok(Some(journal.clone()));
+                }
+                (ImportAction::RecordMoved, Some(journal), _) => {
+                    print_diagnostic(&format!(
+                        "moved the old store to {}; the node now joins the forest with an empty store",
+                        journal.old_store_path.display()
+                    ));
+                    journal.stage = ImportStage::Restoring;
+                    self.journal_file.write(journal)?;
+                }
+                (ImportAction::QueryStreams, Some(journal), forest) => {
+                    *forest = Some(self.wait_for_forest(journal).await?)
+                }
+                (ImportAction::Restore(name), Some(journal), Some((nats, observed))) => {
+                    observed.extend(self.restore(nats, journal, &name).await?);
+                }
+                (ImportAction::Replace(name), Some(journal), Some((nats, observed))) => {
+                    self.recover_interrupted_restore(nats, journal, observed, &name).await?;
+                }
+                (ImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
+                    if has_new_messages(journal, observed, &name) =>
+                {
+                    // Skip verifying the consumers, because clients that already write to the stream may have changed
+                    // them.
+                    self.record_progress(journal, &name, RestoreProgress::Restored)?;
+                }
+                (ImportAction::RecordRestored(name), Some(journal), Some((_, observed)))
+                    if unconfirmed.contains(&name) && has_no_consumers(observed, &name) =>
+                {
+                    unconfirmed.remove(&name);
+                    self.record_progress(journal, &name, RestoreProgress::RollingBack)?;
+                }
+                (ImportAction::RecordRestored(name), Some(journal), Some((nats, _))) => {
+                    self.verify_consumers(nats, journal, &name).await?;
+                }
+                (ImportAction::RollBack(name), Some(journal), forest) => {
+                    if let Some((nats, _)) = forest.take() {
+                        self.undo_restore(&nats, journal, &name).await?;
+                    }
+                }
+                (ImportAction::Finish, Some(journal), _) => {
+                    // Servers do not sync their files immediately.
+                    self.sync_data_dir()?;
+                    journal.finished_at = Some(Timestamp::now());
+                    journal.stage = ImportStage::Done;
+                    self.journal_file.write(journal)?;
+                }
+                (action, journal, _) => return Err(self.conflict_error(&action, journal.as_ref())),
+            }
+        }
+    }
+
+    /// Removes the excluded streams from an import that is already restoring.
+    fn drop_excluded_streams(&self, journal: Option<&mut ImportJournal>) -> Result<(), CommandError> {
+        let Some(journal) = journal.filter(|journal| journal.stage == ImportStage::Restoring) else {
+            return Ok(());
+        };
+        let is_excluded = |stream: &ImportedStream| self.excluded.contains(&stream.name);
+        let names: Vec<_> = journal
+            .streams
+            .iter()
+            .filter(|stream| is_excluded(stream))
+            .map(|stream| stream.name.clone())
+            .collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        journal.streams.retain(|stream| !names.contains(&stream.name));
+        journal.left_behind.extend(names);
+        Ok(self.journal_file.write(journal)?)
+    }
+
+    /// Builds the error for a conflict that the operator must resolve.
+    fn conflict_error(&self, action: &ImportAction, journal: Option<&ImportJournal>) -> CommandError {
+        let store = self.settings.engine.data_dir.join("jetstream");
+        let store = store.display();
+        let fault = match action {
+            ImportAction::Conflict(streams) => {
+                let text: Vec<_> = streams
+                    .iter()
+                    .map(|(name, last_seq)| format!("{name} (last sequence {last_seq})"))
+                    .collect();
+                let message = format!(
+                    "the forest already has different streams with the same names: {}",
+                    text.join(", ")
+                );
+                Fault::new(Reason::StoreImportConflict, message)
+            }
+            ImportAction::UnexpectedStore => Fault::new(
+                Reason::StoreImportFailed,
+                format!("a standalone server created a new store at {store} during the import"),
+            )
+            .with_remedy(
+                "stop that server, move its store aside, then run `forest-agent import-store` again",
+            ),
+            _ => {
+                let message = format!("the store at {store} disappeared during the import");
+                let advice = format!(
+                    "move the store back, or delete {} to abandon the import",
+                    self.journal_file.path().display()
+                );
+                Fault::new(Reason::StoreImportFailed, message).with_remedy(advice)
+            }
+        };
+        let old_store = journal.map(|journal| &journal.old_store_path).filter(|old_store| old_store.exists());
+        match old_store {
+            Some(old_store) => {
+                let message = format!("{}; the old store is kept at {}", fault.message, old_store.display());
+                Fault { message, ..fault }.into()
+            }
+            None => fault.into(),
+        }
+    }
+
+    fn sync_data_dir(&self) -> Result<(), CommandError> {
+        let dir = &self.settings.engine.data_dir;
+        let result = fs::File::open(dir).and_then(|dir| Ok(rustix::fs::syncfs(dir)?));
+        result.map_err(|err| {
+            Fault::new(Reason::DataDir, format!("failed to sync the file system of {}: {err}", dir.display()))
+                .into()
+        })
+    }
+
+    /// Deletes the snapshots.
+    fn delete_snapshots(&self) {
+        let dir = self.snapshot_dir();
+        if let Err(err) = fs::remove_dir_all(&dir)
+            && err.kind() != std::io::ErrorKind::NotFound
+        {
+            print_diagnostic(&format!("failed to delete the snapshots in {}: {err}", dir.display()));
+        }
+    }
+
+    /// Waits until the node has joined its forest, then queries the state of the imported streams.
+    async fn wait_for_forest(
+        &self,
+        journal: &ImportJournal,
+    ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), CommandError> {
+        let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
+        let (deadline, mut last_cause) = (Instant::now() + JOIN_TIMEOUT, String::new());
+        loop {
+            let cause = match self.query_streams(&names).await {
+                Ok(observed) => return Ok(observed),
+                Err(cause) => cause,
+            };
+            if cause != last_cause {
+                print_diagnostic(&format!("waiting for this node to join the forest: {cause}"));
+                last_cause = cause;
+            }
+            if Instant::now() >= deadline {
+                let message = format!(
+                    "timed out after {} s waiting for this node to join the forest: {last_cause}",
+                    JOIN_TIMEOUT.as_secs()
+                );
+                return Err(Fault::new(Reason::StoreImportFailed, message).into());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn query_streams(
+        &self,
+        names: &BTreeSet<String>,
+    ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), String> {
+        let health =
+            status::fetch_report(self.settings).await.map_err(|failure| format!("{:#}", failure.error))?;
+        let jetstream = &health.checks[CheckName::NatsJetstream];
+        let is_ready = jetstream.reason.is_none() || jetstream.has_reason(Reason::StoreImporting);
+        if health.engine.pid.is_none() || !is_ready {
+            // Drop the remedy after the semicolon, which does not apply while this command is waiting.
+            return Err(jetstream.output.split(';').next().unwrap_or_default().to_owned());
+        }
+        let nats = NatsClient::connect(self.settings.listen.client, REQUEST_TIMEOUT)
+            .await
+            .map_err(|err| err.to_string())?;
+        let server = nats.client().server_info().server_name;
+        if server != self.settings.node.as_str() {
+            return Err(format!(
+                "a different server ({server}) is listening at {}",
+                self.settings.listen.client
+            ));
+        }
+        let observed = snapshot::observe_streams(&nats, names).await.map_err(|err| err.to_string())?;
+        Ok((nats, observed))
+    }
+
+    /// Restores and verifies one stream, and returns its resulting state.
+    async fn restore(
+        &self,
+        nats: &NatsClient,
+        journal: &mut ImportJournal,
+        name: &str,
+    ) -> Result<Option<(String, ObservedStream)>, CommandError> {
+        self.record_progress(journal, name, RestoreProgress::Started)?;
+        let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
+        print_diagnostic(&format!("restoring stream {name}: {} messages", stream.range.messages));
+        let restored = snapshot::restore_stream(nats, stream, &self.snapshot_dir()).await?;
+        verify_restored_extent(stream, &restored).map_err(CommandError::from)?;
+        self.verify_consumers(nats, journal, name).await?;
+        Ok(Some((name.to_owned(), ObservedStream::Present { range: restored, consumers: BTreeSet::new() })))
+    }
+
+    fn record_progress(
+        &self,
+        journal: &mut ImportJournal,
+        name: &str,
+        progress: RestoreProgress,
+    ) -> Result<(), CommandError> {
+        for stream in journal.streams.iter_mut().filter(|stream| stream.name == name) {
+            stream.progress = progress;
+        }
+        Ok(self.journal_file.write(journal)?)
+    }
+
+    /// Handles an interrupted restore. Waits for it to complete by itself, and otherwise deletes the stream so that it
+    /// is restored again.
+    async fn recover_interrupted_restore(
+        &self,
+        nats: &NatsClient,
+        journal: &ImportJournal,
+        observed: &mut BTreeMap<String, ObservedStream>,
+        name: &str,
+    ) -> Result<(), CommandError> {
+        print_diagnostic(&format!("the previous restore of stream {name} was interrupted"));
+        let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
+        let names = BTreeSet::from([name.to_owned()]);
+        while Instant::now() < deadline {
+            let current = snapshot::observe_streams(nats, &names).await.map_err(|err| request_error(&err))?;
+            observed.remove(name);
+            observed.extend(current);
+            let store = store::classify(&self.settings.engine.data_dir)?;
+            let inputs = ImportInputs {
+                journal: Some(journal),
+                store,
+                old_store_path_exists: true,
+                streams: Some(observed),
+            };
+            if next_import_action(&inputs) != ImportAction::Replace(name.to_owned()) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+        snapshot::delete_stream(nats, name).await.map_err(|err| request_error(&err))?;
+        observed.remove(name);
+        Ok(())
+    }
+}
+
+fn request_error(err: &RequestError) -> CommandError {
+    Fault::new(Reason::StoreImportFailed, format_chain(err)).into()
+}
+
+/// Returns whether the stream exists and has no durable consumers.
+fn has_no_consumers(observed: &BTreeMap<String, ObservedStream>, name: &str) -> bool {
+    matches!(observed.get(name), Some(ObservedStream::Present { consumers, .. }) if consumers.is_empty())
+}
+
+/// Returns whether messages were written to the stream after it was restored.
+fn has_new_messages(
+    journal: &ImportJournal,
+    observed: &BTreeMap<String, ObservedStream>,
+    name: &str,
+) -> bool {
+    let recorded = journal.streams.iter().find(|stream| stream.name == name);
+    match (recorded, observed.get(name)) {
+        (Some(recorded), Some(ObservedStream::Present { range, .. })) => {
+            range.last_seq > recorded.range.last_seq
+        }
+        _ => false,
+    }
+}
+
+/// Checks that the restored stream matches the journal. A stream with `max_age` may have fewer messages, because some
+/// may have expired.
+fn verify_restored_extent(stream: &ImportedStream, restored: &MessageRange) -> Result<(), Fault> {
+    let recorded = &stream.range;
+    let has_max_age =
+        stream.config.get("max_age").and_then(serde_json::Value::as_u64).is_some_and(|age| age > 0);
+    let is_count_expected =
+        restored.messages == recorded.messages || (has_max_age && restored.messages < recorded.messages);
+    if restored.last_seq == recorded.last_seq && is_count_expected {
+        return Ok(());
+    }
+    let message = format!(
+        "restored stream {} has {} messages and last sequence {}, but the original had {} messages and last \
+         sequence {}",
+        stream.name, restored.messages, restored.last_seq, recorded.messages, recorded.last_seq
+    );
+    Err(Fault::new(Reason::StoreImportFailed, message))
+}

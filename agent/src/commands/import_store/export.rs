@@ -1,0 +1,209 @@
+//! First phase of an import: takes snapshots of all streams, then moves the store aside. Nothing is changed before the
+//! move, and an earlier failure leaves nothing behind.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+
+use super::{ImportCommand, REQUEST_TIMEOUT};
+use crate::atomic_file::create_private_dir;
+use crate::commands::output::print_diagnostic;
+use crate::commands::{CommandError, status};
+use crate::config::AgentSettings;
+use crate::engine::store::limits::free_space;
+use crate::engine::version::VersionCache;
+use crate::engine::{store, store::format};
+use crate::fault::{Fault, format_chain};
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::dial_address;
+use crate::node::JetStreamLimits;
+use crate::store_import::journal::{ImportJournal, ImportStage, ImportedStream};
+use crate::store_import::preflight::{ImportBlocker, StoreSurvey, select_streams};
+use crate::store_import::snapshot;
+use crate::store_import::temp_server::{self, TempStoreServer};
+
+impl ImportCommand<'_> {
+    pub(super) async fn export_store(&self) -> Result<ImportJournal, CommandError> {
+        // The daemon must be running, because it starts the engine afterwards.
+        status::fetch_report(self.settings).await?;
+        self.check_store_unused().await?;
+        let mut journal = self.journal_file.new_journal(self.excluded.iter().cloned().collect());
+        self.journal_file.write(&journal)?;
+        match self.snapshot_streams().await {
+            Ok(streams) => journal.streams = streams,
+            Err(failure) => {
+                self.delete_snapshots();
+                let _ = fs::remove_file(self.journal_file.path());
+                return Err(failure);
+            }
+        }
+        let dir = &self.settings.engine.data_dir;
+        journal.old_store_path = store::unused_path(dir, "standalone");
+        journal.stage = ImportStage::Moving;
+        self.journal_file.write(&journal)?;
+        store::move_to(dir, &journal.old_store_path)?;
+        Ok(journal)
+    }
+
+    /// Fails if a server is still running on the store, because it would keep writing to it.
+    async fn check_store_unused(&self) -> Result<(), CommandError> {
+        let running_servers = temp_server::stop_leftovers_and_list_processes(self.settings).await?;
+        let address = self.settings.listen.client;
+        let nats = NatsClient::connect(address, REQUEST_TIMEOUT).await.ok();
+        let conflict = match (running_servers.first(), &nats) {
+            (Some(server), _) => format!("process {} ({}) is using the store", server.pid, server.command),
+            (None, Some(_)) => format!("a NATS server is running at {}", dial_address(address)),
+            (None, None) => return Ok(()),
+        };
+        let mut message = format!("{conflict}, and its further writes would be lost");
+        let listing = match &nats {
+            Some(nats) => snapshot::list_streams(nats).await.unwrap_or_default(),
+            None => Vec::new(),
+        };
+        let in_memory = listing.iter().map(snapshot::reported_stream).filter(|info| info.in_memory);
+        let in_memory: Vec<String> = in_memory.map(|info| info.name).collect();
+        if !in_memory.is_empty() {
+            message
+                .push_str(&format!("; stopping it discards these memory streams: {}", in_memory.join(", ")));
+        }
+        let advice = "stop and disable that server (for example `systemctl disable --now nats-server`), \
+             then run `forest-agent import-store` again";
+        Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(advice).into())
+    }
+
+    async fn snapshot_streams(&self) -> Result<Vec<ImportedStream>, CommandError> {
+        let (binary, data_dir) = (&self.settings.engine.binary, &self.settings.engine.data_dir);
+        check_engine_can_read_store(self.settings)?;
+        let dir = self.snapshot_dir();
+        // Remove any snapshots left by a killed run.
+        self.delete_snapshots();
+        create_private_dir(&dir)?;
+        // The free space must hold the copy and the snapshots, and later the snapshots and the restored streams.
+        let free_bytes = free_space(data_dir)?;
+        // Work on a copy, so that the old store stays unchanged and readable by the old server.
+        let copy = dir.join("copy");
+        print_diagnostic(&format!("starting a temporary server on a copy of {}", data_dir.display()));
+        let (from, to) = (data_dir.join("jetstream"), copy.join("jetstream"));
+        copy_store(from, to).await?;
+        let (server, nats) = TempStoreServer::start(self.settings, binary, &copy).await?;
+        let listing = snapshot::list_streams(&nats)
+            .await
+            .map_err(|err| Fault::new(Reason::EngineStore, err.to_string()))?;
+        let survey = StoreSurvey {
+            on_disk: store::streams_by_account(data_dir)?,
+            reported: listing.iter().map(snapshot::reported_stream).collect(),
+            free_bytes,
+            limit_bytes: JetStreamLimits::load_or_derive(self.settings)?.max_file,
+        };
+        let names = self.select_streams(&survey)?;
+        let mut snapshots = Vec::new();
+        for (index, stream) in listing.iter().enumerate() {
+            let info = snapshot::reported_stream(stream);
+            if names.contains(&info.name) {
+                print_diagnostic(&format!(
+                    "taking a snapshot of stream {}: {} MiB",
+                    info.name,
+                    info.bytes.div_ceil(1 << 20)
+                ));
+                snapshots.push(
+                    snapshot::snapshot_stream(&nats, stream, &dir, &format!("{index}.snapshot")).await?,
+                );
+            }
+        }
+        let sync_fault =
+            |err: io::Error| Fault::new(Reason::DataDir, format!("failed to sync {}: {err}", dir.display()));
+        fs::File::open(&dir).and_then(|dir| dir.sync_all()).map_err(sync_fault)?;
+        server.stop().await?;
+        // Free the space for the restored streams. Anything left is deleted with the snapshots.
+        let _ = fs::remove_dir_all(&copy);
+        Ok(snapshots)
+    }
+
+    /// Returns the names of the streams to import.
+    fn select_streams(&self, survey: &StoreSurvey) -> Result<BTreeSet<String>, CommandError> {
+        let on_disk = survey.on_disk.values().flatten();
+        let qualified_names = survey
+            .on_disk
+            .iter()
+            .flat_map(|(account, streams)| streams.iter().map(move |stream| format!("{account}/{stream}")));
+        let known_names: BTreeSet<String> = survey
+            .reported
+            .iter()
+            .map(|info| info.name.clone())
+            .chain(on_disk.cloned())
+            .chain(qualified_names)
+            .collect();
+        if let Some(unknown) = self.excluded.iter().find(|name| !known_names.contains(*name)) {
+            let names: Vec<_> = survey.reported.iter().map(|info| info.name.as_str()).collect();
+            let message = format!("the store has no stream {unknown} (found: {})", names.join(", "));
+            return Err(Fault::new(Reason::StoreImportRefused, message)
+                .with_remedy("pass one of these streams to --leave-behind")
+                .into());
+        }
+        select_streams(survey, &self.excluded).map(|names| names.into_iter().collect()).map_err(|obstacles| {
+            let texts: Vec<_> = obstacles.iter().map(ImportBlocker::message).collect();
+            let message = format!("cannot import the whole store: {}", texts.join("; "));
+            let flags = obstacles
+                .iter()
+                .filter_map(|obstacle| Some(format!("--leave-behind {}", obstacle.stream_name()?)));
+            let flags: Vec<_> = flags.collect();
+            let fault = Fault::new(Reason::StoreImportRefused, message);
+            let advice = match &flags[..] {
+                [] => "free up disk space, or skip streams with --leave-behind STREAM; nothing was changed"
+                    .to_owned(),
+                flags => format!(
+                    "to skip these streams, run `forest-agent import-store {}`; nothing was changed",
+                    flags.join(" ")
+                ),
+            };
+            fault.with_remedy(advice).into()
+        })
+    }
+}
+
+/// Checks that the engine is new enough for the old store. An engine that is too old would silently lose messages.
+fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
+    let (binary, dir) = (&settings.engine.binary, &settings.engine.data_dir);
+    let Some(engine) = VersionCache::default().require_supported(binary, settings.engine.kind)? else {
+        return Ok(());
+    };
+    let cause = match format::min_writer_version(dir)? {
+        Some(writer_version) if engine < writer_version => format!("version {writer_version} or newer wrote"),
+        _ => match format::streams_above_level(dir, engine.api_level())? {
+            streams if streams.is_empty() => return Ok(()),
+            streams => format!("it cannot read streams {} of", streams.join(", ")),
+        },
+    };
+    let message =
+        format!("{} is version {engine}, but {cause} the store in {}", binary.display(), dir.display());
+    let advice = "install an engine that is at least as new as the standalone server; nothing was changed";
+    Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(advice))
+}
+
+async fn copy_store(from: PathBuf, to: PathBuf) -> Result<(), Fault> {
+    let result = tokio::task::spawn_blocking(move || copy_dir_recursive(&from, &to)).await;
+    result.map_err(|err| Fault::new(Reason::DataDir, err.to_string()))?
+}
+
+/// Copies a directory recursively, without using extra space if the file system supports reflinks.
+fn copy_dir_recursive(from: &Path, to: &Path) -> Result<(), Fault> {
+    let to_fault = |err: io::Error| {
+        let message = format!("failed to copy {} to {}: {err}", from.display(), to.display());
+        Fault::new(Reason::DataDir, message)
+            .with_remedy("free up disk space for a copy of the store; nothing was changed")
+    };
+    create_private_dir(to).map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
+    for entry in fs::read_dir(from).map_err(to_fault)? {
+        let entry = entry.map_err(to_fault)?;
+        let target = to.join(entry.file_name());
+        if entry.file_type().map_err(to_fault)?.is_dir() {
+            copy_dir_recursive(&entry.path(), &target)?;
+        } else {
+            fs::copy(entry.path(), &target).map_err(to_fault)?;
+        }
+    }
+    Ok(())
+}

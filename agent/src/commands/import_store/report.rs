@@ -1,0 +1,69 @@
+//! Formats the result of a completed import.
+
+use forest_core::time::rfc3339;
+use serde_json::{Value, json};
+
+use crate::config::AgentSettings;
+use crate::store_import::journal::{ImportJournal, ImportedStream};
+
+/// Returns the `--json` output.
+pub(super) fn format_json(settings: &AgentSettings, completed: Option<&ImportJournal>) -> Value {
+    let streams = completed.map(|journal| &journal.streams[..]).unwrap_or_default();
+    let streams: Vec<Value> = streams
+        .iter()
+        .map(|stream| {
+            let consumers: Vec<&str> =
+                stream.consumers.iter().map(|position| position.name.as_str()).collect();
+            let (messages, bytes) = (stream.range.messages, stream.range.bytes);
+            json!({"name": stream.name, "messages": messages, "bytes": bytes, "consumers": consumers})
+        })
+        .collect();
+    json!({
+        "forest_id": settings.forest.as_str(), "node_id": settings.node.as_str(),
+        "status": if completed.is_some() { "imported" } else { "nothing_to_do" },
+        "streams": streams,
+        "left_behind": completed.map(|journal| journal.left_behind.clone()).unwrap_or_default(),
+        "old_store_path": completed.map(|journal| journal.old_store_path.display().to_string()),
+        "outage_seconds": completed.and_then(ImportJournal::downtime_secs),
+        "error": null,
+    })
+}
+
+/// Returns the human-readable output.
+pub(super) fn format_text(settings: &AgentSettings, completed: Option<&ImportJournal>) -> String {
+    let Some(journal) = completed else {
+        return format!(
+            "nothing to import: {} contains no streams from a standalone server",
+            settings.engine.data_dir.display()
+        );
+    };
+    let streams = &journal.streams;
+    let sum = |value_of: fn(&ImportedStream) -> u64| streams.iter().map(value_of).sum::<u64>();
+    let consumers: usize = streams.iter().map(|stream| stream.consumers.len()).sum();
+    let mut text = format!(
+        "{} imported {} with {} ({} MiB) and {}",
+        settings.node,
+        pluralize(streams.len() as u64, "stream"),
+        pluralize(sum(|stream| stream.range.messages), "message"),
+        sum(|stream| stream.range.bytes).div_ceil(1 << 20),
+        pluralize(consumers as u64, "durable consumer"),
+    );
+    if let Some(outage) = journal.downtime_secs() {
+        text.push_str(&format!(
+            "\nthe streams were unavailable for {outage:.1} s, starting at {}",
+            rfc3339(journal.started_at)
+        ));
+    }
+    if !journal.left_behind.is_empty() {
+        text.push_str(&format!("\nskipped streams: {}", journal.left_behind.join(", ")));
+    }
+    text.push_str(&format!(
+        "\nthe old store is kept at {}; delete it after you have verified the import",
+        journal.old_store_path.display()
+    ));
+    text
+}
+
+fn pluralize(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}

@@ -1,0 +1,69 @@
+//! Prerequisites of the units: the service user, the directories that it must reach, and those that the agent writes
+//! to.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::bail;
+
+use super::run_tool;
+use crate::atomic_file;
+use crate::config::AgentSettings;
+use crate::service_user::{SERVICE_USER_NAME, ServiceUser};
+
+/// Definition of the service user for `systemd-sysusers`.
+const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf");
+pub(in super::super) const SYSUSERS_CONFIG_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
+pub(in super::super) const HOME_PARENT_DIR: &str = "/var/lib/nimsforest";
+
+/// Creates the user and the directories. Existing ones are kept, but their permissions may be adjusted.
+pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
+    let name = settings.engine.user.as_deref().unwrap_or(SERVICE_USER_NAME);
+    if name == SERVICE_USER_NAME {
+        atomic_file::create_parent_dirs(Path::new(SYSUSERS_CONFIG_PATH))?;
+        atomic_file::write_atomic(Path::new(SYSUSERS_CONFIG_PATH), SYSUSERS_CONFIG.as_bytes(), 0o644)?;
+        run_tool("systemd-sysusers", &[SYSUSERS_CONFIG_PATH])?;
+    }
+    let engine = &settings.engine;
+    atomic_file::create_parent_dirs(&engine.binary)?;
+    atomic_file::create_parent_dirs(&settings.node_info)?;
+    atomic_file::create_parent_dirs(&engine.data_dir)?;
+    for dir in writable_dirs(settings) {
+        atomic_file::create_private_dir(&dir)?;
+    }
+    let Some(account) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
+    let server = engine.server.as_ref().map(|server| &server.path);
+    let required_paths =
+        [Some(&engine.binary), settings.witness.binary.as_ref(), server, Some(&engine.data_dir)];
+    for dir in required_paths.into_iter().flatten().flat_map(|path| account.inaccessible_ancestors(path)) {
+        if super::unit::is_hidden_by_protect_home(&dir) {
+            let dir = dir.display();
+            bail!(
+                "the engine's user {name} cannot access {dir}; move the paths configured in agent.yaml out \
+                 of that directory, or set `engine.user: root`"
+            );
+        }
+        atomic_file::allow_traversal(&dir)?;
+    }
+    if account.home.starts_with(HOME_PARENT_DIR) {
+        atomic_file::create_parent_dirs(&account.home)?;
+        atomic_file::create_private_dir(&account.home)?;
+        account.chown_store(&account.home)?;
+    }
+    Ok(())
+}
+
+/// Returns the directories that the agent writes to.
+pub(super) fn writable_dirs(settings: &AgentSettings) -> Vec<PathBuf> {
+    let parent_of = |path: &Path| path.parent().unwrap_or(Path::new("/")).to_owned();
+    let registry = match &settings.share {
+        // Use the parent, never the mountpoint itself. The unit file explains why.
+        Some(share) => parent_of(&share.mountpoint),
+        None => parent_of(&settings.registry),
+    };
+    let server = settings.engine.server.as_ref().map(|server| &server.path);
+    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
+    let binaries = binaries.into_iter().flatten().map(|binary| parent_of(binary));
+    let agent_dirs =
+        [&settings.state_dir, &settings.runtime_dir, &settings.engine.data_dir].map(Clone::clone);
+    agent_dirs.into_iter().chain([parent_of(&settings.node_info), registry]).chain(binaries).collect()
+}

@@ -1,0 +1,132 @@
+//! Switchover: moves NimsForest to another node before this node's engine is restarted. It uses the same mechanism as
+//! [`super::promote`], started from the active node. A new standby nats-server then replaces NimsForest here, which
+//! serves as the restart.
+
+use std::time::Duration;
+
+use forest_core::health::NimsforestRole;
+use tokio::time::{Instant, sleep};
+
+use super::output::print_diagnostic;
+use super::promote::is_nimsforest_active;
+use super::status;
+use crate::config::AgentSettings;
+use crate::health::client;
+use crate::nats::client::NatsClient;
+use crate::nimsforest::lease::stream::{LeaseStream, PromoteRequest};
+use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreams};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the switchover, which normally takes five to six seconds. If it fails, NimsForest is restarted on this
+/// node.
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(45);
+/// Maximum wait for a successor. A replica is briefly not current after it has moved or its server was busy.
+const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Moves NimsForest to another node. Returns `true` if it has left this node, and `false` if no other node took it
+/// over.
+pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> bool {
+    let search_start = Instant::now();
+    let (lease_stream, successor) = loop {
+        match find_successor(settings).await {
+            SuccessorSearch::Ready(lease_stream, successor) => break (lease_stream, successor),
+            SuccessorSearch::NotReady if search_start.elapsed() < timeout.min(SUCCESSOR_TIMEOUT) => {
+                sleep(POLL_INTERVAL).await
+            }
+            SuccessorSearch::NotReady | SuccessorSearch::NotApplicable => return false,
+        }
+    };
+    print_diagnostic(&format!(
+        "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
+    ));
+    let (switchover_start, mut request) = (Instant::now(), PromoteRequest::new(&lease_stream, &successor));
+    while switchover_start.elapsed() < timeout.min(SWITCHOVER_TIMEOUT) {
+        let has_moved =
+            status::fetch_report(settings).await.is_ok_and(|report| report.role != NimsforestRole::Active);
+        if !has_moved {
+            request.refresh().await;
+        } else if is_active_on(settings, &successor).await {
+            return true;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+    request.withdraw().await;
+    let is_still_active =
+        status::fetch_report(settings).await.is_ok_and(|report| report.role == NimsforestRole::Active);
+    if is_still_active {
+        print_diagnostic(&format!("switchover to {successor} failed; restarting NimsForest on this node"));
+    }
+    !is_still_active
+}
+
+enum SuccessorSearch {
+    /// The named node can take over.
+    Ready(Box<LeaseStream>, String),
+    /// No node has a current replica of every NimsForest stream, or the streams do not respond.
+    NotReady,
+    /// NimsForest does not run on this node, or this is the only node.
+    NotApplicable,
+}
+
+async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
+    let Ok(nats) = NatsClient::connect(settings.listen.client, CONNECT_TIMEOUT).await else {
+        return SuccessorSearch::NotReady;
+    };
+    let lease_stream = LeaseStream::new(nats.clone());
+    match lease_stream.read_lease().await {
+        Err(_) => return SuccessorSearch::NotReady,
+        Ok(Some(current))
+            if current.lease.holder == settings.node.as_str() && !current.lease.failover_disabled => {}
+        Ok(_) => return SuccessorSearch::NotApplicable,
+    }
+    let contents = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
+    let successor = contents.ok().and_then(|contents| select_successor(&contents, settings.node.as_str()));
+    successor.map_or(SuccessorSearch::NotReady, |successor| {
+        SuccessorSearch::Ready(Box::new(lease_stream), successor)
+    })
+}
+
+/// Returns the first other node that has a current replica of every NimsForest stream.
+fn select_successor(contents: &NimsforestStreams, local_node: &str) -> Option<String> {
+    let has_all_replicas = |node: &String| {
+        let has_current_replica = |stream: &&_| streams::has_current_replica_on(stream, node);
+        contents.streams.len() == HOLDER_MANAGED_STREAMS.len()
+            && contents.streams.iter().filter(has_current_replica).count() == HOLDER_MANAGED_STREAMS.len()
+    };
+    let first = contents.streams.first()?;
+    let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));
+    nodes.filter(|node| *node != local_node).find(|node| has_all_replicas(node)).cloned()
+}
+
+async fn is_active_on(settings: &AgentSettings, node: &str) -> bool {
+    let reports =
+        client::fetch_forest_health(client::local_address(settings.listen.health)).await.unwrap_or_default();
+    reports.iter().any(|report| report.node_id == node && is_nimsforest_active(report))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::nats::evacuation::StreamStatus;
+
+    #[test]
+    fn successor_is_the_first_node_with_current_replicas_of_all_streams() {
+        let contents = |replicas: [(&str, bool); 2]| {
+            let stream = |name: &str| StreamStatus {
+                name: name.to_owned(),
+                leader: Some("n1".to_owned()),
+                followers: replicas.iter().map(|(node, current)| ((*node).to_owned(), *current)).collect(),
+                ..StreamStatus::default()
+            };
+            NimsforestStreams {
+                streams: HOLDER_MANAGED_STREAMS.map(stream).to_vec(),
+                ..NimsforestStreams::default()
+            }
+        };
+        assert_eq!(select_successor(&contents([("n2", true), ("n3", true)]), "n1").as_deref(), Some("n2"));
+        assert_eq!(select_successor(&contents([("n2", false), ("n3", true)]), "n1").as_deref(), Some("n3"));
+        assert_eq!(select_successor(&contents([("n2", false), ("n3", false)]), "n1"), None);
+        assert_eq!(select_successor(&NimsforestStreams::default(), "n1"), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! Validates the launch options in the `engine` section: environment variables, arguments and files. Errors never show
+//! a value.
+
+use std::path::{Component, Path, PathBuf};
+
+use forest_core::env_var;
+use forest_core::secret::Secret;
+use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
+
+use super::value;
+use super::{EngineFileEntry, EngineKind, LaunchSettings};
+
+/// NimsForest's main configuration file, which references all its other files.
+pub(super) const FOREST_YAML: &str = "forest.yaml";
+/// The variable that gives NimsForest the path of forest.yaml.
+const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
+/// The arguments allowed for nats-server. Everything else is set in the configuration file that the agent writes.
+const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "--debug", "--trace"];
+
+/// Validates `env`, `env_file`, `secrets`, `args` and `files`.
+pub(super) fn parse_launch_options(
+    table: &ConfigTable<'_>,
+    kind: EngineKind,
+) -> Result<LaunchSettings, ConfigProblem> {
+    let options = LaunchSettings {
+        env: table.get("env").map_or(Ok(Vec::new()), |field| parse_env(&field))?,
+        env_file: table.get("env_file").map(|field| value::parse_absolute_path(&field)).transpose()?,
+        secrets: table.get("secrets").map_or(Ok(Vec::new()), |field| parse_secret_names(&field))?,
+        args: table.get("args").map_or(Ok(Vec::new()), |field| parse_args(&field, kind))?,
+        files: table.get("files").map_or(Ok(Vec::new()), |field| parse_files(&field, kind))?,
+    };
+    let pairs = table.get("env").map_or(Ok(Vec::new()), |field| field.pairs())?;
+    match pairs.iter().find(|(name, _)| *name == FOREST_CONFIG_VAR && !options.files.is_empty()) {
+        None => Ok(options),
+        Some((_, value)) => Err(value.problem(
+            "conflicts with engine.files, for which the agent sets this variable to the path of forest.yaml",
+            "remove the variable or engine.files",
+        )),
+    }
+}
+
+fn parse_env(field: &ConfigField<'_>) -> Result<Vec<(String, Secret)>, ConfigProblem> {
+    let pairs = field.pairs()?;
+    pairs.iter().map(|(name, value)| Ok((parse_variable_name(value, name)?, value.text()?.into()))).collect()
+}
+
+/// Parses a list of variable names. Their values are in the forest's secrets.
+fn parse_secret_names(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
+    field.list()?.iter().map(|item| parse_variable_name(item, item.text()?)).collect()
+}
+
+fn parse_variable_name(field: &ConfigField<'_>, name: &str) -> Result<String, ConfigProblem> {
+    match env_var::name_error(name) {
+        None => Ok(name.to_owned()),
+        Some(message) if env_var::is_valid_name(name) => {
+            Err(field.problem(format!("{name} {message}"), "remove it"))
+        }
+        Some(message) => Err(field.problem(message, "use a name like ANTHROPIC_API_KEY")),
+    }
+}
+
+fn parse_args(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<String>, ConfigProblem> {
+    let args: Vec<String> =
+        field.list()?.iter().map(|item| item.text().map(str::to_owned)).collect::<Result<_, _>>()?;
+    let is_allowed =
+        |arg: &String| kind == EngineKind::Nimsforest || ALLOWED_NATS_SERVER_ARGS.contains(&arg.as_str());
+    match args.iter().all(is_allowed) {
+        true => Ok(args),
+        false => Err(field.problem(
+            "nats-server accepts only debug flags here, because the agent generates its configuration",
+            format!("use only {}", ALLOWED_NATS_SERVER_ARGS.join(", ")),
+        )),
+    }
+}
+
+fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFileEntry>, ConfigProblem> {
+    if kind == EngineKind::NatsServer {
+        return Err(field.problem(
+            "is not supported for nats-server, which reads only the configuration that the agent generates",
+            "remove engine.files, or set engine.kind to nimsforest",
+        ));
+    }
+    let mut files: Vec<EngineFileEntry> = Vec::new();
+    for item in field.list()? {
+        let table = item.table()?;
+        let (path, source) =
+            (table.require("path", FOREST_YAML)?, table.require("source", "/mnt/forest/bin/…")?);
+        let file = EngineFileEntry {
+            path: parse_relative_path(&path)?,
+            source: value::parse_absolute_path(&source)?,
+            sha256: value::parse_sha256(&table.require("sha256", "…")?)?,
+        };
+        if files.iter().any(|other| other.path.starts_with(&file.path) || file.path.starts_with(&other.path))
+        {
+            return Err(
+                path.problem("conflicts with the path of another file", "give each file a distinct path")
+            );
+        }
+        files.push(file);
+    }
+    match files.is_empty() || files.iter().any(|file| file.path == Path::new(FOREST_YAML)) {
+        true => Ok(files),
+        false => Err(field.problem(
+            "does not include forest.yaml, which NimsForest needs to find the other files",
+            "add a file with `path: forest.yaml`; paths inside it are relative to its directory",
+        )),
+    }
+}
+
+/// Parses a relative path that stays inside the directory of the engine's files.
+fn parse_relative_path(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
+    let path = PathBuf::from(field.text()?);
+    let is_normal = |part: Component<'_>| matches!(part, Component::Normal(_));
+    match path.components().all(is_normal) && path.components().next().is_some() {
+        true => Ok(path),
+        false => {
+            Err(field.problem("must be a relative path without `..`", "use a path like scripts/parser.lua"))
+        }
+    }
+}

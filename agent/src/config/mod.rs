@@ -1,0 +1,230 @@
+//! The agent's configuration. agent.yaml is validated completely before the agent acts, so other modules can trust its
+//! values.
+//!
+//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. Only `main`
+//! reads the environment, so `${VAR}` in a value is not expanded.
+
+mod launch_options;
+mod load;
+mod reserved_ports;
+mod share;
+mod validate;
+mod value;
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use forest_core::address::NodeAddress;
+use forest_core::id::{ForestId, NodeId};
+use forest_core::secret::Secret;
+use ipnet::IpNet;
+
+pub use forest_core::agent_yaml::EngineFileEntry;
+pub use forest_core::binary::{DownloadSource, EngineKind};
+pub use forest_core::yaml::ConfigError;
+
+/// The validated content of agent.yaml.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AgentSettings {
+    /// The forest this node belongs to.
+    pub forest: ForestId,
+    /// This node's id, also its NATS server_name.
+    pub node: NodeId,
+    /// The node's address, or how to find it.
+    pub address: AddressSetting,
+    /// Path of registry.json. With a share, it is below the mountpoint.
+    pub registry: PathBuf,
+    /// Interval between reconcile passes.
+    pub poll_interval: Duration,
+    /// Time without a response after which a running engine counts as hung and is restarted. Zero disables this.
+    pub hung_after: Duration,
+    /// Validity period of the certificate of this node's servers. It is renewed after two thirds of the period.
+    pub certificate_lifetime: Duration,
+    /// The share to mount, or `None` if the registry is in a plain directory.
+    pub share: Option<ShareSettings>,
+    /// The child process that provides the NATS server.
+    pub engine: EngineSettings,
+    /// The small second nats-server that a forest with fewer than three nodes needs.
+    pub witness: WitnessSettings,
+    /// Addresses to listen on.
+    pub listen: ListenAddresses,
+    /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
+    pub ingress: Option<AuxServerAddresses>,
+    /// Host firewall settings.
+    pub firewall: FirewallSettings,
+    /// Directory for state that survives a reboot.
+    pub state_dir: PathBuf,
+    /// Directory for state that lasts until the next boot.
+    pub runtime_dir: PathBuf,
+    /// Path of node-info.json.
+    pub node_info: PathBuf,
+}
+
+/// Default path of a nats-server that is downloaded for a NimsForest node.
+const DEFAULT_NATS_SERVER_PATH: &str = "/opt/nimsforest/bin/nats-server";
+
+impl BinarySettings {
+    /// Builds the value from the `binary` and `download` keys. Returns `None` if neither is set.
+    #[must_use]
+    fn from_keys(binary: Option<PathBuf>, download: Option<DownloadSource>) -> Option<Self> {
+        let is_configured = binary.is_some() || download.is_some();
+        is_configured
+            .then(|| Self { path: binary.unwrap_or_else(|| DEFAULT_NATS_SERVER_PATH.into()), download })
+    }
+}
+
+impl WitnessSettings {
+    /// Returns the witness's own binary, if one is configured.
+    #[must_use]
+    pub fn configured_binary(&self) -> Option<BinarySettings> {
+        BinarySettings::from_keys(self.binary.clone(), self.download.clone())
+    }
+}
+
+impl AgentSettings {
+    /// Returns the witness's configured listen addresses, or its default ports on the hosts of `listen`.
+    #[must_use]
+    pub fn witness_listen(&self) -> AuxServerAddresses {
+        self.witness.listen.unwrap_or(AuxServerAddresses {
+            client: SocketAddr::new(self.listen.client.ip(), 4223),
+            cluster: SocketAddr::new(self.listen.cluster.ip(), 6223),
+        })
+    }
+
+    /// Returns the ingress server's configured listen addresses, or its default ports on the host of `listen.cluster`.
+    #[must_use]
+    pub fn ingress_listen(&self) -> AuxServerAddresses {
+        let address_with_port = |port| SocketAddr::new(self.listen.cluster.ip(), port);
+        self.ingress.unwrap_or(AuxServerAddresses {
+            client: address_with_port(4224),
+            cluster: address_with_port(6224),
+        })
+    }
+}
+
+/// `address:` of agent.yaml.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AddressSetting {
+    /// The best address of this machine's interfaces.
+    Auto,
+    /// An explicitly configured address.
+    Explicit(NodeAddress),
+}
+
+/// `share:` of agent.yaml.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ShareSettings {
+    /// Host part of `//host/share/dir`: a name or an IP literal (IPv6 without brackets).
+    pub host: String,
+    /// The share name and any directories below it, without a leading slash.
+    pub path: String,
+    /// The directory on which the share is mounted.
+    pub mountpoint: PathBuf,
+    /// SMB user.
+    pub username: String,
+    /// File with the password, 0600.
+    pub password_file: PathBuf,
+    /// The configured or default mount options. They never include `username`, `password`, `ip`, `unc` or `prefixpath`.
+    pub options: Vec<String>,
+}
+
+/// `engine:` of agent.yaml.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EngineSettings {
+    /// The kind of engine.
+    pub kind: EngineKind,
+    /// Path of the engine binary.
+    pub binary: PathBuf,
+    /// Download source, used if the binary is missing.
+    pub download: Option<DownloadSource>,
+    /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
+    pub server: Option<BinarySettings>,
+    /// The JetStream store directory.
+    pub data_dir: PathBuf,
+    /// The user that the engine and witness run as. Defaults to the user named in the systemd unit, or else the agent's
+    /// own user.
+    pub user: Option<String>,
+    /// The engine's launch options.
+    pub launch_options: LaunchSettings,
+}
+
+/// The engine's launch options from agent.yaml, in addition to those that it needs to run. In a NimsForest forest they
+/// are never passed to a nats-server.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LaunchSettings {
+    /// `env`: environment variables.
+    pub env: Vec<(String, Secret)>,
+    /// `env_file`: a file with more variables, mode 0600.
+    pub env_file: Option<PathBuf>,
+    /// `secrets`: names of variables whose values come from the forest's secrets.
+    pub secrets: Vec<String>,
+    /// `args`: command-line arguments. Every user on the machine can read them.
+    pub args: Vec<String>,
+    /// `files`: forest.yaml and the files that it references.
+    pub files: Vec<EngineFileEntry>,
+}
+
+/// A binary for which a path or a download source is configured.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BinarySettings {
+    /// Path of the binary.
+    pub path: PathBuf,
+    /// Download source, used if the binary is missing.
+    pub download: Option<DownloadSource>,
+}
+
+/// `witness:` of agent.yaml. It applies only while this node runs the witness.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WitnessSettings {
+    /// Path of a nats-server binary. Defaults to the engine's binary if that is nats-server, or else to the one in
+    /// `PATH`.
+    pub binary: Option<PathBuf>,
+    /// Download source, used if the binary is missing.
+    pub download: Option<DownloadSource>,
+    /// Client and cluster addresses. Defaults to ports 4223 and 6223 on the hosts of `listen`.
+    pub listen: Option<AuxServerAddresses>,
+}
+
+/// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AuxServerAddresses {
+    /// Client connections.
+    pub client: SocketAddr,
+    /// Routes.
+    pub cluster: SocketAddr,
+}
+
+/// `listen:` of agent.yaml.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ListenAddresses {
+    /// NATS clients.
+    pub client: SocketAddr,
+    /// NATS routes.
+    pub cluster: SocketAddr,
+    /// NATS monitoring.
+    pub monitor: SocketAddr,
+    /// The agent's HTTP server.
+    pub health: SocketAddr,
+}
+
+/// `firewall:` of agent.yaml.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirewallSettings {
+    /// Whether the agent may write firewall rules.
+    pub manage: bool,
+    /// Sources, in addition to the forest's nodes, that may reach the monitoring port. They also apply to the health
+    /// port, except for [`Sources::Peers`].
+    pub monitoring_from: AllowedSources,
+}
+
+/// The allowed sources of connections.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum AllowedSources {
+    /// Any source.
+    Any,
+    /// Only these networks. A single address is a network with one host.
+    Nets(Vec<IpNet>),
+    /// Only peers and these networks for the engine's monitoring port, and any source for the agent's health port.
+    Peers(Vec<IpNet>),
+}

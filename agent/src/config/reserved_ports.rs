@@ -1,0 +1,85 @@
+//! Ports that NimsForest opens regardless of agent.yaml, and that no other server on the node may use.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+
+use forest_core::yaml::{ConfigProblem, ConfigTable};
+
+use super::validate::addresses_conflict;
+use super::{AgentSettings, EngineKind};
+
+/// NimsForest's monitoring and cluster ports, which it binds on all addresses.
+const WILDCARD_PORTS: [(&str, u16); 2] = [("listen.monitor", 8222), ("listen.cluster", 6222)];
+/// The loopback ports that NimsForest opens when it has a forest.yaml, each with the variable that overrides it.
+const LOOPBACK_PORTS: [(&str, u16); 2] = [("NIMSFOREST_API", 8080), ("NIMSFOREST_WEBHOOK_ADDR", 8081)];
+const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
+
+/// Checks that none of the listen `addresses` conflicts with a port that NimsForest opens.
+pub(super) fn check_nimsforest_ports(
+    root: &ConfigTable<'_>,
+    settings: &AgentSettings,
+    addresses: &[(&'static str, SocketAddr)],
+) -> Result<(), ConfigProblem> {
+    let launch_options = &settings.engine.launch_options;
+    if settings.engine.kind != EngineKind::Nimsforest {
+        return Ok(());
+    }
+    let is_variable_set = |name: &str| {
+        launch_options.env.iter().any(|(variable, _)| variable == name)
+            || launch_options.secrets.iter().any(|variable| variable == name)
+    };
+    let is_configured = !launch_options.files.is_empty() || is_variable_set(FOREST_CONFIG_VAR);
+    // The env file may override these ports, but it is read only later.
+    let uses_default_port =
+        |name: &str| is_configured && !is_variable_set(name) && launch_options.env_file.is_none();
+    let wildcard =
+        WILDCARD_PORTS.map(|(owner_key, port)| (owner_key, SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))));
+    let loopback = LOOPBACK_PORTS.into_iter().filter(|(name, _)| uses_default_port(name));
+    let loopback = loopback.map(|(_, port)| ("", SocketAddr::from((Ipv4Addr::LOCALHOST, port))));
+    for (owner_key, reserved) in wildcard.into_iter().chain(loopback) {
+        let conflicts = |(name, address): &&(&str, SocketAddr)| {
+            *name != owner_key && addresses_conflict(*address, reserved)
+        };
+        if let Some((name, _)) = addresses.iter().find(conflicts) {
+            let message =
+                format!("port {} conflicts with NimsForest, which listens on {reserved}", reserved.port());
+            return Err(root.problem(name, message, "use another port"));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+
+    fn validate_yaml(lines: &str) -> Result<(), String> {
+        let text = format!("forest_id: grove\nnode_id: n1\n{lines}");
+        AgentSettings::parse(&text, Path::new("agent.yaml")).map(drop).map_err(|err| err.to_string())
+    }
+
+    #[test]
+    fn ports_reserved_by_nimsforest_are_rejected_for_other_servers() {
+        let nimsforest = "engine: { kind: nimsforest }\n";
+        let configured = "engine: { kind: nimsforest, env: { FOREST_CONFIG: /etc/forest.yaml } }\n";
+        let overridden =
+            "engine: { kind: nimsforest, env: { FOREST_CONFIG: /f, NIMSFOREST_API: \"127.0.0.1:1\" } }\n";
+        let health = |port: &str| format!("listen: {{ health: \"{port}\", monitor: \"127.0.0.2:8222\" }}\n");
+        let error = validate_yaml(&format!("{nimsforest}{}", health("127.0.0.3:8222"))).unwrap_err();
+        assert!(error.contains("listen.health") && error.contains("8222"), "{error}");
+        assert!(error.contains(":4:"), "the error should include the line number: {error}");
+        assert_eq!(
+            validate_yaml(&health("127.0.0.3:8222")),
+            Ok(()),
+            "the addresses should not conflict with nats-server"
+        );
+        assert!(validate_yaml(&format!("{configured}{}", health("[::]:8080"))).is_err());
+        for free in [nimsforest, overridden] {
+            assert_eq!(validate_yaml(&format!("{free}{}", health("[::]:8080"))), Ok(()), "{free}");
+        }
+        // The engine's own addresses may differ from the fixed ports, to monitor another program that listens there.
+        let listen = "listen: { monitor: \"127.0.0.2:9222\", cluster: \"127.0.0.2:9223\" }\n";
+        assert_eq!(validate_yaml(&format!("{nimsforest}{listen}")), Ok(()));
+    }
+}

@@ -1,0 +1,312 @@
+//! Converts the YAML tree to [`AgentSettings`], applying the defaults and all cross-field rules.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use forest_core::agent_yaml::KEY_SCHEMA;
+use forest_core::ca::DEFAULT_CERTIFICATE_TTL;
+use forest_core::yaml::raw::YamlNode;
+use forest_core::yaml::{ConfigField, ConfigProblem, ConfigTable};
+
+use super::{
+    AddressSetting, AgentSettings, AllowedSources, AuxServerAddresses, BinarySettings, DownloadSource,
+    EngineKind, EngineSettings, FirewallSettings, ListenAddresses, ShareSettings, WitnessSettings,
+};
+use super::{launch_options, reserved_ports, share, value};
+
+/// Validates the whole file, stopping at the first problem.
+pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
+    let root = ConfigTable::root(node, &KEY_SCHEMA)?;
+    let share = root.get("share").map(share::parse_share).transpose()?;
+    // With a share, the registry defaults to a file at its mountpoint.
+    let registry = match &share {
+        Some(share) => share.mountpoint.join("registry.json"),
+        None => PathBuf::from("/mnt/forest/registry.json"),
+    };
+    let mut settings = AgentSettings {
+        forest: root.require("forest_id", "grove")?.parse("")?,
+        node: root.require("node_id", "grove-node-1")?.parse("")?,
+        address: root.get("address").map_or(Ok(AddressSetting::Auto), |field| parse_address(&field))?,
+        registry: path_or(&root, "registry", registry)?,
+        poll_interval: root
+            .get("poll_interval")
+            .map_or(Ok(value::DEFAULT_POLL_INTERVAL), |field| value::parse_poll_interval(&field))?,
+        hung_after: root
+            .get("hung_after")
+            .map_or(Ok(value::DEFAULT_HANG_TIMEOUT), |field| value::parse_hang_timeout(&field))?,
+        certificate_lifetime: root
+            .get("certificate_lifetime")
+            .map_or(Ok(DEFAULT_CERTIFICATE_TTL), |field| value::parse_certificate_lifetime(&field))?,
+        share,
+        engine: parse_engine(&root.section("engine")?)?,
+        witness: parse_witness(&root.section("witness")?)?,
+        listen: parse_listen(&root.section("listen")?)?,
+        ingress: root.get("ingress").map(parse_aux_addresses).transpose()?,
+        firewall: parse_firewall(&root.section("firewall")?)?,
+        state_dir: path_or(&root, "state_dir", "/var/lib/forest-agent")?,
+        runtime_dir: path_or(&root, "runtime_dir", "/run/forest-agent")?,
+        node_info: path_or(&root, "node_info", "/etc/morpheus/node-info.json")?,
+    };
+    // Check the cross-field rules only after each value is known to be valid.
+    check_port_conflicts(&root, &settings)?;
+    check_paths(&root, &settings)?;
+    check_witness_download(&root, &settings)?;
+    check_standby_server(&root, &settings)?;
+    let server = settings.engine.server.as_ref().map(|server| &server.path);
+    let binaries = [Some(&settings.engine.binary), settings.witness.binary.as_ref(), server];
+    if let Some(share) = &mut settings.share
+        && binaries.into_iter().flatten().any(|binary| binary.starts_with(&share.mountpoint))
+    {
+        // Insert it first, so that the configured options override it.
+        share.options.insert(0, "exec".to_owned());
+    }
+    Ok(settings)
+}
+
+/// Returns the path at `key`, or the default.
+pub(super) fn path_or(
+    table: &ConfigTable<'_>,
+    key: &'static str,
+    default: impl Into<PathBuf>,
+) -> Result<PathBuf, ConfigProblem> {
+    table.get(key).map_or_else(|| Ok(default.into()), |field| value::parse_absolute_path(&field))
+}
+
+fn parse_address(field: &ConfigField<'_>) -> Result<AddressSetting, ConfigProblem> {
+    match field.text()? {
+        "auto" => Ok(AddressSetting::Auto),
+        _ => field.parse("use an IP address of this machine, or `auto`").map(AddressSetting::Explicit),
+    }
+}
+
+/// Parses the `engine` section. The default binary depends on the kind.
+fn parse_engine(table: &ConfigTable<'_>) -> Result<EngineSettings, ConfigProblem> {
+    let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| parse_engine_kind(&field))?;
+    let binary = match kind {
+        EngineKind::NatsServer => "/opt/nimsforest/bin/nats-server",
+        EngineKind::Nimsforest => "/opt/nimsforest/bin/forest",
+    };
+    Ok(EngineSettings {
+        kind,
+        binary: path_or(table, "binary", binary)?,
+        download: table.get("download").map(parse_download).transpose()?,
+        server: table.get("server").map(parse_standby_server).transpose()?.flatten(),
+        data_dir: path_or(table, "data_dir", "/var/lib/nimsforest/jetstream")?,
+        user: table.get("user").map(|field| parse_user(&field)).transpose()?,
+        launch_options: launch_options::parse_launch_options(table, kind)?,
+    })
+}
+
+fn parse_standby_server(field: ConfigField<'_>) -> Result<Option<BinarySettings>, ConfigProblem> {
+    let table = field.table()?;
+    let binary = table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?;
+    Ok(BinarySettings::from_keys(binary, table.get("download").map(parse_download).transpose()?))
+}
+
+fn parse_user(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
+    let text = field.text()?;
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
+    match !text.is_empty() && text.chars().all(is_allowed) {
+        true => Ok(text.to_owned()),
+        false => {
+            Err(field.problem("is not a valid user name", "use a user from /etc/passwd, such as nimsforest"))
+        }
+    }
+}
+
+fn parse_engine_kind(field: &ConfigField<'_>) -> Result<EngineKind, ConfigProblem> {
+    let text = field.text()?;
+    EngineKind::from_name(text).ok_or_else(|| {
+        let remedy = format!("use {}", EngineKind::NAMES.join(" or "));
+        field.problem(format!("`{text}` is not a supported engine kind"), remedy)
+    })
+}
+
+/// Parses a download source. The digest is mandatory, because the file is executed as root.
+fn parse_download(field: ConfigField<'_>) -> Result<DownloadSource, ConfigProblem> {
+    let table = field.table()?;
+    Ok(DownloadSource {
+        url: value::parse_download_url(&table.require("url", "https://…")?)?,
+        sha256: value::parse_sha256(&table.require("sha256", "…")?)?,
+    })
+}
+
+/// Parses the `witness` section. Omitted values are derived later from the engine and `listen`.
+fn parse_witness(table: &ConfigTable<'_>) -> Result<WitnessSettings, ConfigProblem> {
+    Ok(WitnessSettings {
+        binary: table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?,
+        download: table.get("download").map(parse_download).transpose()?,
+        listen: table.get("listen").map(parse_aux_addresses).transpose()?,
+    })
+}
+
+/// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
+/// other.
+fn check_witness_download(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+    let (engine, witness) = (&settings.engine, &settings.witness);
+    let has_own_binary = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
+    if witness.download.is_none()
+        || has_own_binary
+        || engine.kind == EngineKind::Nimsforest && witness.binary.is_none()
+    {
+        return Ok(());
+    }
+    let message = "would overwrite the engine's binary, which the witness also uses";
+    Err(root.problem(
+        "witness.download",
+        message,
+        "move it to engine.download, or set a separate witness.binary",
+    ))
+}
+
+/// Validates `engine.server`. Only NimsForest has a standby server, and its download must not conflict with the
+/// witness's.
+fn check_standby_server(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+    let Some(server) = &settings.engine.server else { return Ok(()) };
+    if settings.engine.kind == EngineKind::NatsServer {
+        let message = "configures the standby server, which only `engine.kind: nimsforest` uses";
+        return Err(root.problem(
+            "engine.server",
+            message,
+            "remove it, and set the nats-server path in engine.binary",
+        ));
+    }
+    match settings.witness.configured_binary() {
+        Some(witness)
+            if witness.path == server.path
+                && witness.download.is_some()
+                && server.download.is_some()
+                && witness.download != server.download =>
+        {
+            let message = "conflicts with witness.download, which downloads to the same path";
+            Err(root.problem(
+                "engine.server.download",
+                message,
+                "remove one of them; both servers use the same binary",
+            ))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Parses the listen addresses of the witness or the ingress server.
+fn parse_aux_addresses(field: ConfigField<'_>) -> Result<AuxServerAddresses, ConfigProblem> {
+    let table = field.table()?;
+    Ok(AuxServerAddresses {
+        client: value::parse_listen_address(&table.require("client", "\"127.0.0.1:4223\"")?)?,
+        cluster: value::parse_listen_address(&table.require("cluster", "\"[::]:6223\"")?)?,
+    })
+}
+
+/// Parses `listen`. By default the client port is bound to loopback, and the other ports to all addresses.
+fn parse_listen(table: &ConfigTable<'_>) -> Result<ListenAddresses, ConfigProblem> {
+    let get = |key, default: SocketAddr| {
+        table.get(key).map_or(Ok(default), |field| value::parse_listen_address(&field))
+    };
+    let (loopback, any) = ([127, 0, 0, 1], [0; 8]);
+    Ok(ListenAddresses {
+        client: get("client", (loopback, 4222).into())?,
+        cluster: get("cluster", (any, 6222).into())?,
+        monitor: get("monitor", (any, 8222).into())?,
+        health: get("health", (any, 8223).into())?,
+    })
+}
+
+/// Parses the `firewall` section. An empty `monitoring_from` is valid and allows only peers.
+fn parse_firewall(table: &ConfigTable<'_>) -> Result<FirewallSettings, ConfigProblem> {
+    Ok(FirewallSettings {
+        manage: table.get("manage").map_or(Ok(true), |field| field.as_bool())?,
+        monitoring_from: table
+            .get("monitoring_from")
+            .map_or(Ok(AllowedSources::Any), |field| parse_allowed_sources(&field))?,
+    })
+}
+
+fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<AllowedSources, ConfigProblem> {
+    let items = field.list()?;
+    let (peers, items): (Vec<_>, Vec<_>) =
+        items.iter().partition(|item| item.text().is_ok_and(|text| text == "peers"));
+    let items: Vec<_> = items.into_iter().map(value::parse_network).collect::<Result<_, _>>()?;
+    let nets = if peers.is_empty() { AllowedSources::Nets } else { AllowedSources::Peers };
+    // A `None` item means `any`, which allows every source regardless of the other items.
+    Ok(items.into_iter().collect::<Option<Vec<_>>>().map_or(AllowedSources::Any, nets))
+}
+
+/// Checks that no two listen addresses conflict. The error names a key that the file sets in preference to a default.
+fn check_port_conflicts(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+    let ListenAddresses { client, cluster, monitor, health } = settings.listen;
+    let witness = settings.witness_listen();
+    let ingress = settings
+        .ingress
+        .map(|ingress| [("ingress.client", ingress.client), ("ingress.cluster", ingress.cluster)]);
+    let node_addresses = [
+        ("listen.client", client),
+        ("listen.cluster", cluster),
+        ("listen.monitor", monitor),
+        ("listen.health", health),
+        ("witness.listen.client", witness.client),
+        ("witness.listen.cluster", witness.cluster),
+    ];
+    let addresses: Vec<_> = node_addresses.into_iter().chain(ingress.into_iter().flatten()).collect();
+    for (index, (name, address)) in addresses.iter().enumerate().rev() {
+        for (other, other_address) in &addresses[..index] {
+            if addresses_conflict(*address, *other_address) {
+                let (key, conflicting_key) =
+                    if root.find(name).is_some() { (name, other) } else { (other, name) };
+                return Err(root.problem(
+                    key,
+                    format!("port {} conflicts with {conflicting_key}", other_address.port()),
+                    "use different ports",
+                ));
+            }
+        }
+    }
+    reserved_ports::check_nimsforest_ports(root, settings, &addresses)
+}
+
+/// Returns whether binding both addresses would fail. `::` also covers IPv4.
+pub(super) fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
+    let covers = |a: IpAddr, b: IpAddr| a == b || (a.is_unspecified() && (a.is_ipv6() || b.is_ipv4()));
+    a.port() == b.port() && (covers(a.ip(), b.ip()) || covers(b.ip(), a.ip()))
+}
+
+/// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no
+/// node-local path is. Errors do not show the mountpoint, because it comes from another line.
+fn check_paths(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
+    if settings.state_dir == settings.runtime_dir {
+        let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };
+        return Err(root.problem(
+            key,
+            "state_dir and runtime_dir are the same directory",
+            "use different directories",
+        ));
+    }
+    let Some(ShareSettings { mountpoint, password_file, .. }) = &settings.share else {
+        return Ok(());
+    };
+    let is_on_share = |path: &Path| path.starts_with(mountpoint);
+    if !is_on_share(&settings.registry) || settings.registry == *mountpoint {
+        let message = format!("`{}` is not below the share's mountpoint", settings.registry.display());
+        return Err(root.problem(
+            "registry",
+            message,
+            "put it below share.mountpoint, or remove the `share` section",
+        ));
+    }
+    let local_paths = [
+        ("state_dir", &settings.state_dir),
+        ("runtime_dir", &settings.runtime_dir),
+        ("node_info", &settings.node_info),
+        ("engine.data_dir", &settings.engine.data_dir),
+        ("share.password_file", password_file),
+    ];
+    let env_file = settings.engine.launch_options.env_file.as_ref().map(|path| ("engine.env_file", path));
+    let local_paths = local_paths.into_iter().chain(env_file);
+    match local_paths.into_iter().find(|(_, path)| is_on_share(path)) {
+        Some((key, path)) => {
+            let message = format!("`{}` is on the share, which every node can write to", path.display());
+            Err(root.problem(key, message, "use a path on a local disk"))
+        }
+        None => Ok(()),
+    }
+}

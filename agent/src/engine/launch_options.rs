@@ -1,0 +1,152 @@
+//! Launch options of the engine: extra arguments, the location of its files, and environment variables from
+//! `agent.yaml`, the env file and the forest's secrets.
+
+use std::path::PathBuf;
+
+use forest_core::cluster_record::ClusterDocument;
+use forest_core::env_var;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+
+use crate::atomic_file::read_secret_file;
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::supervisor::{ChildCommand, LaunchOptions};
+
+/// Maximum size of the env file, in bytes.
+const MAX_ENV_FILE_BYTES: usize = 64 << 10;
+/// NimsForest's main config file, through which it finds its other files.
+const FOREST_YAML: &str = "forest.yaml";
+
+/// Returns the directory that holds the engine's files.
+pub fn files_dir(settings: &AgentSettings) -> PathBuf {
+    settings.state_dir.join("files")
+}
+
+/// Adds the configured arguments, environment variables and files to `command`.
+///
+/// # Errors
+/// Fails with `engine_env` if a variable cannot be resolved.
+pub fn apply_launch_options(
+    command: ChildCommand,
+    settings: &AgentSettings,
+    secrets: Option<&ClusterDocument>,
+) -> Result<ChildCommand, Fault> {
+    let options = &settings.engine.launch_options;
+    let file_digests = options.files.iter().map(|file| file.sha256).collect();
+    let command = command
+        .args(&options.args)
+        .with_launch_options(LaunchOptions { env: resolve_env(settings, secrets)?, file_digests });
+    Ok(match options.files.is_empty() {
+        true => command,
+        false => command.env("FOREST_CONFIG", files_dir(settings).join(FOREST_YAML)),
+    })
+}
+
+/// Returns the engine's environment variables without duplicates. `agent.yaml` overrides the env file, which overrides
+/// the forest's secrets.
+///
+/// # Errors
+/// Fails with `engine_env` if a named secret is missing, or the env file is unreadable, invalid or accessible to
+/// others.
+pub fn resolve_env(
+    settings: &AgentSettings,
+    secrets: Option<&ClusterDocument>,
+) -> Result<Vec<(String, Secret)>, Fault> {
+    let options = &settings.engine.launch_options;
+    let mut env: Vec<(String, Secret)> = Vec::new();
+    let mut set = |name: &str, value: Secret| {
+        env.retain(|(existing, _)| existing != name);
+        env.push((name.to_owned(), value));
+    };
+    for name in &options.secrets {
+        let value = secrets.and_then(|secrets| secrets.env_var(name));
+        set(name, value.ok_or_else(|| missing_secret_fault(settings, name))?);
+    }
+    if let Some(path) = &options.env_file {
+        let fault = |problem: String| {
+            Fault::new(Reason::EngineEnv, format!("engine.env_file {} {problem}", path.display()))
+        };
+        let text = read_secret_file(path, MAX_ENV_FILE_BYTES).map_err(fault)?;
+        let parsed = env_var::parse_env_file(text.expose());
+        for (name, value) in parsed.map_err(|(line, cause)| fault(format!("line {line}: {cause}")))? {
+            set(name, value.into());
+        }
+    }
+    for (name, value) in &options.env {
+        set(name, value.clone());
+    }
+    Ok(env)
+}
+
+fn missing_secret_fault(settings: &AgentSettings, name: &str) -> Fault {
+    let message = format!("{name} is listed in engine.secrets but is not set in the forest's secrets");
+    let remedy = format!(
+        "on the machine with the CLI, export {name} and run: morpheus env {} {name}",
+        settings.forest
+    );
+    Fault::new(Reason::EngineEnv, message).with_remedy(remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
+
+    use forest_core::registry::SharedDocument as _;
+
+    use super::*;
+
+    fn settings(dir: &Path, engine: &str) -> AgentSettings {
+        let text = format!(
+            "forest_id: grove\nnode_id: n\nstate_dir: {}/state\nengine: {{ kind: nimsforest, {engine} }}\n",
+            dir.display()
+        );
+        AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap()
+    }
+
+    #[test]
+    fn env_overrides_env_file_and_secrets_and_errors_hide_values() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("env");
+        let shared = [("A", "shared-a"), ("B", "shared-b"), ("C", "shared-c")];
+        let shared = shared.map(|(name, value)| (name.to_owned(), Some(value.into())));
+        let secrets = ClusterDocument::empty().with_env_vars(&shared).unwrap();
+        let settings = settings(
+            dir.path(),
+            &format!("secrets: [A, B], env_file: {}, env: {{ A: own-a }}", file.display()),
+        );
+        let resolve = || resolve_env(&settings, Some(&secrets));
+        assert!(resolve().unwrap_err().message.ends_with("is missing"));
+        std::fs::write(&file, "A=file-a\nB='file-b'\nD=file-d\n").unwrap();
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).unwrap();
+        assert!(resolve().unwrap_err().message.contains("chmod 600"));
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).unwrap();
+        let env: Vec<_> = resolve().unwrap();
+        let env: Vec<_> = env.iter().map(|(name, value)| (name.as_str(), value.expose())).collect();
+        assert_eq!(env, [("B", "file-b"), ("D", "file-d"), ("A", "own-a")]);
+        std::fs::write(&file, "A=1\ns3cret\n").unwrap();
+        let fault = resolve().unwrap_err();
+        assert!(fault.message.ends_with("line 2: is not NAME=value"), "{fault}");
+        let fault = resolve_env(&settings, None).unwrap_err();
+        assert!(fault.remedy().ends_with("morpheus env grove A"), "{}", fault.remedy());
+    }
+
+    #[test]
+    fn files_and_arguments_are_part_of_the_command() {
+        let dir = tempfile::tempdir().unwrap();
+        let command_with_digest = |digit: &str| {
+            let files = format!(
+                "args: [--quiet], files: [{{ path: forest.yaml, source: /x, sha256: '{}' }}]",
+                digit.repeat(64)
+            );
+            apply_launch_options(ChildCommand::new("/x").args(["run"]), &settings(dir.path(), &files), None)
+                .unwrap()
+        };
+        let command = command_with_digest("1");
+        assert_eq!(command.args, ["run", "--quiet"]);
+        let config = dir.path().join("state/files/forest.yaml");
+        assert_eq!(command.env, [("FOREST_CONFIG".into(), config.into())]);
+        assert_ne!(command.launch_options.digest(), command_with_digest("2").launch_options.digest());
+    }
+}

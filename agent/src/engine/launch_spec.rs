@@ -1,0 +1,126 @@
+//! Launch spec of a server: its command and the files that it reads.
+
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use jiff::Timestamp;
+
+use crate::atomic_file::create_private_dir;
+use crate::engine::nats_config::RenderedConfig;
+use crate::fault::{Fault, format_chain};
+use crate::service_user::ServiceUser;
+use crate::supervisor::ChildCommand;
+
+/// Desired command and files of a server. The type has no `Debug`, because the files may contain passwords.
+#[derive(Clone, PartialEq, Eq)]
+pub struct LaunchSpec {
+    pub command: ChildCommand,
+    /// Path of nats-server's config file or of NimsForest's registry view.
+    pub config_path: PathBuf,
+    /// Desired contents of that file.
+    pub config: RenderedConfig,
+    /// Paths and contents of the additional files that the config refers to.
+    pub extra_files: Vec<(PathBuf, Secret)>,
+}
+
+impl LaunchSpec {
+    /// Returns whether all files have the desired contents and are readable by the server's user.
+    pub fn is_written(&self) -> bool {
+        self.has_contents(&self.config_path, &self.config.text())
+            && self.extra_files.iter().all(|(file, text)| self.has_contents(file, text.expose()))
+    }
+
+    fn has_contents(&self, file: &Path, text: &str) -> bool {
+        let is_readable_by = |account: &ServiceUser| {
+            let on_disk = std::fs::metadata(file);
+            on_disk.is_ok_and(|on_disk| {
+                on_disk.gid() == account.gid && on_disk.permissions().mode() & 0o040 != 0
+            })
+        };
+        std::fs::read(file).is_ok_and(|on_disk| on_disk == text.as_bytes())
+            && ServiceUser::lookup(self.command.user.as_deref())
+                .is_ok_and(|account| account.iter().all(is_readable_by))
+    }
+
+    /// Returns whether a [`DraftConfig`] exists, which means that the server may not have loaded the latest config yet.
+    pub fn has_draft(&self) -> bool {
+        draft_path(&self.config_path).exists()
+    }
+
+    /// Returns when the config file last changed, according to its ctime.
+    pub fn written_at(&self) -> Option<Timestamp> {
+        let metadata = std::fs::metadata(&self.config_path).ok()?;
+        let nanos = i32::try_from(metadata.ctime_nsec()).ok()?;
+        Timestamp::new(metadata.ctime(), nanos).ok()
+    }
+
+    /// Writes the files and creates their directory if necessary. The mode is 0600, or 0640 with the service user's
+    /// group if the server runs as another user. Unchanged files are not rewritten.
+    ///
+    /// # Errors
+    /// Fails with `state_dir` if a file cannot be written, and with `engine_user` if the user does not exist.
+    pub fn write(&self) -> Result<(), Fault> {
+        self.write_extra_files()?;
+        self.write_if_changed(&self.config_path, &self.config.text())
+    }
+
+    /// Writes the config to a draft file next to the real one, so that it can be validated first. The additional files
+    /// are written in place.
+    pub fn write_draft(&self) -> Result<DraftConfig, Fault> {
+        self.write_extra_files()?;
+        let draft = DraftConfig(draft_path(&self.config_path));
+        self.write_if_changed(&draft.0, &self.config.text())?;
+        Ok(draft)
+    }
+
+    fn write_extra_files(&self) -> Result<(), Fault> {
+        self.extra_files.iter().try_for_each(|(file, text)| self.write_if_changed(file, text.expose()))
+    }
+
+    fn write_if_changed(&self, file: &Path, text: &str) -> Result<(), Fault> {
+        if self.has_contents(file, text) {
+            Ok(())
+        } else {
+            write_for_user(self.command.user.as_deref(), file, text)
+        }
+    }
+}
+
+/// Writes a file for a server that runs as `user`, with mode 0600, or 0640 for that user's group.
+///
+/// # Errors
+/// Fails like [`Planned::write`].
+pub fn write_for_user(user: Option<&str>, file: &Path, text: &str) -> Result<(), Fault> {
+    let dir = file.parent().unwrap_or(Path::new("/"));
+    let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
+    create_private_dir(dir).map_err(|err| fault(&err))?;
+    let text = text.as_bytes();
+    let result = match ServiceUser::lookup(user)? {
+        Some(account) => crate::atomic_file::write_atomic_for_group(file, text, account.gid),
+        None => crate::atomic_file::write_atomic(file, text, 0o600),
+    };
+    result.map_err(|err| fault(&err))
+}
+
+fn draft_path(file: &Path) -> PathBuf {
+    file.with_added_extension("new")
+}
+
+/// A draft config file, which is deleted on drop.
+#[derive(Debug)]
+pub struct DraftConfig(PathBuf);
+
+impl DraftConfig {
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for DraftConfig {
+    fn drop(&mut self) {
+        // If the removal fails, the next draft overwrites the file.
+        let _ = std::fs::remove_file(&self.0);
+    }
+}

@@ -1,0 +1,46 @@
+//! Finds a server's client port when `/varz` does not report it. A server that picks a random port reports 0 for as
+//! long as it runs if `/varz` was requested before it had picked one.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+
+use crate::engine::ports;
+use crate::nats::monitor::dial_address;
+
+/// Read limit in bytes, far more than an `INFO` line needs.
+const MAX_INFO_BYTES: u64 = 64 << 10;
+
+/// Returns the client port of the server `name`, which runs as the process `pid` or one of its children. The port
+/// `monitor` is skipped. The call takes the full `time_limit` if one of the process's ports sends no greeting.
+pub async fn find_for_process(pid: u32, name: &str, monitor: u16, time_limit: Duration) -> Option<u16> {
+    let listen_addrs = tokio::task::spawn_blocking(move || ports::listen_addresses(pid)).await.ok()?;
+    let candidates = listen_addrs.into_iter().filter(|address| address.port() != monitor);
+    let greeting = candidates.map(|address| async move {
+        let greeting = timeout(time_limit, read_client_greeting(dial_address(address), name)).await;
+        greeting.ok().flatten().map(|()| address.port())
+    });
+    join_all(greeting).await.into_iter().flatten().next()
+}
+
+/// Returns whether the server `name` accepts clients at `address`.
+pub async fn accepts_clients(address: SocketAddr, name: &str, time_limit: Duration) -> bool {
+    timeout(time_limit, read_client_greeting(dial_address(address), name)).await.ok().flatten().is_some()
+}
+
+/// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers has
+/// no `client_id`.
+async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<()> {
+    let mut line = String::new();
+    let stream = TcpStream::connect(address).await.ok()?;
+    BufReader::new(stream.take(MAX_INFO_BYTES)).read_line(&mut line).await.ok()?;
+    let info: Value = serde_json::from_str(line.strip_prefix("INFO ")?).ok()?;
+    let is_client_greeting =
+        info.get("server_name")?.as_str() == Some(name) && info.get("client_id").is_some();
+    is_client_greeting.then_some(())
+}

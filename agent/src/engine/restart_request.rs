@@ -1,0 +1,22 @@
+//! Restart request: a file in `state_dir` that asks for one restart with the current configuration. `forest-agent
+//! restart` writes it. The daemon performs the restart and deletes the file once both listed processes have been
+//! replaced.
+
+use serde::{Deserialize, Serialize};
+
+use crate::state_file::{Persisted, StateFile, StateFileKind};
+
+/// The processes to restart.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartRequest {
+    /// Pid of the engine.
+    pub engine: u32,
+    /// Pid of the witness, which is restarted once the new engine is healthy.
+    pub witness: Option<u32>,
+}
+
+impl Persisted for RestartRequest {
+    const KIND: StateFileKind = StateFileKind::RestartRequest;
+}
+
+pub type RestartRequestFile = StateFile<RestartRequest>;

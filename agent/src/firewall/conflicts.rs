@@ -1,0 +1,84 @@
+//! Detects third-party firewall rules that drop traffic which the agent's rules accept.
+//!
+//! nftables evaluates every chain on a hook, so an accept in the agent's table does not override a drop in another.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use serde_json::Value;
+
+use super::policy::{FirewallPolicy, PortAccess};
+use super::simulate::{BaseChain, NftRuleset, PacketVerdict, SimulatedPacket};
+use super::table;
+
+/// A third-party chain that drops traffic which the policy allows.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BlockingChain {
+    pub family: String,
+    pub table: String,
+    pub chain: String,
+    /// The TCP ports that the chain blocks.
+    pub ports: BTreeSet<u16>,
+}
+
+/// Returns the first chain in `listing` (the output of `nft -j list ruleset`) that is certain to drop traffic which
+/// `policy` allows.
+///
+/// The agent's own table, `own_table`, is skipped. `own_ip` is the node's address. It selects the IP family of the
+/// simulated packets whose source is unknown.
+pub fn find_blocking_chain(
+    listing: &str,
+    own_table: &str,
+    policy: &FirewallPolicy,
+    own_ip: Option<IpAddr>,
+) -> Result<Option<BlockingChain>, serde_json::Error> {
+    let listing: Value = serde_json::from_str(listing)?;
+    let ruleset = NftRuleset::from_objects(listing["nftables"].as_array().into_iter().flatten());
+    let packets = required_packets(policy, own_ip);
+    let foreign = ruleset
+        .input_chains()
+        .iter()
+        .filter(|chain| chain.table != own_table || chain.family != table::TABLE_FAMILY);
+    let blockers = foreign.map(|chain| blocked_ports_of(&ruleset, chain, &packets));
+    Ok(blockers.into_iter().find(|blocker| !blocker.ports.is_empty()))
+}
+
+fn blocked_ports_of(
+    ruleset: &NftRuleset<'_>,
+    chain: &BaseChain<'_>,
+    packets: &[SimulatedPacket],
+) -> BlockingChain {
+    let dropped = packets.iter().filter(|packet| ruleset.evaluate(chain, packet) == PacketVerdict::DROPPED);
+    BlockingChain {
+        family: chain.family.to_owned(),
+        table: chain.table.to_owned(),
+        chain: chain.name.to_owned(),
+        ports: dropped.map(|packet| packet.port).collect(),
+    }
+}
+
+/// Returns the packets that must be accepted: from each peer on restricted ports, and from an unknown source on open
+/// ports.
+fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<SimulatedPacket> {
+    let from_peers = policy.peers.iter().map(|ip| (ip.is_ipv6(), Some(*ip)));
+    let unknown_source = own_ip.map(|own_ip| (own_ip.is_ipv6(), None));
+    let mut packets = Vec::new();
+    for rule in &policy.rules {
+        let sources: Vec<_> = match &rule.sources {
+            PortAccess::LoopbackOnly => continue,
+            PortAccess::Any => unknown_source.into_iter().collect(),
+            // Check a node without peers too, so that the conflict is reported before peers join.
+            PortAccess::PeersAndNetworks(_) if policy.peers.is_empty() => {
+                unknown_source.into_iter().collect()
+            }
+            PortAccess::PeersAndNetworks(_) => from_peers.clone().collect(),
+        };
+        for (v6, from) in sources {
+            packets.extend(rule.ports.iter().map(|port| SimulatedPacket { port: *port, v6, from }));
+        }
+    }
+    packets
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,142 @@
+use serde_json::json;
+
+use super::super::policy::tests::{registry, settings};
+use super::*;
+
+/// Builds a table with one base chain. Each of `rules` is the expression list of one rule.
+fn third_party_table(family: &str, policy: &str, rules: &[Value]) -> Vec<Value> {
+    let mut objects = vec![
+        json!({"table": {"family": family, "name": "guard"}}),
+        json!({"chain": {"family": family, "table": "guard", "name": "in", "type": "filter", "hook": "input",
+            "prio": 0, "policy": policy}}),
+    ];
+    objects.extend(rules.iter().map(|expr| rule(family, "in", expr)));
+    objects
+}
+
+fn rule(family: &str, chain: &str, expr: &Value) -> Value {
+    json!({"rule": {"family": family, "table": "guard", "chain": chain, "expr": expr}})
+}
+
+fn dport(right: &Value) -> Value {
+    json!({"match": {"op": "==", "left": {"payload": {"protocol": "tcp", "field": "dport"}}, "right": right}})
+}
+
+fn saddr(protocol: &str, right: &Value) -> Value {
+    json!({"match": {"op": "==", "left": {"payload": {"protocol": protocol, "field": "saddr"}}, "right": right}})
+}
+
+/// Returns the rules that most firewalls have: accept loopback, established connections and ICMP.
+fn common_rules() -> [Value; 3] {
+    [
+        json!([{"match": {"op": "==", "left": {"meta": {"key": "iifname"}}, "right": "lo"}}, {"accept": null}]),
+        json!([{"match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": ["established", "related"]}},
+            {"counter": null}, {"accept": null}]),
+        json!([{"match": {"op": "==", "left": {"meta": {"key": "l4proto"}}, "right": "icmp"}}, {"accept": null}]),
+    ]
+}
+
+fn blocked_ports(objects: &[Value], peers: &[(&str, &str)]) -> Vec<u16> {
+    let listing = json!({"nftables": objects}).to_string();
+    let policy = FirewallPolicy::for_node(&settings(""), Some(&registry(peers)), None);
+    let own_ip = Some("fd00::1".parse().unwrap());
+    let blocking_chain = find_blocking_chain(&listing, "forest_agent_ab", &policy, own_ip).unwrap();
+    blocking_chain.map(|blocker| blocker.ports.into_iter().collect()).unwrap_or_default()
+}
+
+const NO_PORTS: [u16; 0] = [];
+const ALL_PORTS: [u16; 4] = [6222, 6223, 8222, 8223];
+const PEERS: [(&str, &str); 2] = [("n-2", "fd00::2"), ("n-3", "fd00::3")];
+
+#[test]
+fn drop_policy_with_only_the_common_rules_blocks_all_ports() {
+    assert_eq!(blocked_ports(&third_party_table("inet", "drop", &common_rules()), &PEERS), ALL_PORTS);
+    assert_eq!(blocked_ports(&third_party_table("ip6", "drop", &common_rules()), &[]), ALL_PORTS);
+    assert_eq!(blocked_ports(&third_party_table("inet", "accept", &common_rules()), &PEERS), NO_PORTS);
+    // No node of this forest uses IPv4.
+    assert_eq!(blocked_ports(&third_party_table("ip", "drop", &common_rules()), &PEERS), NO_PORTS);
+}
+
+#[test]
+fn ports_that_the_chain_accepts_are_not_reported_as_blocked() {
+    let [loopback, established, icmp] = common_rules();
+    let with = |more: Value| {
+        third_party_table("inet", "drop", &[loopback.clone(), established.clone(), icmp.clone(), more])
+    };
+    let range = json!({"set": [22, 6222, 6223, {"range": [8000, 9000]}]});
+    assert_eq!(blocked_ports(&with(json!([dport(&range), {"accept": null}])), &PEERS), NO_PORTS);
+    assert_eq!(
+        blocked_ports(&with(json!([dport(&json!(6222)), {"accept": null}])), &PEERS),
+        [6223, 8222, 8223]
+    );
+    let one = saddr("ip6", &json!("fd00::2"));
+    assert_eq!(blocked_ports(&with(json!([one, {"accept": null}])), &PEERS), [6222, 6223]);
+    let net = saddr("ip6", &json!({"prefix": {"addr": "fd00::", "len": 64}}));
+    assert_eq!(blocked_ports(&with(json!([net, {"accept": null}])), &PEERS), NO_PORTS);
+}
+
+#[test]
+fn rules_that_cannot_be_evaluated_are_not_reported_as_blocking() {
+    let multiport = json!([{"xt": {"type": "match", "name": "multiport"}}, {"accept": null}]);
+    assert_eq!(blocked_ports(&third_party_table("ip6", "drop", &[multiport]), &PEERS), NO_PORTS);
+    let map =
+        json!([{"vmap": {"key": {"payload": {"protocol": "tcp", "field": "dport"}}, "data": "@ports"}}]);
+    assert_eq!(blocked_ports(&third_party_table("inet", "drop", &[map]), &PEERS), NO_PORTS);
+    let interface = json!([{"match": {"op": "==", "left": {"meta": {"key": "iifname"}}, "right": "eth1"}},
+        {"return": null}]);
+    let rules = [interface, json!([{"drop": null}])];
+    assert_eq!(blocked_ports(&third_party_table("inet", "accept", &rules), &PEERS), NO_PORTS);
+}
+
+#[test]
+fn lone_iptables_conntrack_match_does_not_accept_new_connections() {
+    let state = json!([{"xt": {"type": "match", "name": "conntrack"}}, {"counter": null}, {"accept": null}]);
+    assert_eq!(
+        blocked_ports(&third_party_table("ip6", "drop", std::slice::from_ref(&state)), &PEERS),
+        ALL_PORTS
+    );
+    let with_port =
+        json!([dport(&json!(6222)), {"xt": {"type": "match", "name": "conntrack"}}, {"accept": null}]);
+    assert_eq!(
+        blocked_ports(&third_party_table("ip6", "drop", &[state, with_port]), &PEERS),
+        [6223, 8222, 8223]
+    );
+}
+
+/// Uses the layout of firewalld: an accept policy, a verdict map of connection states, a zone chain and a final reject.
+#[test]
+fn final_reject_blocks_ports_that_the_zone_chain_does_not_accept() {
+    let state = json!([{"vmap": {"key": {"ct": {"key": "state"}},
+        "data": {"set": [["established", {"accept": null}], ["related", {"accept": null}], ["invalid", {"drop": null}]]}}}]);
+    let zones = json!([{"goto": {"target": "zones"}}]);
+    let reject = json!([{"reject": {"type": "icmpx", "expr": "admin-prohibited"}}]);
+    let mut objects =
+        third_party_table("inet", "accept", &[state, json!([{"jump": {"target": "zones"}}]), reject.clone()]);
+    objects.push(rule("inet", "zones", &json!([dport(&json!(22)), {"accept": null}])));
+    assert_eq!(blocked_ports(&objects, &PEERS), ALL_PORTS);
+    objects.push(rule("inet", "zones", &json!([dport(&json!({"range": [6222, 8223]})), {"accept": null}])));
+    assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
+    // A goto does not return to the calling chain, so the reject is never reached.
+    let mut objects = third_party_table("inet", "accept", &[zones, reject]);
+    objects.push(rule("inet", "zones", &json!([dport(&json!(22)), {"accept": null}])));
+    assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
+}
+
+#[test]
+fn jump_loop_is_not_reported_as_blocking() {
+    let jump = json!([{"jump": {"target": "in"}}]);
+    assert_eq!(blocked_ports(&third_party_table("inet", "drop", &[jump]), &PEERS), NO_PORTS);
+}
+
+#[test]
+fn own_table_is_skipped_and_third_party_named_sets_are_evaluated() {
+    let policy = FirewallPolicy::for_node(&settings(""), Some(&registry(&PEERS)), None);
+    let own_table = table::NftTable::from_policy("forest_agent_ab", &policy);
+    assert_eq!(blocked_ports(&own_table.objects, &[("n-4", "fd00::4")]), NO_PORTS);
+    let mut objects =
+        third_party_table("inet", "drop", &[json!([saddr("ip6", &json!("@friends")), {"accept": null}])]);
+    objects.push(json!({"set": {"family": "inet", "table": "guard", "name": "friends",
+        "elem": ["fd00::2", {"elem": {"val": "fd00::3", "comment": "x"}}]}}));
+    assert_eq!(blocked_ports(&objects, &PEERS), NO_PORTS);
+    assert_eq!(blocked_ports(&objects, &[("n-4", "fd00::4")]), [6222, 6223]);
+}

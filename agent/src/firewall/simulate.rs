@@ -1,0 +1,352 @@
+//! Simulates how an nftables rule set handles the first packet of a connection, which nft itself cannot do.
+//!
+//! The simulation detects third-party rules that drop traffic which the agent accepts, and tests the agent's own rules.
+//! A rule that cannot be evaluated (an iptables extension or an unknown expression) may or may not match, so the result
+//! includes both outcomes.
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use serde_json::Value;
+
+/// The kernel's maximum depth of nested jumps.
+const MAX_JUMP_DEPTH: usize = 16;
+
+/// The first packet of a TCP connection from another machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SimulatedPacket {
+    /// The destination port.
+    pub port: u16,
+    /// Whether the packet is IPv6.
+    pub v6: bool,
+    /// The source address, or `None` if it is unknown.
+    pub from: Option<IpAddr>,
+}
+
+/// The set of possible verdicts for a packet. More than one flag is set if the outcome is uncertain.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct PacketVerdict {
+    /// The packet may be accepted.
+    pub accepted: bool,
+    /// The packet may be dropped or rejected.
+    pub dropped: bool,
+    /// The packet may continue to the next rule.
+    passed: bool,
+    /// The packet may return to the calling chain.
+    returned: bool,
+}
+
+impl PacketVerdict {
+    const NONE: Self = Self { accepted: false, dropped: false, passed: false, returned: false };
+    /// The packet is certain to be dropped.
+    pub const DROPPED: Self = Self { dropped: true, ..Self::NONE };
+    /// The packet is certain to be accepted.
+    pub const ACCEPTED: Self = Self { accepted: true, ..Self::NONE };
+    const PASSED: Self = Self { passed: true, ..Self::NONE };
+    const RETURNED: Self = Self { returned: true, ..Self::NONE };
+    const UNKNOWN: Self = Self { accepted: true, dropped: true, passed: true, returned: true };
+
+    fn union(self, other: Self) -> Self {
+        Self {
+            accepted: self.accepted || other.accepted,
+            dropped: self.dropped || other.dropped,
+            passed: self.passed || other.passed,
+            returned: self.returned || other.returned,
+        }
+    }
+
+    /// Combines this verdict with that of the next rule, if the packet can reach it.
+    fn then(self, next: Self) -> Self {
+        if self.passed { Self { passed: false, ..self }.union(next) } else { self }
+    }
+
+    /// Converts the verdict of a whole chain into the verdict of the rule that jumped to it.
+    fn after_chain(self) -> Self {
+        Self { passed: self.passed || self.returned, returned: false, ..self }
+    }
+}
+
+/// Whether a condition matches, or `None` if that cannot be determined.
+type MatchResult = Option<bool>;
+
+/// A chain that is attached to a netfilter hook.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct BaseChain<'a> {
+    /// The address family: `inet`, `ip` or `ip6`.
+    pub family: &'a str,
+    pub table: &'a str,
+    pub name: &'a str,
+    policy: &'a str,
+}
+
+type ObjectKey<'a> = (&'a str, &'a str, &'a str);
+
+/// The output of `nft -j list ruleset`, indexed for lookups.
+#[derive(Debug, Default)]
+pub struct NftRuleset<'a> {
+    rules: HashMap<ObjectKey<'a>, Vec<&'a Value>>,
+    sets: HashMap<ObjectKey<'a>, &'a Value>,
+    input_chains: Vec<BaseChain<'a>>,
+}
+
+impl<'a> NftRuleset<'a> {
+    /// Builds the index from the objects of the listing's `nftables` array.
+    pub fn from_objects(objects: impl IntoIterator<Item = &'a Value>) -> Self {
+        let mut ruleset = Self::default();
+        for object in objects {
+            let Some((kind, inner)) = object.as_object().and_then(|object| object.iter().next()) else {
+                continue;
+            };
+            let text = |key: &str| inner[key].as_str().unwrap_or_default();
+            let (family, table, name) = (text("family"), text("table"), text("name"));
+            match kind.as_str() {
+                "rule" => {
+                    ruleset.rules.entry((family, table, text("chain"))).or_default().push(&inner["expr"]);
+                }
+                "set" => {
+                    ruleset.sets.insert((family, table, name), &inner["elem"]);
+                }
+                "chain" if text("hook") == "input" && text("type") == "filter" => {
+                    ruleset.input_chains.push(BaseChain { family, table, name, policy: text("policy") });
+                }
+                _ => {}
+            }
+        }
+        ruleset
+    }
+
+    /// Returns the filter chains on the input hook.
+    pub fn input_chains(&self) -> &[BaseChain<'a>] {
+        &self.input_chains
+    }
+
+    pub fn evaluate(&self, chain: &BaseChain<'a>, packet: &SimulatedPacket) -> PacketVerdict {
+        let applies = match chain.family {
+            "inet" => true,
+            "ip" => !packet.v6,
+            "ip6" => packet.v6,
+            _ => false,
+        };
+        if !applies {
+            return PacketVerdict::ACCEPTED;
+        }
+        let default_verdict =
+            if chain.policy == "drop" { PacketVerdict::DROPPED } else { PacketVerdict::ACCEPTED };
+        self.evaluate_chain((chain.family, chain.table, chain.name), packet, 0).then(default_verdict)
+    }
+
+    fn evaluate_chain(
+        &self,
+        chain_key: ObjectKey<'a>,
+        packet: &SimulatedPacket,
+        depth: usize,
+    ) -> PacketVerdict {
+        if depth > MAX_JUMP_DEPTH {
+            return PacketVerdict::UNKNOWN;
+        }
+        let rules = self.rules.get(&chain_key).into_iter().flatten();
+        let result = rules.fold(PacketVerdict::PASSED, |result, expr| {
+            if result.passed {
+                result.then(self.evaluate_rule(chain_key, expr, packet, depth))
+            } else {
+                result
+            }
+        });
+        result.after_chain()
+    }
+
+    /// Evaluates one rule's statements from left to right, until one does not match or gives a verdict.
+    fn evaluate_rule(
+        &self,
+        chain_key: ObjectKey<'a>,
+        expr: &'a Value,
+        packet: &SimulatedPacket,
+        depth: usize,
+    ) -> PacketVerdict {
+        let statements = expr.as_array().map_or(&[][..], Vec::as_slice);
+        let is_only_condition = statements.iter().filter(|statement| is_condition(statement)).count() == 1;
+        let mut matched = Some(true);
+        for statement in statements {
+            let Some((kind, inner)) = statement.as_object().and_then(|object| object.iter().next()) else {
+                return PacketVerdict::UNKNOWN;
+            };
+            let jump = || {
+                let target = inner["target"].as_str().unwrap_or_default();
+                self.evaluate_chain((chain_key.0, chain_key.1, target), packet, depth + 1)
+            };
+            let statement_matches = match kind.as_str() {
+                "counter" | "log" | "comment" => Some(true),
+                "match" => self.matches(chain_key, inner, packet),
+                // nft shows only the name of an iptables state match, not its states. As the only condition of a rule,
+                // it is assumed to match established or invalid packets, and so not a new connection.
+                "xt" if is_only_condition
+                    && matches!(inner["name"].as_str(), Some("conntrack" | "state")) =>
+                {
+                    Some(false)
+                }
+                "accept" => return verdict_if(matched, PacketVerdict::ACCEPTED),
+                "drop" | "reject" => return verdict_if(matched, PacketVerdict::DROPPED),
+                "return" => return verdict_if(matched, PacketVerdict::RETURNED),
+                "jump" => return verdict_if(matched, jump()),
+                "goto" => {
+                    let result = jump();
+                    return verdict_if(
+                        matched,
+                        PacketVerdict { passed: false, returned: result.passed, ..result },
+                    );
+                }
+                "vmap" => {
+                    return verdict_if(matched, self.evaluate_verdict_map(chain_key, inner, packet, depth));
+                }
+                _ => None,
+            };
+            match statement_matches {
+                Some(false) => return PacketVerdict::PASSED,
+                Some(true) => {}
+                None => matched = None,
+            }
+        }
+        PacketVerdict::PASSED
+    }
+
+    /// Evaluates a verdict map.
+    fn evaluate_verdict_map(
+        &self,
+        chain_key: ObjectKey<'a>,
+        map: &'a Value,
+        packet: &SimulatedPacket,
+        depth: usize,
+    ) -> PacketVerdict {
+        let Some(pairs) = map["data"]["set"].as_array() else { return PacketVerdict::UNKNOWN };
+        let mut result = PacketVerdict::PASSED;
+        for pair in pairs {
+            let (value, verdict) = (&pair[0], &pair[1]);
+            let outcome = match verdict.as_object().and_then(|object| object.iter().next()) {
+                Some((kind, _)) if kind == "accept" => PacketVerdict::ACCEPTED,
+                Some((kind, _)) if kind == "drop" => PacketVerdict::DROPPED,
+                Some((kind, inner)) if kind == "jump" => {
+                    let target = (chain_key.0, chain_key.1, inner["target"].as_str().unwrap_or_default());
+                    self.evaluate_chain(target, packet, depth + 1)
+                }
+                _ => PacketVerdict::UNKNOWN,
+            };
+            let matched = self.equals(chain_key, &map["key"], value, packet);
+            result = result.then(verdict_if(matched, outcome));
+        }
+        result
+    }
+
+    fn matches(&self, chain_key: ObjectKey<'a>, inner: &'a Value, packet: &SimulatedPacket) -> MatchResult {
+        let equal = self.equals(chain_key, &inner["left"], &inner["right"], packet);
+        match inner["op"].as_str() {
+            Some("==" | "in") => equal,
+            Some("!=") => equal.map(|equal| !equal),
+            _ => None,
+        }
+    }
+
+    fn equals(
+        &self,
+        chain_key: ObjectKey<'a>,
+        left: &Value,
+        right: &'a Value,
+        packet: &SimulatedPacket,
+    ) -> MatchResult {
+        let any_matches =
+            |test: &dyn Fn(&Value) -> MatchResult| self.any_element_matches(chain_key, right, test);
+        let text = |expected: &'static str| any_matches(&|value| Some(value == expected));
+        if let Some(key) = left["meta"]["key"].as_str() {
+            return match key {
+                // The packet comes from another machine, so the interface is unknown but is not loopback.
+                "iif" | "iifname" => any_matches(&|value| if value == "lo" { Some(false) } else { None }),
+                "l4proto" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
+                "nfproto" => text(if packet.v6 { "ipv6" } else { "ipv4" }),
+                _ => None,
+            };
+        }
+        if left["ct"]["key"] == "state" {
+            return text("new");
+        }
+        let field = left["payload"]["field"].as_str().unwrap_or_default();
+        match left["payload"]["protocol"].as_str()? {
+            "tcp" | "th" if field == "dport" => any_matches(&|value| matches_port(value, packet.port)),
+            "tcp" | "th" => None,
+            "ip" if packet.v6 => Some(false),
+            "ip6" if !packet.v6 => Some(false),
+            "ip" | "ip6" => match field {
+                "saddr" => any_matches(&|value| matches_source(value, packet.from)),
+                "protocol" | "nexthdr" => any_matches(&|value| Some(value == "tcp" || *value == 6)),
+                _ => None,
+            },
+            "udp" | "udplite" | "sctp" | "dccp" | "icmp" | "icmpv6" | "igmp" | "esp" | "ah" => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Returns whether any value in `right` passes `test`.
+    fn any_element_matches(
+        &self,
+        chain_key: ObjectKey<'a>,
+        right: &'a Value,
+        test: &dyn Fn(&Value) -> MatchResult,
+    ) -> MatchResult {
+        let list = match right {
+            Value::Array(list) => list.as_slice(),
+            Value::String(name) if name.starts_with('@') => {
+                match self.sets.get(&(chain_key.0, chain_key.1, &name[1..])).copied() {
+                    Some(Value::Array(list)) => list.as_slice(),
+                    Some(Value::Null) => &[],
+                    _ => return None,
+                }
+            }
+            _ => match right["set"].as_array() {
+                Some(list) => list.as_slice(),
+                None => return test(right),
+            },
+        };
+        let mut result = Some(false);
+        for value in list {
+            // An element with a comment or a timeout is nested one level deeper.
+            match test(value["elem"].get("val").unwrap_or(value)) {
+                Some(true) => return Some(true),
+                Some(false) => {}
+                None => result = None,
+            }
+        }
+        result
+    }
+}
+
+fn verdict_if(matched: MatchResult, result: PacketVerdict) -> PacketVerdict {
+    match matched {
+        Some(true) => result,
+        Some(false) => PacketVerdict::PASSED,
+        None => result.union(PacketVerdict::PASSED),
+    }
+}
+
+fn is_condition(statement: &Value) -> bool {
+    ["match", "xt", "limit", "vmap"].iter().any(|kind| statement.get(kind).is_some())
+}
+
+fn matches_port(value: &Value, expected: u16) -> MatchResult {
+    if let [low, high] = value["range"].as_array().map_or(&[][..], Vec::as_slice) {
+        return Some((low.as_u64()?..=high.as_u64()?).contains(&expected.into()));
+    }
+    Some(value.as_u64()? == u64::from(expected))
+}
+
+fn matches_source(value: &Value, from: Option<IpAddr>) -> MatchResult {
+    let from = from?;
+    if let Some(prefix) = value.get("prefix") {
+        let net =
+            IpNet::new(prefix["addr"].as_str()?.parse().ok()?, prefix["len"].as_u64()?.try_into().ok()?);
+        return Some(net.ok()?.contains(&from));
+    }
+    if let [low, high] = value["range"].as_array().map_or(&[][..], Vec::as_slice) {
+        let (low, high): (IpAddr, IpAddr) = (low.as_str()?.parse().ok()?, high.as_str()?.parse().ok()?);
+        return Some((low..=high).contains(&from));
+    }
+    Some(value.as_str()?.parse::<IpAddr>().ok()? == from)
+}

@@ -1,0 +1,222 @@
+//! Reconciles the agent's firewall rules on this machine: compares them with the policy, applies it, and removes them.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use forest_core::reason::Reason;
+
+use super::conflicts;
+use super::policy::FirewallPolicy;
+use super::table::{self, NftTable, TABLE_FAMILY};
+use super::tools::{FirewallToolError, FirewallTools};
+use super::ufw;
+use crate::fault::Fault;
+
+/// Manages the nftables table and the ufw rules that are identified by one tag.
+#[derive(Clone)]
+pub struct FirewallSync {
+    tag: Arc<str>,
+    tools: Arc<dyn FirewallTools>,
+    listing_mismatch: Arc<Mutex<Option<ListingMismatch>>>,
+}
+
+/// A mismatch between the table that was written and how nft then listed it. Other nft versions may list it
+/// differently.
+///
+/// A single mismatch could also be a concurrent change by another process. If the next write gives the same mismatch,
+/// it is accepted as nft's normal output.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct ListingMismatch {
+    written: NftTable,
+    listed: NftTable,
+    repeated: bool,
+}
+
+impl ListingMismatch {
+    /// Returns the mismatch after `written` was written and then listed as `listed`, or `None` if the two are equal.
+    fn detect(last: Option<&Self>, written: NftTable, listed: NftTable) -> Option<Self> {
+        let repeated = last.is_some_and(|last| last.written == written && last.listed == listed);
+        (written != listed).then_some(Self { written, listed, repeated })
+    }
+
+    fn confirms(&self, desired: &NftTable, actual: &NftTable) -> bool {
+        self.repeated && self.written == *desired && self.listed == *actual
+    }
+}
+
+/// The difference between the agent's observed and desired firewall rules.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FirewallDiff {
+    desired: NftTable,
+    observed: Option<NftTable>,
+    table_in_sync: bool,
+    ufw: ufw::UfwPlan,
+    ufw_rules: usize,
+}
+
+impl FirewallDiff {
+    /// Returns whether both the nftables table and ufw are in sync with the policy.
+    pub fn is_in_sync(&self) -> bool {
+        self.table_in_sync && self.ufw.is_empty()
+    }
+
+    /// Returns the number of the agent's rules that exist in nftables and in an active ufw.
+    pub fn rule_count(&self) -> usize {
+        self.observed.as_ref().map_or(0, NftTable::rule_count) + self.ufw_rules
+    }
+
+    /// Describes the changes that applying the policy would make.
+    pub fn describe_changes(&self, tag: &str) -> String {
+        let mut changes = Vec::new();
+        match &self.observed {
+            _ if self.table_in_sync => {}
+            None => {
+                let rules = self.desired.rule_count();
+                changes.push(format!(
+                    "table {TABLE_FAMILY} {tag} is missing; would create it with {rules} rules"
+                ));
+            }
+            Some(observed) => {
+                let list = |all: BTreeSet<&str>, excluded: &BTreeSet<&str>| {
+                    all.difference(excluded).copied().collect::<Vec<_>>().join(", ")
+                };
+                let allowed = list(self.desired.peers(), &observed.peers());
+                let blocked = list(observed.peers(), &self.desired.peers());
+                changes.extend((!allowed.is_empty()).then(|| format!("would allow {allowed}")));
+                changes.extend((!blocked.is_empty()).then(|| format!("would block {blocked}")));
+                if changes.is_empty() {
+                    changes.push(format!("table {TABLE_FAMILY} {tag} has drifted; would replace its rules"));
+                }
+            }
+        }
+        if !self.ufw.is_empty() {
+            let (add, delete) = (self.ufw.add.len(), self.ufw.delete.len());
+            changes.push(format!("would add {add} and delete {delete} ufw rules"));
+        }
+        changes.join("; ")
+    }
+}
+
+impl FirewallSync {
+    pub fn new(tag: &str, tools: Arc<dyn FirewallTools>) -> Self {
+        Self { tag: tag.into(), tools, listing_mismatch: Arc::default() }
+    }
+
+    /// Returns the tag that identifies the agent's rules.
+    pub fn tag(&self) -> &str {
+        &self.tag
+    }
+
+    /// Compares the observed rules with the rules that `policy` requires.
+    pub async fn compare(&self, policy: &FirewallPolicy) -> Result<FirewallDiff, Fault> {
+        let desired = NftTable::from_policy(&self.tag, policy);
+        let observed = self.read_table().await?;
+        let mismatch = self.listing_mismatch();
+        let confirmed =
+            |actual: &NftTable| mismatch.as_ref().is_some_and(|mismatch| mismatch.confirms(&desired, actual));
+        let same = |actual: &NftTable| *actual == desired || confirmed(actual);
+        let table_in_sync = observed.as_ref().is_some_and(same);
+        let (ufw, ufw_rules) = match self.read_ufw()? {
+            (true, actual) => (actual.plan(&ufw::desired_rules(policy)), actual.managed.len()),
+            // An inactive ufw drops nothing. Its rules are compared again once it is active.
+            (false, _) => (ufw::UfwPlan::default(), 0),
+        };
+        Ok(FirewallDiff { desired, observed, table_in_sync, ufw, ufw_rules })
+    }
+
+    /// Applies `policy` where the rules have drifted, and returns a one-line summary.
+    pub async fn apply(&self, policy: &FirewallPolicy) -> Result<String, Fault> {
+        let diff = self.compare(policy).await?;
+        if !diff.table_in_sync {
+            self.nft(&["-j", "-f", "-"], diff.desired.replace_transaction()).await?;
+            let listed = self.read_table().await?;
+            let mismatch = listed.and_then(|listed| {
+                ListingMismatch::detect(self.listing_mismatch().as_ref(), diff.desired.clone(), listed)
+            });
+            *self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner) = mismatch;
+        }
+        self.apply_ufw_plan(&diff.ufw).await?;
+        Ok(format!("{} rules active in table {TABLE_FAMILY} {}", diff.desired.rule_count(), self.tag))
+    }
+
+    /// Removes all of the agent's rules and no others. Returns whether there was anything to remove.
+    pub async fn remove_rules(&self) -> Result<bool, Fault> {
+        let table_exists = self.read_table().await?.is_some();
+        if table_exists {
+            self.nft(&["-j", "-f", "-"], table::delete_transaction(&self.tag)).await?;
+        }
+        let plan = self.read_ufw()?.1.plan(&BTreeSet::new());
+        self.apply_ufw_plan(&plan).await?;
+        Ok(table_exists || !plan.is_empty())
+    }
+
+    /// Returns whether the agent's table or any of its ufw rules exists.
+    pub async fn has_rules(&self) -> Result<bool, Fault> {
+        Ok(self.read_table().await?.is_some() || !self.read_ufw()?.1.managed.is_empty())
+    }
+
+    /// Checks that no third-party chain drops traffic which `policy` allows.
+    ///
+    /// # Errors
+    /// Fails with `firewall_blocked_by_other` and the name of the chain if one does. Also fails if the rule set cannot
+    /// be listed or parsed.
+    pub async fn check_conflicts(
+        &self,
+        policy: &FirewallPolicy,
+        own_ip: Option<IpAddr>,
+    ) -> Result<(), Fault> {
+        // `-s` omits counters, and `-t` omits the elements of sets, which can be large in third-party tables.
+        let listing = self.nft(&["-j", "-s", "-t", "list", "ruleset"], String::new()).await?;
+        let Some(conflict) = conflicts::find_blocking_chain(&listing, &self.tag, policy, own_ip)
+            .map_err(|err| parse_fault(&err))?
+        else {
+            return Ok(());
+        };
+        let ports: Vec<_> = conflict.ports.iter().map(ToString::to_string).collect();
+        let conflicts::BlockingChain { family, table, chain, .. } = conflict;
+        let message = format!(
+            "third-party chain {chain} in table {family} {table} drops inbound traffic to TCP {}",
+            ports.join(", ")
+        );
+        Err(Fault::new(Reason::FirewallBlockedByOther, message))
+    }
+
+    fn listing_mismatch(&self) -> Option<ListingMismatch> {
+        self.listing_mismatch.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    async fn read_table(&self) -> Result<Option<NftTable>, Fault> {
+        match self.run_nft(&["-j", "-s", "list", "table", TABLE_FAMILY, &self.tag], String::new()).await {
+            Ok(listing) => NftTable::parse(&self.tag, &listing).map_err(|err| parse_fault(&err)),
+            Err(err) if err.is_not_found() => Ok(None),
+            Err(err) => Err(err.into()),
+        }
+    }
+
+    async fn nft(&self, args: &[&str], input: String) -> Result<String, Fault> {
+        Ok(self.run_nft(args, input).await?)
+    }
+
+    async fn run_nft(&self, args: &[&str], input: String) -> Result<String, FirewallToolError> {
+        self.tools.run("nft", args, input).await
+    }
+
+    /// Returns whether ufw is active, and its current rules.
+    fn read_ufw(&self) -> Result<(bool, ufw::UfwRules), Fault> {
+        let actual = self.tools.read_ufw_state()?;
+        Ok(actual.map(|(active, text)| (active, ufw::UfwRules::parse(&text, &self.tag))).unwrap_or_default())
+    }
+
+    async fn apply_ufw_plan(&self, plan: &ufw::UfwPlan) -> Result<(), Fault> {
+        for command in plan.commands(&self.tag) {
+            let args: Vec<&str> = command.iter().map(String::as_str).collect();
+            self.tools.run("ufw", &args, String::new()).await?;
+        }
+        Ok(())
+    }
+}
+
+fn parse_fault(err: &serde_json::Error) -> Fault {
+    Fault::new(Reason::FirewallFailed, format!("failed to parse nft output as JSON: {err}"))
+}

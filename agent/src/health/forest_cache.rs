@@ -1,0 +1,121 @@
+//! Coalesces concurrent queries for the health of the whole forest, because each query costs every node a response.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use forest_core::health::HealthReport;
+use futures::FutureExt as _;
+use futures::future::{BoxFuture, Shared};
+use tokio::time::Instant;
+
+use crate::health::ForestHealthSource;
+use crate::node::EventRecord;
+
+/// Time for which the result of a query is reused.
+const CACHE_TTL: Duration = Duration::from_secs(1);
+
+/// One node's health report and events.
+#[derive(Debug, Clone)]
+pub struct NodeHealth {
+    pub report: HealthReport,
+    /// The node's recent events, oldest first.
+    pub events: Vec<EventRecord>,
+}
+
+/// The response of each node by name, as returned by [`Forest::query_all_nodes`].
+pub(super) type HealthByNode = Arc<BTreeMap<String, Option<NodeHealth>>>;
+
+/// A shared query that resolves to its completion time and result.
+type SharedQuery = Shared<BoxFuture<'static, (Instant, HealthByNode)>>;
+
+/// Cache that shares one forest query among concurrent callers.
+pub(super) struct ForestHealthCache {
+    forest: Arc<dyn ForestHealthSource>,
+    last_query: Mutex<Option<SharedQuery>>,
+}
+
+impl ForestHealthCache {
+    pub(super) fn new(forest: Arc<dyn ForestHealthSource>) -> Self {
+        Self { forest, last_query: Mutex::default() }
+    }
+
+    /// Returns the result of the query that is in progress or has just completed, or else starts a new one.
+    pub(super) async fn get(&self) -> HealthByNode {
+        let requested_at = Instant::now();
+        loop {
+            let (finished_at, result) = self.current_query().await;
+            // A query that all its callers abandoned appears unfinished until it is awaited again, so its result may be
+            // stale.
+            if finished_at + CACHE_TTL > requested_at {
+                return result;
+            }
+        }
+    }
+
+    fn current_query(&self) -> SharedQuery {
+        let mut last = self.last_query.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reusable = |query: &SharedQuery| {
+            query.peek().is_none_or(|(finished_at, _)| finished_at.elapsed() < CACHE_TTL)
+        };
+        match last.clone().filter(is_reusable) {
+            Some(query) => query,
+            None => last.insert(self.start_query()).clone(),
+        }
+    }
+
+    /// Starts a query in its own task, because the caller may disconnect before it completes.
+    fn start_query(&self) -> SharedQuery {
+        let future = self.forest.query_all_nodes();
+        let task = tokio::spawn(async move {
+            let result = future.await;
+            (Instant::now(), Arc::new(result))
+        });
+        let query = task.map(|query| query.unwrap_or_else(|_| (Instant::now(), Arc::default())));
+        query.boxed().shared()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use futures::future::join_all;
+    use tokio::time::{sleep, timeout};
+
+    use super::*;
+
+    #[derive(Default)]
+    struct CountingSource(AtomicU32);
+
+    impl ForestHealthSource for CountingSource {
+        fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>> {
+            let count = self.0.fetch_add(1, Ordering::Relaxed) + 1;
+            async move {
+                sleep(Duration::from_secs(2)).await;
+                BTreeMap::from([(count.to_string(), None)])
+            }
+            .boxed()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn concurrent_callers_share_one_forest_query() {
+        let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
+        // A caller that gives up leaves its query running for the others.
+        assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
+        let result = join_all((0..500).map(|_| cache.get())).await;
+        assert!(result.iter().all(|result| result.contains_key("1")));
+        assert!(cache.get().await.contains_key("1"));
+        sleep(CACHE_TTL).await;
+        assert!(cache.get().await.contains_key("2"), "an expired result should trigger a new query");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn abandoned_forest_query_is_not_served_from_cache() {
+        let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
+        assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
+        sleep(Duration::from_secs(20)).await;
+        assert!(cache.get().await.contains_key("2"));
+    }
+}

@@ -1,0 +1,56 @@
+//! Caches the serialized `/health` body, so that concurrent requests share one rendering.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use forest_core::health::HealthStatus;
+use jiff::Timestamp;
+
+use crate::health::{CallerTrust, build_report};
+use crate::node::NodeSnapshot;
+
+/// Lifetime of a cached body. For a given snapshot only the ages change, and they are reported in whole seconds.
+const CACHE_TTL: Duration = Duration::from_millis(100);
+
+/// The most recent response for each audience.
+#[derive(Default)]
+pub(super) struct ReportCache {
+    trusted: Mutex<Option<CachedReport>>,
+    untrusted: Mutex<Option<CachedReport>>,
+}
+
+struct CachedReport {
+    snapshot: Arc<NodeSnapshot>,
+    rendered_at: Instant,
+    response: (HealthStatus, Bytes),
+}
+
+impl ReportCache {
+    /// Returns the overall status and the JSON report. A cached response is used only for the same snapshot.
+    pub(super) fn get_or_render(
+        &self,
+        snapshot: &Arc<NodeSnapshot>,
+        audience: CallerTrust,
+        now: Instant,
+    ) -> (HealthStatus, Bytes) {
+        let slot = match audience {
+            CallerTrust::Trusted => &self.trusted,
+            CallerTrust::Untrusted => &self.untrusted,
+        };
+        let mut slot = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        slot.take_if(|cached| {
+            !Arc::ptr_eq(&cached.snapshot, snapshot) || now >= cached.rendered_at + CACHE_TTL
+        });
+        let render = || {
+            let report = build_report(snapshot, audience, now, Timestamp::now());
+            let body = serde_json::to_vec(&report).unwrap_or_default();
+            CachedReport {
+                snapshot: Arc::clone(snapshot),
+                rendered_at: now,
+                response: (report.status, body.into()),
+            }
+        };
+        slot.get_or_insert_with(render).response.clone()
+    }
+}

@@ -1,0 +1,284 @@
+//! The agent's NATS client: connection handling and request-reply. JetStream API and system account requests both use
+//! it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use async_nats::client::RequestErrorKind;
+use async_nats::connection::State;
+use async_nats::{Client, ConnectOptions};
+use bytes::Bytes;
+use forest_core::cluster_record::Credentials;
+use futures::StreamExt as _;
+use serde_json::Value;
+use tokio::time::{sleep, timeout};
+
+use crate::fault::format_chain;
+use crate::nats::monitor::{RequestError, dial_address};
+
+const RECONNECT_DELAY: Duration = Duration::from_millis(250);
+/// Reconnect delay that in effect stops reconnecting. The library keeps retrying a connection after its last owner has
+/// dropped it, even if every attempt is refused.
+const ABANDONED_RECONNECT_DELAY: Duration = Duration::from_hours(24 * 365);
+/// Timeout and retry interval for a subscription on another server to propagate to this one.
+const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
+/// Minimum interval between reconnects of a [`CachedClient`] after timeouts, because every request times out while there is no
+/// leader.
+const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
+const NO_RESPONDERS_ERROR: &str = "no responders";
+
+/// The reason that a request got no response.
+enum NoResponseCause {
+    /// The request reached no subscriber.
+    NoResponders,
+    TimedOut,
+}
+
+/// A connection to a server. Clones share it. It reconnects by itself.
+#[derive(Debug, Clone)]
+pub struct NatsClient {
+    client: Client,
+    addr: SocketAddr,
+    /// Reference count of the clones. Reconnecting stops when it reaches zero.
+    _owners: Arc<()>,
+    /// Set when a request has timed out.
+    had_timeout: Arc<AtomicBool>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RoundTripResult {
+    /// Time from publishing a message to receiving it.
+    pub rtt: Duration,
+    pub server_name: String,
+}
+
+impl NatsClient {
+    /// Connects without credentials to the client port at `addr`.
+    pub async fn connect(addr: SocketAddr, request_timeout: Duration) -> Result<Self, RequestError> {
+        Self::connect_as(addr, None, request_timeout).await
+    }
+
+    /// Connects to the client port at `addr`, authenticating as `user` if one is given.
+    ///
+    /// # Errors
+    /// Fails if the server cannot be reached within `request_timeout` or rejects the credentials.
+    pub async fn connect_as(
+        addr: SocketAddr,
+        user: Option<&Credentials>,
+        request_timeout: Duration,
+    ) -> Result<Self, RequestError> {
+        let (addr, owners) = (dial_address(addr), Arc::new(()));
+        let (weak_owners, is_first) = (Arc::downgrade(&owners), AtomicBool::new(true));
+        // The library also applies this delay before the first connection attempt.
+        let delay = move |_| match weak_owners.strong_count() {
+            0 => ABANDONED_RECONNECT_DELAY,
+            _ if is_first.swap(false, Ordering::Relaxed) => Duration::ZERO,
+            _ => RECONNECT_DELAY,
+        };
+        let options = match user {
+            Some(Credentials { user, password }) => {
+                ConnectOptions::with_user_and_password(user.clone(), password.expose().to_owned())
+            }
+            None => ConnectOptions::new(),
+        };
+        let options = options
+            .name("forest-agent")
+            .connection_timeout(request_timeout)
+            // Each request has its own timeout. The library's is ten seconds and excludes the time spent connecting.
+            .request_timeout(None)
+            .ignore_discovered_servers()
+            .max_reconnects(None)
+            .reconnect_delay_callback(delay);
+        match timeout(request_timeout, options.connect(format!("nats://{addr}"))).await {
+            Ok(Ok(client)) => Ok(Self { client, addr, _owners: owners, had_timeout: Arc::default() }),
+            Ok(Err(err)) => Err(connect_error(addr, format_chain(&err))),
+            Err(_) => Err(connect_error(addr, format!("no response within {request_timeout:?}"))),
+        }
+    }
+
+    /// Returns the underlying client, for subscribing and publishing.
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Measures a round trip by sending a message to this client through the server.
+    ///
+    /// # Errors
+    /// Fails if the message does not come back within `request_timeout`.
+    pub async fn round_trip(&self, request_timeout: Duration) -> Result<RoundTripResult, RequestError> {
+        let result = timeout(request_timeout, time_inbox_echo(&self.client)).await;
+        let rtt = result.unwrap_or_else(|_| Err(format!("no response within {request_timeout:?}")));
+        let to_error =
+            |cause| RequestError { request: format!("round trip through nats://{}", self.addr), cause };
+        Ok(RoundTripResult {
+            rtt: rtt.map_err(to_error)?,
+            server_name: self.client.server_info().server_name,
+        })
+    }
+
+    /// Sends `payload` to `subject` and returns the JSON response. A response with an `error` field is returned as an
+    /// error.
+    pub async fn request(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        request_timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        let reply = self.request_allowing_api_error(subject, payload, request_timeout).await?;
+        match reply.get("error").filter(|error| !error.is_null()) {
+            Some(error) => {
+                let cause = error.get("description").and_then(Value::as_str).unwrap_or("request rejected");
+                Err(self.request_error(subject, cause.to_owned()))
+            }
+            None => Ok(reply),
+        }
+    }
+
+    /// Sends a request to a subject that another server has just announced, and retries while there are no responders.
+    ///
+    /// The announcement and the subscription can travel over different routes, so the announcement may arrive first.
+    /// Only a request that reached no subscriber is sent again.
+    pub async fn request_retrying_no_responders(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        request_timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        let (started_at, (retry_timeout, retry_interval)) = (Instant::now(), INTEREST_PROPAGATION_RETRY);
+        loop {
+            match self.request(subject, payload.clone(), request_timeout).await {
+                Err(err) if err.cause == NO_RESPONDERS_ERROR && started_at.elapsed() < retry_timeout => {
+                    sleep(retry_interval).await
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Works like [`Self::request`], but returns a response with an `error` field as `Ok`.
+    pub async fn request_allowing_api_error(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        request_timeout: Duration,
+    ) -> Result<Value, RequestError> {
+        self.send_request(subject, payload, request_timeout).await?.map_err(|no_response| match no_response {
+            NoResponseCause::NoResponders => self.request_error(subject, NO_RESPONDERS_ERROR.to_owned()),
+            NoResponseCause::TimedOut => {
+                self.request_error(subject, format!("no response within {request_timeout:?}"))
+            }
+        })
+    }
+
+    /// Sends a request and returns the response, or `None` if there are no responders or `request_timeout` passes.
+    ///
+    /// # Errors
+    /// Fails if the connection fails or the response is not valid JSON.
+    pub async fn try_request(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        request_timeout: Duration,
+    ) -> Result<Option<Value>, RequestError> {
+        Ok(self.send_request(subject, payload, request_timeout).await?.ok())
+    }
+
+    async fn send_request(
+        &self,
+        subject: &str,
+        payload: Bytes,
+        request_timeout: Duration,
+    ) -> Result<Result<Value, NoResponseCause>, RequestError> {
+        let message = match timeout(request_timeout, self.client.request(subject.to_owned(), payload)).await {
+            Err(_) => {
+                self.had_timeout.store(true, Ordering::Relaxed);
+                return Ok(Err(NoResponseCause::TimedOut));
+            }
+            Ok(Err(err)) if err.kind() == RequestErrorKind::NoResponders => {
+                return Ok(Err(NoResponseCause::NoResponders));
+            }
+            Ok(Err(err)) => return Err(self.request_error(subject, format_chain(&err))),
+            Ok(Ok(message)) => message,
+        };
+        // The server acknowledges a chunk of a larger transfer with an empty response.
+        if message.payload.is_empty() {
+            return Ok(Ok(Value::Null));
+        }
+        let reply = serde_json::from_slice(&message.payload);
+        reply.map(Ok).map_err(|err| self.request_error(subject, err.to_string()))
+    }
+
+    /// Builds the error for a failed request to `subject`.
+    pub fn request_error(&self, subject: &str, cause: String) -> RequestError {
+        RequestError { request: format!("request {subject} to nats://{}", self.addr), cause }
+    }
+}
+
+/// A cached connection that is replaced when the server address or the credentials change.
+///
+/// It is also replaced after a request times out, because a new connection restores interest that a route has lost.
+#[derive(Debug, Default)]
+pub struct CachedClient {
+    cached: Option<(SocketAddr, Option<Credentials>, NatsClient)>,
+    /// Time of the last attempt to reconnect after a timeout.
+    last_reconnect: Option<Instant>,
+}
+
+impl CachedClient {
+    /// Drops the cached connection if it uses credentials other than `user`, because it would retry with them forever.
+    pub fn drop_if_credentials_differ(&mut self, user: &Credentials) {
+        self.cached.take_if(|(_, cached, _)| cached.as_ref() != Some(user));
+    }
+
+    /// Returns a connection to the server at `addr`, authenticated as `user` if one is given.
+    pub async fn get_or_connect(
+        &mut self,
+        addr: SocketAddr,
+        user: Option<&Credentials>,
+        request_timeout: Duration,
+    ) -> Result<NatsClient, RequestError> {
+        if let Some((_, _, nats)) =
+            self.cached.as_mut().filter(|cached| (cached.0, cached.1.as_ref()) == (addr, user))
+        {
+            if nats.client.connection_state() != State::Connected {
+                return Err(connect_error(nats.addr, "not connected; reconnecting".to_owned()));
+            }
+            let may_reconnect = self
+                .last_reconnect
+                .is_none_or(|last_reconnect| last_reconnect.elapsed() >= MIN_RECONNECT_INTERVAL);
+            if may_reconnect && nats.had_timeout.swap(false, Ordering::Relaxed) {
+                self.last_reconnect = Some(Instant::now());
+                // Keep the old connection on failure: a server in lame duck mode refuses new clients but serves
+                // existing ones.
+                if let Ok(new_client) = NatsClient::connect_as(addr, user, request_timeout).await {
+                    *nats = new_client;
+                }
+            }
+            return Ok(nats.clone());
+        }
+        self.cached = None;
+        let nats = NatsClient::connect_as(addr, user, request_timeout).await?;
+        self.cached = Some((addr, user.cloned(), nats.clone()));
+        Ok(nats)
+    }
+}
+
+fn connect_error(addr: SocketAddr, cause: String) -> RequestError {
+    RequestError { request: format!("failed to connect to nats://{addr}"), cause }
+}
+
+/// Times a message sent to this client's own inbox. A flush alone proves nothing, because it only empties the client's
+/// buffers.
+async fn time_inbox_echo(client: &Client) -> Result<Duration, String> {
+    let inbox = client.new_inbox();
+    let mut replies = client.subscribe(inbox.clone()).await.map_err(|err| format_chain(&err))?;
+    let started_at = Instant::now();
+    client.publish(inbox, "".into()).await.map_err(|err| format_chain(&err))?;
+    client.flush().await.map_err(|err| format_chain(&err))?;
+    match replies.next().await {
+        Some(_) => Ok(started_at.elapsed()),
+        None => Err("the subscription closed before the message arrived".to_owned()),
+    }
+}

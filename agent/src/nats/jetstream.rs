@@ -1,0 +1,111 @@
+//! JetStream API requests that list and reconfigure streams, made as a client of the forest's own account.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use crate::nats::client::NatsClient;
+use crate::nats::evacuation::{EvacuationStep, StreamStatus};
+use crate::nats::hedge::hedge_request;
+use crate::nats::monitor::RequestError;
+
+/// Timeout for one API request. It allows for list requests, where the servers wait for each other's partial results.
+const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
+pub(crate) const NODE_TAG_PREFIX: &str = "node:";
+
+/// Returns the server tag of the node `name`. A stream whose placement has this tag is placed on that node.
+pub fn node_tag(name: &str) -> String {
+    format!("{NODE_TAG_PREFIX}{name}")
+}
+
+/// All streams, split by whether they have exactly one leader.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct StreamListing {
+    /// Streams that have a leader.
+    pub streams: Vec<StreamStatus>,
+    /// Sorted names of the streams that have no leader, or two servers that both claim to be the leader.
+    pub leaderless: Vec<String>,
+}
+
+impl NatsClient {
+    /// Lists all streams.
+    pub async fn list_streams(&self) -> Result<StreamListing, RequestError> {
+        let items = self.fetch_all_pages("STREAM.LIST", "streams").await?;
+        let mut streams: Vec<_> = items.iter().filter_map(StreamStatus::from_json).collect();
+        // `STREAM.LIST` omits a stream that has no leader, and lists a stream twice if two servers claim to lead it.
+        let has_one_leader =
+            |name: &String| streams.iter().filter(|stream| stream.name == *name).count() == 1;
+        let mut leaderless = self.stream_names().await?;
+        leaderless.retain(|name| !has_one_leader(name));
+        leaderless.sort();
+        streams.retain(|stream| !leaderless.contains(&stream.name));
+        Ok(StreamListing { streams, leaderless })
+    }
+
+    /// Checks that the JetStream API responds, including the part that the meta leader serves.
+    pub async fn check_api_ready(&self, request_timeout: Duration) -> Result<(), RequestError> {
+        hedge_request(|| self.request("$JS.API.INFO", "".into(), request_timeout)).await?;
+        hedge_request(|| self.request("$JS.API.STREAM.NAMES", "".into(), request_timeout)).await.map(drop)
+    }
+
+    /// Returns the names of all streams known to the meta group.
+    pub async fn stream_names(&self) -> Result<Vec<String>, RequestError> {
+        let names = hedge_request(|| self.fetch_all_pages("STREAM.NAMES", "streams")).await?;
+        Ok(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
+    }
+
+    /// Fetches every page of a paginated list and returns the items found under `key`.
+    pub async fn fetch_all_pages(&self, subject: &str, key: &str) -> Result<Vec<Value>, RequestError> {
+        let mut collected = Vec::new();
+        loop {
+            let page = self.jetstream_request(subject, &json!({"offset": collected.len()})).await?;
+            let items = page.get(key).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
+            collected.extend_from_slice(items);
+            let total = page.get("total").and_then(Value::as_u64).unwrap_or_default();
+            if items.is_empty() || u64::try_from(collected.len()).is_ok_and(|count| count >= total) {
+                return Ok(collected);
+            }
+        }
+    }
+
+    /// Sends the request that performs one evacuation step on `stream`.
+    ///
+    /// `leaving_node` is the server being evacuated. `original_config` is the stream's configuration from before the
+    /// move.
+    pub async fn apply_evacuation_step(
+        &self,
+        stream: &StreamStatus,
+        step: &EvacuationStep,
+        leaving_node: &str,
+        original_config: &Value,
+    ) -> Result<(), RequestError> {
+        let name = &stream.name;
+        let update = format!("STREAM.UPDATE.{name}");
+        let (subject, body) = match step {
+            EvacuationStep::Done | EvacuationStep::Wait => return Ok(()),
+            EvacuationStep::StepDown => (format!("STREAM.LEADER.STEPDOWN.{name}"), Value::Null),
+            EvacuationStep::TransferLeader(node) => {
+                (format!("STREAM.LEADER.STEPDOWN.{name}"), json!({"placement": {"preferred": node}}))
+            }
+            EvacuationStep::ScaleDown(count) | EvacuationStep::ScaleUp(count) => {
+                (update, stream.config_with("num_replicas", (*count).into()))
+            }
+            EvacuationStep::PeerRemove => {
+                (format!("STREAM.PEER.REMOVE.{name}"), json!({"peer": leaving_node}))
+            }
+            EvacuationStep::PinToNode(node) => {
+                (update, stream.config_with("placement", json!({"tags": [node_tag(node)]})))
+            }
+            EvacuationStep::RestoreConfig => (update, original_config.clone()),
+        };
+        self.jetstream_request(&subject, &body).await.map(drop)
+    }
+
+    /// Sends one request to `$JS.API.<subject>`. A null `body` is sent as an empty payload.
+    pub async fn jetstream_request(&self, subject: &str, body: &Value) -> Result<Value, RequestError> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.request(&format!("$JS.API.{subject}"), body.into(), API_REQUEST_TIMEOUT).await
+    }
+}

@@ -1,0 +1,14 @@
+//! Requests to NATS servers: through the monitoring port ([`monitor`]), the system account ([`system`]) and the JetStream
+//! API ([`jetstream`], [`client`]). Callers choose which servers to contact.
+
+pub mod client;
+pub mod evacuation;
+mod hedge;
+pub mod jetstream;
+pub mod liveness;
+pub mod monitor;
+pub mod peer_remove;
+pub mod quirks;
+pub mod system;
+pub mod usage;
+pub mod witness_replicas;

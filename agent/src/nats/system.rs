@@ -1,0 +1,190 @@
+//! Queries and controls the servers of a cluster through the system account. Responses are parsed tolerantly, and every
+//! request has a timeout.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use sha2::{Digest, Sha256};
+
+use crate::nats::client::NatsClient;
+use crate::nats::hedge::hedge_request;
+use crate::nats::monitor::{Jsz, RequestError};
+
+/// Error text that the meta leader returns for a server that is not in the meta group.
+const NOT_A_MEMBER_ERROR: &str = "not a member of the cluster";
+
+const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
+
+/// The meta group, as reported by its leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MetaGroup {
+    pub leader: String,
+    /// All voters, including the leader.
+    pub members: Vec<MetaGroupMember>,
+}
+
+/// A voter of the meta group.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct MetaGroupMember {
+    pub name: String,
+    /// Whether the member is online and has caught up with the leader.
+    pub current: bool,
+}
+
+impl MetaGroup {
+    /// Builds the meta group from the leader's own `/jsz` response. Returns `None` if the response names no leader.
+    pub fn from_jsz(jsz: &Jsz) -> Option<Self> {
+        let meta = jsz.meta_cluster.as_ref().filter(|meta| !meta.leader.is_empty())?;
+        let others = meta.replicas.iter();
+        let others = others.map(|replica| MetaGroupMember {
+            name: replica.name.clone(),
+            current: replica.current && !replica.offline,
+        });
+        let leader = MetaGroupMember { name: meta.leader.clone(), current: true };
+        Some(Self { leader: meta.leader.clone(), members: std::iter::once(leader).chain(others).collect() })
+    }
+
+    /// Fills in member names from `known_names`. The leader reports a voter only by its peer id if it has had no
+    /// contact with that voter since it started.
+    pub fn resolve_names(mut self, known_names: &BTreeSet<String>) -> Self {
+        for member in self.members.iter_mut().filter(|member| !known_names.contains(&member.name)) {
+            if let Some(name) = known_names.iter().find(|name| member.name.contains(&peer_id(name))) {
+                member.name.clone_from(name);
+            }
+        }
+        self
+    }
+
+    pub fn has_member(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.name == name)
+    }
+
+    pub fn has_current_member(&self, name: &str) -> bool {
+        self.members.iter().any(|member| member.name == name && member.current)
+    }
+}
+
+/// Returns the Raft peer id of the server `name`: 8 characters derived from the SHA-256 of the name.
+pub fn peer_id(name: &str) -> String {
+    const BASE62_ALPHABET: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+    let digest = Sha256::digest(name);
+    digest
+        .iter()
+        .take(8)
+        .map(|byte| char::from(BASE62_ALPHABET[usize::from(*byte) % BASE62_ALPHABET.len()]))
+        .collect()
+}
+
+/// Fetches the meta group from its leader, on whichever node that runs. Returns `None` if no leader responds.
+///
+/// # Errors
+/// Fails if the connection fails or the response cannot be parsed.
+pub async fn fetch_meta_group(
+    nats: &NatsClient,
+    request_timeout: Duration,
+) -> Result<Option<MetaGroup>, RequestError> {
+    let subject = "$SYS.REQ.SERVER.PING.JSZ";
+    // Only the leader responds to this request, so it times out if there is none.
+    let request = json!({"leader_only": true}).to_string();
+    let response = hedge_request(|| nats.try_request(subject, request.clone().into(), request_timeout));
+    let Some(mut reply) = response.await? else { return Ok(None) };
+    let data = reply.get_mut("data").map(Value::take).unwrap_or_else(|| json!({}));
+    let jsz = serde_json::from_value(data).map_err(|err| nats.request_error(subject, err.to_string()))?;
+    Ok(MetaGroup::from_jsz(&jsz))
+}
+
+/// Server information from a `$SYS.REQ.SERVER.PING` response.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+pub struct ServerPingInfo {
+    /// The server tags used for stream placement.
+    pub tags: Vec<String>,
+    pub ver: String,
+}
+
+/// Fetches the tags and version of the server `name`.
+pub async fn fetch_server_info(
+    nats: &NatsClient,
+    name: &str,
+    request_timeout: Duration,
+) -> Result<ServerPingInfo, RequestError> {
+    let subject = "$SYS.REQ.SERVER.PING";
+    let request = json!({"server_name": name}).to_string();
+    let to_error = |cause: String| nats.request_error(&format!("{subject} for server {name}"), cause);
+    let mut reply = nats
+        .request_allowing_api_error(subject, request.into(), request_timeout)
+        .await
+        .map_err(|err| to_error(err.cause))?;
+    let server = reply.get_mut("server").map(Value::take).unwrap_or_default();
+    serde_json::from_value(server).map_err(|err| to_error(err.to_string()))
+}
+
+/// Asks the meta leader to step down.
+pub async fn step_down_meta_leader(nats: &NatsClient, request_timeout: Duration) -> Result<(), RequestError> {
+    nats.request(META_STEP_DOWN_SUBJECT, "".into(), request_timeout).await.map(drop)
+}
+
+/// Asks the meta leader to transfer leadership to the server that has `tag`.
+pub async fn transfer_meta_leader_to_tag(
+    nats: &NatsClient,
+    tag: &str,
+    request_timeout: Duration,
+) -> Result<(), RequestError> {
+    let body = json!({"placement": {"tags": [tag]}}).to_string();
+    nats.request(META_STEP_DOWN_SUBJECT, body.into(), request_timeout).await.map(drop)
+}
+
+/// Peer-removes the server `name` from the meta group, which disables JetStream on it if it is running. Succeeds if the
+/// server is no longer a member.
+pub(super) async fn peer_remove(
+    nats: &NatsClient,
+    name: &str,
+    request_timeout: Duration,
+) -> Result<(), RequestError> {
+    let body = json!({"peer": "", "peer_id": peer_id(name)}).to_string();
+    match nats.request("$JS.API.SERVER.REMOVE", body.into(), request_timeout).await {
+        Err(err) if err.cause.contains(NOT_A_MEMBER_ERROR) => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voter_reported_only_by_peer_id_gets_its_name() {
+        // These ids come from real servers.
+        for (name, id) in [
+            ("n1", "fjFyEjc1"),
+            ("w-n1-1", "XuBCh9zr"),
+            ("grove-node-1", "FElozitq"),
+            ("grove-node-2", "MPz7l1p1"),
+        ] {
+            assert_eq!(peer_id(name), id);
+        }
+        let unknown = "Server name unknown at this time (peerID: XuBCh9zr)";
+        let member = |name: &str| MetaGroupMember { name: name.to_owned(), current: false };
+        let group =
+            MetaGroup { leader: "n1".to_owned(), members: ["n1", unknown, "other"].map(member).to_vec() };
+        let known_names = ["n1", "n2", "w-n1-1"].map(str::to_owned).into();
+        let resolved = group.resolve_names(&known_names);
+        assert_eq!(resolved.members, ["n1", "w-n1-1", "other"].map(member));
+    }
+
+    #[test]
+    fn meta_group_is_built_from_the_leader_and_its_replicas() {
+        let jsz = r#"{"meta_cluster":{"leader":"n1","cluster_size":3,"replicas":[
+            {"name":"n2","current":true},{"name":"w","current":true,"offline":true}]}}"#;
+        let group = MetaGroup::from_jsz(&serde_json::from_str(jsz).unwrap()).unwrap();
+        assert!(group.has_current_member("n1") && group.has_current_member("n2"));
+        assert!(group.has_member("w") && !group.has_current_member("w") && !group.has_member("n3"));
+        assert_eq!(
+            MetaGroup::from_jsz(&serde_json::from_str(r#"{"meta_cluster":{"leader":""}}"#).unwrap()),
+            None
+        );
+        assert_eq!(MetaGroup::from_jsz(&Jsz::default()), None);
+    }
+}

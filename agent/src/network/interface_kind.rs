@@ -1,0 +1,100 @@
+//! Classifies interfaces by the attributes that the kernel reports. Interface names are ignored because they are
+//! arbitrary.
+
+use super::select::AddressRejection;
+use super::{HostNetwork, InterfaceAddress, NetworkInterface};
+
+/// Class of the interface that an address is on, ordered best first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum InterfaceClass {
+    /// The interface of the default route for the address's family.
+    Uplink,
+    /// Another interface that is attached to a network.
+    Attached,
+    /// One end of a virtual pair whose other end is in another namespace. In a container it leads out, and on a host it
+    /// leads into a container.
+    VethPair,
+    /// A tunnel that carries the default route.
+    Tunnel,
+}
+
+impl InterfaceClass {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Uplink => "the default route's interface",
+            Self::Attached => "a network interface without the default route",
+            Self::VethPair => "one end of a veth pair",
+            Self::Tunnel => "a tunnel that carries the default route",
+        }
+    }
+}
+
+/// Type of an interface, regardless of routing.
+enum InterfaceKind {
+    /// Hardware, or a virtual interface on top of hardware.
+    Physical,
+    VethPair,
+    Tunnel,
+    /// Internal to this host. Holds a description for messages.
+    HostInternal(&'static str),
+}
+
+/// Classifies the interface of an address. An error gives the reason why peers cannot reach the address there.
+pub(super) fn classify_interface(
+    network: &HostNetwork,
+    assigned: &InterfaceAddress,
+    link: &NetworkInterface,
+) -> Result<InterfaceClass, AddressRejection> {
+    let is_same_family =
+        |route: &&super::KernelRoute| route.source.ip().is_ipv6() == assigned.address.ip().is_ipv6();
+    let mut routes = network.uplinks.iter().filter(|route| route.link == link.index);
+    let has_default_route = routes.clone().next().is_some();
+    let is_uplink = routes.any(|route| is_same_family(&route));
+    match interface_kind(network, link) {
+        InterfaceKind::Tunnel if has_default_route => Ok(InterfaceClass::Tunnel),
+        InterfaceKind::Tunnel => Err(AddressRejection::TunnelOnly("tunnel or overlay")),
+        _ if is_uplink => Ok(InterfaceClass::Uplink),
+        InterfaceKind::Physical => Ok(InterfaceClass::Attached),
+        // The interface appears to be internal (an unusual bridge, or one without ports), but it carries the default
+        // route.
+        InterfaceKind::HostInternal(_) if has_default_route => Ok(InterfaceClass::Attached),
+        InterfaceKind::VethPair => Ok(InterfaceClass::VethPair),
+        // An address on `lo` can be the source address for unnumbered interfaces.
+        InterfaceKind::HostInternal(_)
+            if network.uplinks.iter().any(|route| route.source == assigned.address) =>
+        {
+            Ok(InterfaceClass::Uplink)
+        }
+        InterfaceKind::HostInternal(description) => Err(AddressRejection::Permanent(description)),
+    }
+}
+
+fn interface_kind(network: &HostNetwork, link: &NetworkInterface) -> InterfaceKind {
+    match link.kind.as_deref() {
+        _ if link.loopback => InterfaceKind::HostInternal("loopback"),
+        _ if is_physical(link) => InterfaceKind::Physical,
+        Some("veth" | "netkit") if link.peer.is_some_and(|peer| network.find_link(peer).is_some()) => {
+            InterfaceKind::HostInternal("host-internal veth pair")
+        }
+        Some("veth" | "netkit") => InterfaceKind::VethPair,
+        Some("bridge" | "openvswitch") => {
+            let mut ports = network.links.iter().filter(|port| port.master == Some(link.index));
+            if ports.any(is_physical) {
+                InterfaceKind::Physical
+            } else {
+                InterfaceKind::HostInternal("host-internal bridge")
+            }
+        }
+        Some("dummy" | "ifb" | "nlmon" | "vrf") => {
+            InterfaceKind::HostInternal("host-internal virtual interface")
+        }
+        _ => InterfaceKind::Tunnel,
+    }
+}
+
+/// Returns whether the interface is hardware or a virtual interface on top of hardware.
+fn is_physical(link: &NetworkInterface) -> bool {
+    const PHYSICAL_KINDS: [&str; 10] =
+        ["vlan", "bond", "team", "macvlan", "macvtap", "ipvlan", "ipvtap", "ipoib", "ppp", "wwan"];
+    !link.loopback && link.kind.as_deref().is_none_or(|kind| PHYSICAL_KINDS.contains(&kind))
+}

@@ -1,0 +1,281 @@
+//! The leader lease, which determines the node that may run NimsForest. It is stored in a stream that the agents share.
+//!
+//! ```text
+//!   the holder    renews every 2 s ── no response for 15 s ──► stops its NimsForest
+//!   other nodes   watch the message ── unchanged for 20 s ──► one of them acquires the lease, with the next term
+//! ```
+//!
+//! Every write states the sequence number that it expects to follow, so only one of several competing nodes succeeds.
+//! Wall clocks are not used. The holder counts from just before it sent its last acknowledged renewal, and the others
+//! count from when they first saw that renewal, each with its own boot-time clock. The holder therefore stops
+//! NimsForest five seconds before another node may start it. That margin is needed because NimsForest itself is unaware
+//! of the lease.
+//!
+//! [`LeaseTracker`] does no I/O. [`stream`] reads and writes the stream.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+pub mod stream;
+
+/// Lease duration: the time without a renewal after which another node may acquire the lease.
+pub const LEASE_TTL: Duration = Duration::from_secs(20);
+/// Safety margin: the holder stops NimsForest this long before the lease expires.
+pub const LEASE_SAFETY_MARGIN: Duration = Duration::from_secs(5);
+/// Interval between renewals.
+pub const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
+/// Age after which a lease that was read counts as unknown.
+const LEASE_READ_TTL: Duration = Duration::from_secs(6);
+
+/// The leader lease as it is stored in the stream.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeaderLease {
+    /// The node that may run NimsForest. It is empty if the lease was released.
+    pub holder: String,
+    /// Incremented each time the lease is acquired.
+    pub term: u64,
+    /// The previous holder, if it was another node. Leftover connections to it are closed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub previous_holder: String,
+    /// The successor that should acquire a released lease.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub successor: String,
+    /// Disables failover: the lease does not expire while the holder is a node of the forest. It is set with fewer than
+    /// three nodes, because they cannot distinguish a dead holder from a network partition.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub failover_disabled: bool,
+    /// A node that the others should make meta leader once, because a new leader snapshots the meta group's state.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub requested_meta_leader: String,
+}
+
+/// A lease that was read, with its stream sequence number.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StoredLease {
+    /// The lease.
+    pub lease: LeaderLease,
+    /// Stream sequence number, which increases with every write.
+    pub sequence: u64,
+}
+
+/// State of the lease from this node's point of view.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LeaderLeaseState {
+    /// The lease is unknown, because it has not been read recently.
+    Unknown,
+    /// This node holds the lease and may run NimsForest.
+    Held,
+    /// This node held the lease but failed to renew it in time. It must stop NimsForest now.
+    Expired,
+    /// This node may acquire the lease.
+    Available,
+    /// The named node holds the lease or is its designated successor.
+    HeldByOther(String),
+    /// The named node has stopped renewing the lease, but keeps it while it is part of the forest because failover is
+    /// disabled.
+    HolderUnresponsive(String),
+}
+
+/// Tracks the lease during one run of the agent. Every `now` is the time since boot, as from
+/// [`forest_core::registry::SystemClock`].
+#[derive(Debug, Clone)]
+pub struct LeaseTracker {
+    local_node: String,
+    held: Option<HeldLease>,
+    /// The last value read, the time at which that value was first seen, and the time of the last read.
+    last_read: Option<(Option<StoredLease>, Duration, Duration)>,
+}
+
+/// This node's record of a lease that it holds.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldLease {
+    /// Term of the lease.
+    pub term: u64,
+    /// Sequence number that the next renewal expects to follow.
+    pub sequence: u64,
+    /// Time since boot at which the last acknowledged renewal was sent.
+    pub sent_at: Duration,
+    /// See [`Claim::failover_disabled`].
+    pub failover_disabled: bool,
+    /// Whether the last write was rejected because of a sequence mismatch.
+    #[serde(skip)]
+    write_rejected: bool,
+}
+
+impl LeaseTracker {
+    /// Creates a tracker for the node `local_node`. `held` is the record that a previous run of the agent persisted
+    /// during the same boot.
+    #[must_use]
+    pub fn new(local_node: &str, held: Option<HeldLease>) -> Self {
+        Self { local_node: local_node.to_owned(), held, last_read: None }
+    }
+
+    /// Returns the record to persist for the next run of the agent, if this node has one.
+    #[must_use]
+    pub fn held(&self) -> Option<&HeldLease> {
+        self.held.as_ref()
+    }
+
+    /// Returns the last lease that was read.
+    #[must_use]
+    pub fn last_lease(&self) -> Option<&StoredLease> {
+        self.last_read.as_ref()?.0.as_ref()
+    }
+
+    /// Records the lease that was read at `now`, or `None` if none has been written. The value may be stale, because a
+    /// deposed stream leader can still respond.
+    pub fn record_read(&mut self, stored: Option<StoredLease>, now: Duration) {
+        if let Some(held) = &mut self.held {
+            match &stored {
+                // An unacknowledged renewal was written after all. Adopt its sequence number, but do not extend the
+                // lease.
+                Some(StoredLease { lease, sequence })
+                    if lease.holder == self.local_node
+                        && lease.term == held.term
+                        && (held.write_rejected || *sequence > held.sequence) =>
+                {
+                    (held.sequence, held.write_rejected) = (*sequence, false);
+                }
+                Some(StoredLease { sequence, .. }) if held.write_rejected || *sequence > held.sequence => {
+                    self.held = None
+                }
+                // The stream was recreated after its only replica was lost.
+                None if held.write_rejected => (held.sequence, held.write_rejected) = (0, false),
+                _ => {}
+            }
+        }
+        let since = match &self.last_read {
+            Some((previous, since, _)) if *previous == stored => *since,
+            _ => now,
+        };
+        self.last_read = Some((stored, since, now));
+    }
+
+    /// Returns the state of the lease at `now`. `nimsforest_running` is whether NimsForest is running on this node.
+    #[must_use]
+    pub fn state(&self, now: Duration, nimsforest_running: bool) -> LeaderLeaseState {
+        match &self.held {
+            Some(held) if held.is_valid_at(now) => return LeaderLeaseState::Held,
+            Some(_) if nimsforest_running => return LeaderLeaseState::Expired,
+            _ => {}
+        }
+        let recent_read =
+            self.last_read.as_ref().filter(|(.., read_at)| now.saturating_sub(*read_at) < LEASE_READ_TTL);
+        let Some((stored, since, _)) = recent_read else { return LeaderLeaseState::Unknown };
+        let Some(StoredLease { lease, .. }) = stored else { return LeaderLeaseState::Available };
+        let holder = if lease.holder.is_empty() { &lease.successor } else { &lease.holder };
+        let is_expired = now.saturating_sub(*since) >= LEASE_TTL;
+        match holder.is_empty() || *holder == self.local_node {
+            true => LeaderLeaseState::Available,
+            false if is_expired && lease.failover_disabled => {
+                LeaderLeaseState::HolderUnresponsive(holder.clone())
+            }
+            false if is_expired => LeaderLeaseState::Available,
+            false => LeaderLeaseState::HeldByOther(holder.clone()),
+        }
+    }
+
+    /// Returns the lease to write in order to acquire it, and the expected last sequence number. Pass the result of the
+    /// write to [`Tenure::record_write`].
+    #[must_use]
+    pub fn prepare_acquire(&self, failover_disabled: bool) -> (LeaderLease, u64) {
+        let previous = self.last_lease().map(|stored| &stored.lease);
+        let term = previous.map_or(0, |lease| lease.term) + 1;
+        let last_holder = previous
+            .map(|lease| if lease.holder.is_empty() { &lease.previous_holder } else { &lease.holder });
+        let previous = last_holder.filter(|node| **node != self.local_node).cloned().unwrap_or_default();
+        let lease = LeaderLease {
+            holder: self.local_node.clone(),
+            term,
+            previous_holder: previous,
+            failover_disabled,
+            ..LeaderLease::default()
+        };
+        (lease, self.last_lease().map_or(0, |stored| stored.sequence))
+    }
+
+    /// Returns the renewal to write at `now` and the expected last sequence number, or `None` if this node does not
+    /// hold the lease. For `failover_disabled`, see [`LeaderLease`].
+    #[must_use]
+    pub fn prepare_renewal(&mut self, failover_disabled: bool, now: Duration) -> Option<(LeaderLease, u64)> {
+        let last_term =
+            self.last_lease().map(|stored| (stored.lease.term, stored.lease.previous_holder.clone()));
+        let held = self.held.as_mut()?;
+        if held.failover_disabled && !failover_disabled {
+            // Start the expiry timer now. Others may start theirs as soon as the write lands, even if its
+            // acknowledgement is lost.
+            (held.failover_disabled, held.sent_at) = (false, now);
+        }
+        let previous = last_term
+            .filter(|(term, _)| *term == held.term)
+            .map(|(_, previous)| previous)
+            .unwrap_or_default();
+        let lease = LeaderLease {
+            holder: self.local_node.clone(),
+            term: held.term,
+            previous_holder: previous,
+            failover_disabled,
+            ..LeaderLease::default()
+        };
+        Some((lease, held.sequence))
+    }
+
+    /// Returns the lease to write in order to release it to the given successor, and the expected last sequence number.
+    /// NimsForest must already have stopped.
+    #[must_use]
+    pub fn prepare_release(&self, successor: &str) -> Option<(LeaderLease, u64)> {
+        let held = self.held.as_ref()?;
+        let (term, previous, successor) = (held.term, self.local_node.clone(), successor.to_owned());
+        Some((
+            LeaderLease { term, previous_holder: previous, successor, ..LeaderLease::default() },
+            held.sequence,
+        ))
+    }
+
+    /// Records the result of writing `lease`, which was sent at `sent_at`. `sequence` is its sequence number, or `None`
+    /// if
+    /// it was rejected because another write came first. Do not call this after a timeout. The next read shows the
+    /// outcome.
+    pub fn record_write(&mut self, lease: &LeaderLease, sequence: Option<u64>, sent_at: Duration) {
+        match sequence {
+            Some(_) if lease.holder != self.local_node => self.held = None,
+            Some(sequence) => {
+                self.held = Some(HeldLease {
+                    term: lease.term,
+                    sequence,
+                    sent_at,
+                    failover_disabled: lease.failover_disabled,
+                    write_rejected: false,
+                });
+            }
+            None => {
+                if let Some(held) = &mut self.held {
+                    held.write_rejected = true;
+                }
+            }
+        }
+        if let Some(sequence) = sequence {
+            self.last_read = Some((Some(StoredLease { lease: lease.clone(), sequence }), sent_at, sent_at));
+        }
+    }
+}
+
+impl HeldLease {
+    /// Returns whether NimsForest may run at `now`.
+    #[must_use]
+    pub fn is_valid_at(&self, now: Duration) -> bool {
+        self.failover_disabled || now < self.expires_at()
+    }
+
+    /// Returns the time since boot at which NimsForest must stop, unless the lease is renewed first or failover is
+    /// disabled.
+    #[must_use]
+    pub fn expires_at(&self) -> Duration {
+        self.sent_at + (LEASE_TTL - LEASE_SAFETY_MARGIN)
+    }
+}
+
+#[cfg(test)]
+mod tests;

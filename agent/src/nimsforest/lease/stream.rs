@@ -1,0 +1,190 @@
+//! The stream that stores the leader lease and the operator's promote request. Each subject keeps only its latest
+//! message.
+
+use std::time::{Duration, Instant};
+
+use async_nats::jetstream::Context;
+use async_nats::jetstream::context::{ContextBuilder, PublishErrorKind};
+use async_nats::jetstream::message::PublishMessage;
+use async_nats::jetstream::stream::LastRawMessageErrorKind;
+use serde_json::json;
+
+use super::{LeaderLease, StoredLease};
+use crate::fault::format_chain;
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::RequestError;
+
+/// Name of the lease stream.
+pub const LEASE_STREAM: &str = "FOREST_AGENTS";
+const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
+const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";
+/// Request timeout. A response takes milliseconds, and none arrives during a leader change.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Text of the server's error for a mismatch of the expected sequence number.
+const WRONG_SEQUENCE_ERROR: &str = "wrong last sequence";
+/// Size limit of the stream, far more than its two messages need.
+const MAX_STREAM_BYTES: u64 = 64 << 10;
+
+/// Interval for repeating a promote request. A request that is not repeated expires, because its command was presumably
+/// killed.
+const PROMOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An operator's request to move NimsForest to a node. It is repeated for as long as the command waits.
+#[derive(Debug)]
+pub struct PromoteRequest<'a> {
+    lease_stream: &'a LeaseStream,
+    node: &'a str,
+    published_at: Option<Instant>,
+}
+
+impl<'a> PromoteRequest<'a> {
+    /// Creates a request for `node` to run NimsForest. Nothing is published yet.
+    #[must_use]
+    pub fn new(lease_stream: &'a LeaseStream, node: &'a str) -> Self {
+        Self { lease_stream, node, published_at: None }
+    }
+
+    /// Publishes the request, or repeats it if the interval has passed.
+    pub async fn refresh(&mut self) {
+        if self.published_at.is_none_or(|time| time.elapsed() >= PROMOTE_REPEAT_INTERVAL)
+            && self.lease_stream.publish_promote_request(self.node).await.is_ok()
+        {
+            self.published_at = Some(Instant::now());
+        }
+    }
+
+    /// Withdraws the request, unless one for another node has replaced it. If that fails, the request expires on its
+    /// own.
+    pub async fn withdraw(self) {
+        if self
+            .lease_stream
+            .read_promote_request()
+            .await
+            .is_ok_and(|request| request.is_some_and(|(node, _)| node == self.node))
+        {
+            let _ = self.lease_stream.publish_promote_request("").await;
+        }
+    }
+}
+
+/// Client for the lease stream, over an anonymous connection.
+#[derive(Debug, Clone)]
+pub struct LeaseStream {
+    nats: NatsClient,
+    jetstream: Context,
+}
+
+impl LeaseStream {
+    /// Creates a client that uses the connection `nats`.
+    #[must_use]
+    pub fn new(nats: NatsClient) -> Self {
+        let context = ContextBuilder::new().timeout(REQUEST_TIMEOUT).ack_timeout(REQUEST_TIMEOUT);
+        Self { jetstream: context.build(nats.client().clone()), nats }
+    }
+
+    /// Creates the stream with `replicas` replicas, unless it exists.
+    ///
+    /// # Errors
+    /// Fails if a request times out or is rejected.
+    pub async fn ensure_exists(&self, replicas: usize) -> Result<(), RequestError> {
+        // Direct gets are disabled so that reads go to the leader, because other replicas may lag.
+        let config = json!({
+            "name": LEASE_STREAM, "subjects": [format!("{LEASE_STREAM}.>")], "retention": "limits", "storage": "file",
+            "max_msgs_per_subject": 1, "max_bytes": MAX_STREAM_BYTES, "discard": "old", "allow_direct": false,
+            "num_replicas": replicas, "description": "leader lease for NimsForest failover",
+        });
+        if super::super::streams::fetch_stream(&self.nats, LEASE_STREAM).await?.is_none() {
+            self.nats.jetstream_request(&format!("STREAM.CREATE.{LEASE_STREAM}"), &config).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the lease. Returns `None` if none has been written or the stream does not exist yet.
+    ///
+    /// # Errors
+    /// Fails if the stream leader does not respond or the lease cannot be parsed.
+    pub async fn read_lease(&self) -> Result<Option<StoredLease>, RequestError> {
+        let Some((sequence, content)) = self.last_message(LEASE_SUBJECT).await? else { return Ok(None) };
+        let lease = serde_json::from_slice(&content);
+        let lease = lease
+            .map_err(|err| RequestError { request: LEASE_SUBJECT.to_owned(), cause: err.to_string() })?;
+        Ok(Some(StoredLease { lease, sequence }))
+    }
+
+    /// Writes the lease if the subject's last sequence number is `expected_sequence`. Returns the new sequence number,
+    /// or `None` on a mismatch.
+    ///
+    /// # Errors
+    /// Fails if no acknowledgement arrives. The lease may have been written anyway.
+    pub async fn write_lease(
+        &self,
+        lease: &LeaderLease,
+        expected_sequence: u64,
+    ) -> Result<Option<u64>, RequestError> {
+        let to_error = |cause: String| RequestError { request: LEASE_SUBJECT.to_owned(), cause };
+        let content = serde_json::to_vec(lease).map_err(|err| to_error(err.to_string()))?;
+        let message =
+            PublishMessage::build().payload(content.into()).expected_last_subject_sequence(expected_sequence);
+        let publish = self.jetstream.send_publish(LEASE_SUBJECT, message).await;
+        let result = match publish {
+            Ok(result) => result.await,
+            Err(err) => Err(err),
+        };
+        match result {
+            Ok(ack) => Ok(Some(ack.sequence)),
+            Err(err) if err.kind() == PublishErrorKind::WrongLastSequence => Ok(None),
+            // A conflict with a write that is still in flight has a different error code but the same text.
+            Err(err) => match format_chain(&err) {
+                cause if cause.contains(WRONG_SEQUENCE_ERROR) => Ok(None),
+                cause => Err(to_error(cause)),
+            },
+        }
+    }
+
+    /// Returns the node named in the current promote request, and the request's sequence number.
+    ///
+    /// # Errors
+    /// Fails like [`Ledger::read_lease`].
+    pub async fn read_promote_request(&self) -> Result<Option<(String, u64)>, RequestError> {
+        let last = self.last_message(PROMOTE_SUBJECT).await?;
+        let node = last.map(|(sequence, content)| (String::from_utf8_lossy(&content).into_owned(), sequence));
+        Ok(node.filter(|(node, _)| !node.is_empty()))
+    }
+
+    /// Publishes a promote request for `node`. An empty name withdraws the request.
+    ///
+    /// # Errors
+    /// Fails if the publish times out or is rejected.
+    pub async fn publish_promote_request(&self, node: &str) -> Result<(), RequestError> {
+        let to_error = |cause: String| RequestError { request: PROMOTE_SUBJECT.to_owned(), cause };
+        let publish = self.jetstream.publish(PROMOTE_SUBJECT, node.to_owned().into()).await;
+        publish
+            .map_err(|err| to_error(format_chain(&err)))?
+            .await
+            .map(drop)
+            .map_err(|err| to_error(format_chain(&err)))
+    }
+
+    async fn last_message(&self, subject: &str) -> Result<Option<(u64, bytes::Bytes)>, RequestError> {
+        /// JetStream's error code for "stream not found".
+        const STREAM_NOT_FOUND_CODE: u64 = 10059;
+        let to_error = |cause: String| RequestError { request: subject.to_owned(), cause };
+        let stream = self
+            .jetstream
+            .get_stream_no_info(LEASE_STREAM)
+            .await
+            .map_err(|err| to_error(format_chain(&err)))?;
+        match stream.get_last_raw_message_by_subject(subject).await {
+            Ok(message) => Ok(Some((message.sequence, message.payload))),
+            Err(err) => match err.kind() {
+                LastRawMessageErrorKind::NoMessageFound => Ok(None),
+                LastRawMessageErrorKind::JetStream(api_error)
+                    if api_error.error_code().0 == STREAM_NOT_FOUND_CODE =>
+                {
+                    Ok(None)
+                }
+                _ => Err(to_error(format_chain(&err))),
+            },
+        }
+    }
+}

@@ -1,0 +1,129 @@
+use super::*;
+
+const fn at(seconds: u64) -> Duration {
+    Duration::from_secs(1_000 + seconds)
+}
+
+fn stored_lease(holder: &str, term: u64, sequence: u64) -> Option<StoredLease> {
+    Some(StoredLease {
+        lease: LeaderLease { holder: holder.into(), term, ..LeaderLease::default() },
+        sequence,
+    })
+}
+
+/// Returns the tracker of n1, which acquired the first lease at time 0.
+fn holder_tracker() -> LeaseTracker {
+    let mut tracker = LeaseTracker::new("n1", None);
+    assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Unknown);
+    tracker.record_read(None, at(0));
+    assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Available);
+    let (lease, expected_sequence) = tracker.prepare_acquire(false);
+    assert_eq!((lease.holder.as_str(), lease.term, expected_sequence), ("n1", 1, 0));
+    tracker.record_write(&lease, Some(1), at(0));
+    tracker
+}
+
+#[test]
+fn lease_expires_for_the_holder_before_another_node_may_acquire_it() {
+    let mut other = LeaseTracker::new("n2", None);
+    let holder = holder_tracker();
+    other.record_read(stored_lease("n1", 1, 1), at(1));
+    for second in 0..21 {
+        other.record_read(stored_lease("n1", 1, 1), at(second));
+        let (holder_state, other_state) = (holder.state(at(second), true), other.state(at(second), false));
+        assert_eq!(holder_state == LeaderLeaseState::Held, second < 15, "{second}: {holder_state:?}");
+        assert_eq!(other_state == LeaderLeaseState::Available, second >= 21, "{second}: {other_state:?}");
+    }
+    other.record_read(stored_lease("n1", 1, 1), at(21));
+    assert_eq!(other.state(at(21), false), LeaderLeaseState::Available);
+    let (lease, expected_sequence) = other.prepare_acquire(false);
+    assert_eq!((lease.term, lease.previous_holder.as_str(), expected_sequence), (2, "n1", 1));
+    // An old read counts as unknown.
+    assert_eq!(other.state(at(30), false), LeaderLeaseState::Unknown);
+}
+
+#[test]
+fn unacknowledged_renewal_does_not_extend_the_lease() {
+    let mut tracker = holder_tracker();
+    let (_, expected_sequence) = tracker.prepare_renewal(false, at(10)).unwrap();
+    assert_eq!(expected_sequence, 1);
+    // The renewal was written despite the missing acknowledgement.
+    tracker.record_read(stored_lease("n1", 1, 2), at(12));
+    assert_eq!(tracker.prepare_renewal(false, at(12)).unwrap().1, 2);
+    assert_eq!(tracker.state(at(14), true), LeaderLeaseState::Held);
+    assert_eq!(tracker.state(at(15), true), LeaderLeaseState::Expired);
+    // The node may reacquire its own expired lease if no other node has taken it.
+    tracker.record_read(stored_lease("n1", 1, 2), at(16));
+    assert_eq!(tracker.state(at(16), false), LeaderLeaseState::Available);
+}
+
+#[test]
+fn holder_ignores_stale_reads_but_yields_to_a_newer_lease() {
+    let mut tracker = holder_tracker();
+    // A deposed stream leader returns a stale value.
+    tracker.record_read(stored_lease("n3", 0, 0), at(1));
+    assert_eq!(tracker.state(at(1), true), LeaderLeaseState::Held);
+    tracker.record_read(stored_lease("n2", 2, 5), at(2));
+    assert_eq!(tracker.state(at(2), true), LeaderLeaseState::HeldByOther("n2".into()));
+}
+
+#[test]
+fn rejected_renewal_restarts_at_sequence_zero_if_the_stream_was_lost() {
+    let mut tracker = holder_tracker();
+    let (lease, _) = tracker.prepare_renewal(false, at(1)).unwrap();
+    tracker.record_write(&lease, None, at(1));
+    tracker.record_read(None, at(2));
+    assert_eq!(tracker.prepare_renewal(false, at(2)).unwrap().1, 0, "the lease stream was recreated");
+}
+
+#[test]
+fn released_lease_is_reserved_for_the_successor_until_it_expires() {
+    let mut tracker = holder_tracker();
+    let (lease, _) = tracker.prepare_release("n3").unwrap();
+    tracker.record_write(&lease, Some(2), at(1));
+    assert_eq!(tracker.state(at(1), false), LeaderLeaseState::HeldByOther("n3".into()));
+    let released = tracker.last_lease().cloned();
+    for (node, second, state) in [
+        ("n3", 2, LeaderLeaseState::Available),
+        ("n2", 2, LeaderLeaseState::HeldByOther("n3".into())),
+        ("n2", 23, LeaderLeaseState::Available),
+    ] {
+        let mut tracker = LeaseTracker::new(node, None);
+        tracker.record_read(released.clone(), at(2));
+        tracker.record_read(released.clone(), at(second));
+        assert_eq!(tracker.state(at(second), false), state, "{node}");
+        assert_eq!(tracker.prepare_acquire(false).0.previous_holder, if node == "n1" { "" } else { "n1" });
+    }
+}
+
+#[test]
+fn lease_does_not_expire_while_failover_is_disabled() {
+    let mut tracker = holder_tracker();
+    let (lease, _) = tracker.prepare_renewal(true, at(1)).unwrap();
+    tracker.record_write(&lease, Some(2), at(1));
+    assert_eq!(tracker.state(at(500), true), LeaderLeaseState::Held);
+    let mut other = LeaseTracker::new("n2", None);
+    for second in [2, 100] {
+        other.record_read(tracker.last_lease().cloned(), at(second));
+    }
+    assert_eq!(other.state(at(100), false), LeaderLeaseState::HolderUnresponsive("n1".into()));
+    // A third node has joined. The lease can expire from the moment the renewal is prepared.
+    tracker.prepare_renewal(false, at(500)).unwrap();
+    assert_eq!(tracker.state(at(514), true), LeaderLeaseState::Held);
+    assert_eq!(tracker.state(at(515), true), LeaderLeaseState::Expired);
+}
+
+#[test]
+fn persisted_lease_keeps_its_expiry_across_an_agent_restart() {
+    let persisted = serde_json::to_string(holder_tracker().held().unwrap()).unwrap();
+    let tracker = LeaseTracker::new("n1", serde_json::from_str(&persisted).unwrap());
+    assert_eq!(tracker.state(at(14), true), LeaderLeaseState::Held);
+    assert_eq!(tracker.state(at(15), true), LeaderLeaseState::Expired);
+}
+
+#[test]
+fn unknown_lease_fields_are_ignored() {
+    let lease: LeaderLease = serde_json::from_str(r#"{"holder":"n1","term":3,"colour":"green"}"#).unwrap();
+    assert_eq!(lease, LeaderLease { holder: "n1".into(), term: 3, ..LeaderLease::default() });
+    assert_eq!(serde_json::to_string(&lease).unwrap(), r#"{"holder":"n1","term":3}"#);
+}

@@ -1,0 +1,551 @@
+//! Chooses this node's next action, so that NimsForest runs on exactly one node of the forest. This module does no I/O.
+//!
+//! ```text
+//!  standby ──► acquire the lease ──► prepare: clean up, move leaders, … ──► start NimsForest ──► supervise it
+//!      ▲                                ▲                                          │
+//!      └── release the lease ◄──────────┴──── NimsForest exited or must stop ◄─────┘
+//! ```
+//!
+//! The rules prevent the conditions under which NimsForest crashes or loses messages:
+//!
+//! - It never starts while another instance runs, or on a node that is not a current member of the meta group.
+//! - It starts only after its old consumers have been deleted and the standby server has transferred its leaderships.
+//! - `RIVER` never loses a replica while it is being read.
+//! - `decomposer` is never deleted, and no server is peer-removed.
+
+use std::collections::BTreeSet;
+
+use crate::nats::evacuation::StreamStatus;
+use crate::nats::system::MetaGroup;
+use crate::nimsforest::lease::stream::LEASE_STREAM;
+use crate::nimsforest::lease::{LeaderLease, LeaderLeaseState};
+use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreams, RIVER, StreamChange};
+
+/// Minimum number of nodes for automatic failover.
+pub const MIN_NODES_FOR_FAILOVER: usize = 3;
+/// Number of failed starts after which another node takes over.
+pub const MAX_FAILED_STARTS: u32 = 6;
+
+/// The process that is running on the node's store.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EngineProcess {
+    /// No process that responds.
+    Nothing,
+    /// The standby server.
+    Standby,
+    /// NimsForest.
+    Nimsforest,
+}
+
+/// Inputs of the decision.
+#[derive(Debug, Clone, Copy)]
+pub struct FailoverInputs<'a> {
+    /// Name of this node.
+    pub local_node: &'a str,
+    /// All nodes of the forest except one that is leaving.
+    pub nodes: &'a BTreeSet<String>,
+    /// The leaving node, while it may still hold data that must be moved.
+    pub leaving_node: Option<&'a str>,
+    /// The process that is running on this node.
+    pub process: EngineProcess,
+    /// State of the leader lease.
+    pub lease_state: &'a LeaderLeaseState,
+    /// The lease as it was last read.
+    pub lease: Option<&'a LeaderLease>,
+    /// The node named in the operator's promote request.
+    pub promote_target: Option<&'a str>,
+    /// The meta group, as reported by its leader.
+    pub group: Option<&'a MetaGroup>,
+    /// Streams and consumers, including the lease stream. Only the lease holder queries them.
+    pub contents: Option<&'a NimsforestStreams>,
+    /// Number of consecutive failed runs of NimsForest on this node.
+    pub failed_starts: u32,
+    /// Whether the connections to the previous lease holder have been closed.
+    pub previous_holder_disconnected: bool,
+    /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
+    pub awaits_leader_transfer: bool,
+}
+
+/// The next action on this node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FailoverAction {
+    /// Nothing to do.
+    Idle,
+    /// Wait for a condition that resolves on its own or depends on another node.
+    Wait(FailoverWait),
+    /// Acquire the lease.
+    AcquireLease,
+    /// Stop NimsForest and replace it with the standby server.
+    Stop(NimsforestStopReason),
+    /// Release the lease to the named successor.
+    ReleaseLease(String),
+    /// Create NimsForest's streams with this number of replicas.
+    CreateStreams(usize),
+    /// Delete the consumers of previous runs.
+    DeleteOldConsumers,
+    /// Close the connections to the named node, which is dead or partitioned. Its consumer stays bound while they are
+    /// open.
+    CloseRoutes(String),
+    /// Transfer a leadership to the named server.
+    TransferLeader(RaftGroupKind, String),
+    /// Scale the named stream up to this number of replicas.
+    ScaleUp(String, usize),
+    /// Scale the named stream down to its leader's replica.
+    ScaleDown(String),
+    /// Move the replica of a stream (first field) off a leaving node (second field).
+    PeerRemove(String, String),
+    /// Replace the standby server with NimsForest.
+    Start,
+}
+
+/// A Raft group whose leadership can be transferred.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum RaftGroupKind {
+    /// The meta group.
+    Meta,
+    /// A stream.
+    Stream(String),
+    /// `decomposer`, NimsForest's only permanent consumer.
+    Decomposer,
+}
+
+/// The reason for waiting.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum FailoverWait {
+    /// The lease or the state of the streams cannot be read.
+    StateUnknown,
+    /// The named node runs NimsForest or is about to.
+    ActiveElsewhere(String),
+    /// The named lease holder is unresponsive, and there is no automatic failover with fewer than three nodes.
+    HolderUnresponsive(String),
+    /// The standby server on this node does not respond yet.
+    StandbyStarting,
+    /// This node is not a current member of the meta group, or the meta group has no leader.
+    MetaGroup,
+    /// The named node should acquire the lease instead.
+    PreferredNode(String),
+    /// Meta leadership must move to another server before this one stops.
+    MetaLeaderTransfer,
+    /// The named stream has no leader, has a lagging replica, or is being changed.
+    StreamUnsettled(String),
+    /// A subscriber is still bound to `decomposer`.
+    DecomposerBound,
+    /// No other node is available.
+    NoPeerAvailable,
+    /// The witness is still in the meta group. A replica placed on it would be lost when it is removed.
+    WitnessRemoval,
+}
+
+/// The reason for stopping NimsForest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum NimsforestStopReason {
+    /// The lease was not renewed in time.
+    LeaseExpired,
+    /// The lease is unknown, or this node does not hold it.
+    LeaseNotHeld,
+    /// The named node holds the lease.
+    LeaseHeldByOther(String),
+    /// Switchover to the named node.
+    Switchover(String),
+    /// A node is leaving or has left, so replicas must be removed. That is unsafe while NimsForest reads the streams.
+    ReplicaRemoval,
+}
+
+/// Returns the next action for this node.
+#[must_use]
+pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> FailoverAction {
+    let action = plan_for_lease_state(inputs);
+    let is_leader = inputs.group.is_some_and(|group| group.leader == inputs.local_node)
+        && current_peers(inputs).next().is_some();
+    match action {
+        FailoverAction::Stop(NimsforestStopReason::Switchover(_) | NimsforestStopReason::ReplicaRemoval)
+            if is_leader && inputs.awaits_leader_transfer =>
+        {
+            FailoverAction::Wait(FailoverWait::MetaLeaderTransfer)
+        }
+        action => action,
+    }
+}
+
+fn plan_for_lease_state(inputs: &FailoverInputs<'_>) -> FailoverAction {
+    let nimsforest_running = inputs.process == EngineProcess::Nimsforest;
+    match inputs.lease_state {
+        LeaderLeaseState::Held => plan_as_holder(inputs, nimsforest_running),
+        LeaderLeaseState::Expired => FailoverAction::Stop(NimsforestStopReason::LeaseExpired),
+        // With fewer than three nodes there is no failover, so no second instance can start.
+        LeaderLeaseState::Unknown if nimsforest_running && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER => {
+            FailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
+        }
+        LeaderLeaseState::Unknown => FailoverAction::Wait(FailoverWait::StateUnknown),
+        LeaderLeaseState::HeldByOther(node) | LeaderLeaseState::HolderUnresponsive(node)
+            if nimsforest_running =>
+        {
+            FailoverAction::Stop(NimsforestStopReason::LeaseHeldByOther(node.clone()))
+        }
+        LeaderLeaseState::HeldByOther(node) => plan_standby(inputs, node),
+        // A leaving holder releases the lease itself. A dead one stops counting as leaving once the operator declares
+        // it dead.
+        LeaderLeaseState::HolderUnresponsive(node)
+            if inputs.nodes.contains(node) || inputs.leaving_node == Some(node.as_str()) =>
+        {
+            FailoverAction::Wait(FailoverWait::HolderUnresponsive(node.clone()))
+        }
+        // NimsForest runs, but its agent has lost the record of its lease.
+        LeaderLeaseState::Available
+            if nimsforest_running
+                && inputs.lease.is_none()
+                && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER
+                && has_witness(inputs) =>
+        {
+            FailoverAction::Wait(FailoverWait::WitnessRemoval)
+        }
+        LeaderLeaseState::Available
+            if nimsforest_running && inputs.lease.is_none_or(|lease| lease.holder == inputs.local_node) =>
+        {
+            FailoverAction::AcquireLease
+        }
+        LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) if nimsforest_running => {
+            FailoverAction::Stop(NimsforestStopReason::LeaseNotHeld)
+        }
+        LeaderLeaseState::Available | LeaderLeaseState::HolderUnresponsive(_) => {
+            check_may_acquire(inputs).map_or_else(FailoverAction::Wait, |()| FailoverAction::AcquireLease)
+        }
+    }
+}
+
+/// Returns the action of a standby node. The first current node other than `holder` manages meta leadership. It moves
+/// leadership from the holder to itself, or temporarily to the node named in the lease.
+///
+/// A restarted server replays from its last meta snapshot. It takes a snapshot once a minute, when it becomes leader,
+/// and on shutdown unless it is a leader that is catching up a follower. If its snapshot shows it holding the only
+/// replica of a stream, it briefly leads that stream although other replicas now exist. It then appends new messages to
+/// its own replica without the ones that it has missed. Acknowledged messages are lost if that replica is used later
+/// (seen with nats-server 2.12.8).
+fn plan_standby(inputs: &FailoverInputs<'_>, holder: &str) -> FailoverAction {
+    let standby_wait = FailoverAction::Wait(FailoverWait::ActiveElsewhere(holder.to_owned()));
+    let Some(group) = inputs.group.filter(|_| inputs.process == EngineProcess::Standby) else {
+        return standby_wait;
+    };
+    let mut others = inputs.nodes.iter().filter(|node| *node != holder && group.has_current_member(node));
+    if others.next().is_none_or(|first| first != inputs.local_node) {
+        return standby_wait;
+    }
+    let requested_leader =
+        inputs.lease.map(|lease| &lease.requested_meta_leader).filter(|node| group.has_current_member(node));
+    match requested_leader {
+        Some(node) if group.leader != *node => {
+            FailoverAction::TransferLeader(RaftGroupKind::Meta, node.clone())
+        }
+        None if group.leader == holder => {
+            FailoverAction::TransferLeader(RaftGroupKind::Meta, inputs.local_node.to_owned())
+        }
+        _ => standby_wait,
+    }
+}
+
+/// Returns the other nodes that are current in the meta group. Each could run NimsForest or take over a leadership.
+fn current_peers<'a>(inputs: &'a FailoverInputs<'_>) -> impl Iterator<Item = &'a String> {
+    let current = |node: &&String| inputs.group.is_some_and(|group| group.has_current_member(node));
+    inputs.nodes.iter().filter(|node| *node != inputs.local_node).filter(current)
+}
+
+fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWait> {
+    if inputs.process != EngineProcess::Standby {
+        return Err(FailoverWait::StandbyStarting);
+    }
+    let Some(group) = inputs.group.filter(|group| group.has_current_member(inputs.local_node)) else {
+        return Err(FailoverWait::MetaGroup);
+    };
+    // The first lease goes to the founder, even if it is leaving.
+    let founder = inputs
+        .promote_target
+        .filter(|promote_target| inputs.lease.is_none() && *promote_target != inputs.local_node);
+    if let Some(founder) = founder.filter(|founder| group.has_current_member(founder)) {
+        return Err(FailoverWait::PreferredNode(founder.to_owned()));
+    }
+    let other = match inputs.promote_target {
+        Some(promote_target) if promote_target != inputs.local_node => {
+            current_peers(inputs).find(|node| *node == promote_target)
+        }
+        Some(_) => None,
+        None => current_peers(inputs).next(),
+    };
+    if inputs.lease.is_none() && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
+        return Err(FailoverWait::WitnessRemoval);
+    }
+    let is_unsuitable =
+        !inputs.nodes.contains(inputs.local_node) || inputs.failed_starts >= MAX_FAILED_STARTS;
+    let other_promoted =
+        inputs.promote_target.is_some_and(|promote_target| promote_target != inputs.local_node);
+    // If the lease still names this node, others may be unable to take it. Reacquire it in order to release it.
+    let is_own = inputs.lease.is_some_and(|lease| lease.holder == inputs.local_node);
+    match other {
+        Some(node) if (is_unsuitable || other_promoted) && !is_own => {
+            Err(FailoverWait::PreferredNode(node.clone()))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the successor if NimsForest should move: on a promote request, when this node leaves, or after too many
+/// failed starts.
+fn choose_successor(inputs: &FailoverInputs<'_>) -> Option<String> {
+    let promote_target = current_peers(inputs).find(|node| Some(node.as_str()) == inputs.promote_target);
+    let is_leaving = !inputs.nodes.contains(inputs.local_node);
+    let is_unsuitable = is_leaving
+        || (inputs.failed_starts >= MAX_FAILED_STARTS && inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER);
+    promote_target.or_else(|| current_peers(inputs).next().filter(|_| is_unsuitable)).cloned()
+}
+
+fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> FailoverAction {
+    if let Some(successor) = choose_successor(inputs) {
+        return if nimsforest_running {
+            FailoverAction::Stop(NimsforestStopReason::Switchover(successor))
+        } else {
+            FailoverAction::ReleaseLease(successor)
+        };
+    }
+    match inputs.process {
+        EngineProcess::Nothing => FailoverAction::Wait(FailoverWait::StandbyStarting),
+        EngineProcess::Nimsforest => plan_while_running(inputs),
+        EngineProcess::Standby => plan_start(inputs).unwrap_or_else(|action| action),
+    }
+}
+
+/// Returns the action while NimsForest is running. Its streams may be scaled up, but it must stop before they lose a
+/// replica.
+fn plan_while_running(inputs: &FailoverInputs<'_>) -> FailoverAction {
+    let Some(contents) = inputs.contents else { return FailoverAction::Idle };
+    let is_nimsforest_stream = |stream: &&StreamStatus| stream.name != LEASE_STREAM;
+    if contents
+        .streams
+        .iter()
+        .filter(is_nimsforest_stream)
+        .any(|stream| has_misplaced_replicas(inputs, stream))
+    {
+        return FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval);
+    }
+    let lease_stream = contents.stream(LEASE_STREAM);
+    if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER {
+        return lease_stream
+            .and_then(|lease_stream| consolidate_locally(inputs, lease_stream).err())
+            .unwrap_or(FailoverAction::Idle);
+    }
+    if let Some(leaving_node) = inputs.leaving_node {
+        // Do not scale up, because a new replica could be placed on the leaving node.
+        return lease_stream
+            .and_then(|lease_stream| move_off_leaving_node(inputs, lease_stream, leaving_node).err())
+            .unwrap_or(FailoverAction::Idle);
+    }
+    if current_peers(inputs).count() + 1 < MIN_NODES_FOR_FAILOVER || has_witness(inputs) {
+        return FailoverAction::Idle;
+    }
+    plan_scale_up(contents).unwrap_or(FailoverAction::Idle)
+}
+
+/// Returns whether the stream has replicas that must be removed or moved. With fewer than three nodes, the only replica
+/// belongs on the active node. A leaving node must hold none.
+fn has_misplaced_replicas(inputs: &FailoverInputs<'_>, stream: &StreamStatus) -> bool {
+    if inputs.nodes.len() < MIN_NODES_FOR_FAILOVER {
+        return stream.replicas > 1
+            || stream.leader.as_ref().is_some_and(|leader| leader != inputs.local_node);
+    }
+    inputs.leaving_node.is_some_and(|leaving_node| stream.has_replica_on(leaving_node))
+}
+
+/// Returns whether a witness is a member of the meta group.
+fn has_witness(inputs: &FailoverInputs<'_>) -> bool {
+    inputs.group.is_some_and(|group| group.members.iter().any(|member| member.name.starts_with("w-")))
+}
+
+/// Returns the action that scales up the first under-replicated stream. Streams are scaled one at a time.
+fn plan_scale_up(contents: &NimsforestStreams) -> Option<FailoverAction> {
+    let is_under_replicated = |stream: &&StreamStatus| stream.replicas < MIN_NODES_FOR_FAILOVER;
+    // Scale the lease stream first, because failover depends on it.
+    let names = std::iter::once(LEASE_STREAM).chain(NIMSFOREST_STREAMS);
+    let stream = names.filter_map(|name| contents.stream(name)).find(is_under_replicated)?;
+    let unsettled = contents.streams.iter().find(|stream| stream.is_reconfiguring || stream.leader.is_none());
+    Some(match unsettled {
+        Some(unsettled) => FailoverAction::Wait(FailoverWait::StreamUnsettled(unsettled.name.clone())),
+        None => FailoverAction::ScaleUp(stream.name.clone(), MIN_NODES_FOR_FAILOVER),
+    })
+}
+
+/// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the action for the first
+/// unmet one.
+fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAction> {
+    let group = inputs
+        .group
+        .filter(|group| group.has_current_member(inputs.local_node))
+        .ok_or(FailoverAction::Wait(FailoverWait::MetaGroup))?;
+    let contents = inputs.contents.ok_or(FailoverAction::Wait(FailoverWait::StateUnknown))?;
+    let (has_failover, peer_count) =
+        (inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER, current_peers(inputs).count());
+    if has_failover && peer_count == 0 {
+        return Err(FailoverAction::Wait(FailoverWait::NoPeerAvailable));
+    }
+    if has_failover && peer_count + 1 >= MIN_NODES_FOR_FAILOVER && has_witness(inputs) {
+        return Err(FailoverAction::Wait(FailoverWait::WitnessRemoval));
+    }
+    if NIMSFOREST_STREAMS.iter().any(|name| contents.stream(name).is_none()) {
+        return Err(FailoverAction::CreateStreams(if peer_count + 1 >= MIN_NODES_FOR_FAILOVER {
+            MIN_NODES_FOR_FAILOVER
+        } else {
+            1
+        }));
+    }
+    let leaderless =
+        contents.streams.iter().find(|stream| stream.leader.is_none() || stream.is_reconfiguring);
+    if let Some(stream) = leaderless {
+        return Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(stream.name.clone())));
+    }
+    if !contents.observers.is_empty() {
+        return Err(FailoverAction::DeleteOldConsumers);
+    }
+    if contents.decomposer.as_ref().is_some_and(|decomposer| decomposer.bound) {
+        let previous_holder = inputs.lease.map_or("", |lease| &lease.previous_holder);
+        let is_gone = !previous_holder.is_empty() && !group.has_current_member(previous_holder);
+        return Err(if is_gone && !inputs.previous_holder_disconnected {
+            FailoverAction::CloseRoutes(previous_holder.to_owned())
+        } else {
+            FailoverAction::Wait(FailoverWait::DecomposerBound)
+        });
+    }
+    if !has_failover {
+        contents.streams.iter().try_for_each(|stream| consolidate_locally(inputs, stream))?;
+        // If the witness is the only other member, it becomes leader during the swap.
+        let is_leader = group.leader == inputs.local_node;
+        let successor = current_peers(inputs).next().filter(|_| is_leader);
+        return successor.map_or(Ok(FailoverAction::Start), |successor| {
+            Err(FailoverAction::TransferLeader(RaftGroupKind::Meta, successor.clone()))
+        });
+    }
+    if let Some(leaving_node) = inputs.leaving_node {
+        contents.streams.iter().try_for_each(|stream| move_off_leaving_node(inputs, stream, leaving_node))?;
+    } else if peer_count + 1 >= MIN_NODES_FOR_FAILOVER
+        && let Some(action) = plan_scale_up(contents)
+    {
+        return Err(action);
+    }
+    transfer_leaderships(inputs, group, contents)?;
+    Ok(FailoverAction::Start)
+}
+
+/// Moves the stream to a single replica on this node. This applies with fewer than three nodes, so that NimsForest
+/// depends on no other node. `Err` holds the next action.
+fn consolidate_locally(inputs: &FailoverInputs<'_>, stream: &StreamStatus) -> Result<(), FailoverAction> {
+    let is_leader = stream.leader.as_deref() == Some(inputs.local_node);
+    let name = stream.name.clone();
+    let local_replica = stream.followers.iter().find(|(node, _)| node == inputs.local_node);
+    match local_replica {
+        _ if stream.is_reconfiguring || stream.leader.is_none() => {
+            Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(name)))
+        }
+        _ if is_leader && stream.replicas <= 1 => Ok(()),
+        _ if is_leader => Err(FailoverAction::ScaleDown(name)),
+        Some((_, true)) => {
+            Err(FailoverAction::TransferLeader(RaftGroupKind::Stream(name), inputs.local_node.to_owned()))
+        }
+        Some((_, false)) => Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(name))),
+        None => Err(FailoverAction::ScaleUp(name, stream.replicas + 1)),
+    }
+}
+
+/// Moves the stream's replica from the leaving node to another node. `Err` holds the next action.
+fn move_off_leaving_node(
+    inputs: &FailoverInputs<'_>,
+    stream: &StreamStatus,
+    leaving_node: &str,
+) -> Result<(), FailoverAction> {
+    if !stream.has_replica_on(leaving_node) {
+        return Ok(());
+    }
+    let (name, is_leader) = (stream.name.clone(), stream.leader.as_deref() == Some(leaving_node));
+    let is_remaining = |(node, _): &&(String, bool)| inputs.nodes.contains(node);
+    let successor = stream.followers.iter().filter(is_remaining).find(|(_, current)| *current);
+    let all_current = stream.followers.iter().filter(is_remaining).all(|(_, current)| *current);
+    Err(match successor {
+        _ if stream.is_reconfiguring || stream.leader.is_none() => {
+            FailoverAction::Wait(FailoverWait::StreamUnsettled(name))
+        }
+        Some((successor, _)) if is_leader => {
+            FailoverAction::TransferLeader(RaftGroupKind::Stream(name), successor.clone())
+        }
+        None if is_leader && !stream.followers.iter().any(|other| is_remaining(&other)) => {
+            FailoverAction::ScaleUp(name, stream.replicas + 1)
+        }
+        _ if is_leader || !all_current => FailoverAction::Wait(FailoverWait::StreamUnsettled(name)),
+        _ => FailoverAction::PeerRemove(name, leaving_node.to_owned()),
+    })
+}
+
+/// Transfers all leaderships off this server, which is about to stop briefly. If a node with a `RIVER` replica is down,
+/// `RIVER` is scaled down to the new leader's replica, so that creating a consumer needs no election. `Err` holds the
+/// next action.
+fn transfer_leaderships(
+    inputs: &FailoverInputs<'_>,
+    group: &MetaGroup,
+    contents: &NimsforestStreams,
+) -> Result<(), FailoverAction> {
+    let holders = |stream: &StreamStatus| {
+        let others = stream.followers.iter().map(|(node, _)| node.clone());
+        stream.leader.iter().cloned().chain(others).collect::<BTreeSet<String>>()
+    };
+    let river = contents.stream(RIVER).map(holders).unwrap_or_default();
+    let Some(target) =
+        current_peers(inputs).find(|node| river.contains(*node)).or_else(|| current_peers(inputs).next())
+    else {
+        return Err(FailoverAction::Wait(FailoverWait::NoPeerAvailable));
+    };
+    let transfer = |raft_group| Err(FailoverAction::TransferLeader(raft_group, target.clone()));
+    if group.leader == inputs.local_node {
+        return transfer(RaftGroupKind::Meta);
+    }
+    for stream in contents.streams.iter().filter(|stream| stream.leader.as_deref() == Some(inputs.local_node))
+    {
+        // A stream without a replica on the target node stays here and continues on NimsForest's embedded server.
+        match stream.followers.iter().find(|(node, _)| node == target) {
+            Some((_, true)) => return transfer(RaftGroupKind::Stream(stream.name.clone())),
+            Some((_, false)) => {
+                return Err(FailoverAction::Wait(FailoverWait::StreamUnsettled(stream.name.clone())));
+            }
+            None => {}
+        }
+    }
+    let is_leader = |decomposer: &super::streams::DecomposerState| {
+        decomposer.leader.as_deref() == Some(inputs.local_node)
+    };
+    let is_replicated = contents.stream(super::streams::HUMUS).is_some_and(|humus| humus.replicas > 1);
+    if is_replicated && contents.decomposer.as_ref().is_some_and(is_leader) {
+        return transfer(RaftGroupKind::Decomposer);
+    }
+    let Some(stream) = contents.stream(RIVER).filter(|stream| stream.replicas > 1) else { return Ok(()) };
+    if river.iter().all(|node| group.has_current_member(node)) {
+        return Ok(());
+    }
+    match stream.leader.as_deref() == Some(target) {
+        true => Err(FailoverAction::ScaleDown(RIVER.to_owned())),
+        false => transfer(RaftGroupKind::Stream(RIVER.to_owned())),
+    }
+}
+
+impl FailoverAction {
+    /// Returns the stream and the change to request, if this action changes a stream.
+    #[must_use]
+    pub fn stream_change(&self) -> Option<(&str, StreamChange<'_>)> {
+        match self {
+            Self::TransferLeader(RaftGroupKind::Stream(name), to) => {
+                Some((name, StreamChange::TransferLeader(to)))
+            }
+            Self::ScaleUp(name, count) => Some((name, StreamChange::ScaleUp(*count))),
+            Self::ScaleDown(name) => Some((name, StreamChange::ScaleDown(1))),
+            Self::PeerRemove(name, node) => Some((name, StreamChange::PeerRemove(node))),
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;

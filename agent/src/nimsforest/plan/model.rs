@@ -1,0 +1,496 @@
+//! Model of a whole forest. Each agent follows the decision logic and the lease with its own clock, while the model
+//! kills, partitions and freezes nodes and drops acknowledgements.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::nats::system::MetaGroupMember;
+use crate::nimsforest::lease::{LEASE_RENEWAL_INTERVAL, LeaseTracker, StoredLease};
+use crate::nimsforest::streams::{DecomposerState, HUMUS, SOIL};
+
+/// Simulated time per step.
+const STEP_INTERVAL: Duration = Duration::from_millis(500);
+/// Number of steps for which half-open connections to a dead host persist.
+const HALF_OPEN_STEPS: u32 = 140;
+/// Number of fault-free steps within which the forest must recover.
+const MAX_RECOVERY_STEPS: u32 = 400;
+
+#[derive(Debug, Clone)]
+struct NodeModel {
+    up: bool,
+    connected: bool,
+    /// Step until which the whole host is frozen.
+    frozen_until: u32,
+    /// Step until which only the agent is stalled.
+    stalled_until: u32,
+    process: EngineProcess,
+    /// The process that starts next, and the step at which it does.
+    next_process: Option<(EngineProcess, u32)>,
+    tracker: LeaseTracker,
+    last_renewal: Duration,
+    failed_starts: u32,
+    /// Clock drift, in thousandths.
+    clock_drift: i32,
+    disconnected_term: u64,
+}
+
+#[derive(Debug, Clone)]
+struct ForestModel {
+    now: u32,
+    nodes: BTreeMap<String, NodeModel>,
+    /// The node that is leaving.
+    leaving_node: Option<String>,
+    /// Number of nodes created so far.
+    nodes_created: usize,
+    lease: Option<StoredLease>,
+    streams: Vec<StreamStatus>,
+    leader: String,
+    observers: usize,
+    /// The node that is bound to `decomposer`, and the step at which the binding expires if that node is dead.
+    bound: Option<(String, u32)>,
+}
+
+#[derive(Debug, Clone)]
+enum InjectedFault {
+    KillHost(usize),
+    BootHost(usize),
+    RestartAgent(usize),
+    KillEngine(usize),
+    Partition(usize),
+    Reconnect(usize),
+    Freeze(usize, u32),
+    StallAgent(usize, u32),
+    Leave(usize),
+    Join,
+}
+
+fn node(name: &str, clock_drift: i32) -> NodeModel {
+    let (up, connected, process) = (true, true, EngineProcess::Standby);
+    let (tracker, last_renewal) = (LeaseTracker::new(name, None), Duration::ZERO);
+    let (frozen_until, stalled_until, next_process, failed_starts, disconnected_term) = (0, 0, None, 0, 0);
+    NodeModel {
+        up,
+        connected,
+        frozen_until,
+        stalled_until,
+        process,
+        next_process,
+        tracker,
+        last_renewal,
+        failed_starts,
+        clock_drift,
+        disconnected_term,
+    }
+}
+
+impl ForestModel {
+    fn new(count: usize, clock_drift: &[i32]) -> Self {
+        let names: Vec<_> = (1..=count).map(|n| format!("n{n}")).collect();
+        let others = names[1..3].iter().map(|name| (name.clone(), true)).collect::<Vec<_>>();
+        let stream = |name: &str| StreamStatus {
+            name: name.to_owned(),
+            replicas: 3,
+            leader: Some(names[0].clone()),
+            followers: others.clone(),
+            ..StreamStatus::default()
+        };
+        Self {
+            now: 0,
+            nodes: names
+                .iter()
+                .zip(clock_drift)
+                .map(|(name, clock_drift)| (name.clone(), node(name, *clock_drift)))
+                .collect(),
+            leaving_node: None,
+            nodes_created: count,
+            lease: None,
+            streams: [LEASE_STREAM, RIVER, HUMUS, SOIL].map(stream).to_vec(),
+            leader: names[0].clone(),
+            observers: 0,
+            bound: None,
+        }
+    }
+
+    fn remaining_nodes(&self) -> BTreeSet<String> {
+        self.nodes.keys().filter(|name| Some(*name) != self.leaving_node.as_ref()).cloned().collect()
+    }
+
+    /// Returns the nodes whose servers are part of a quorum. With fewer than three nodes, the first one also runs a
+    /// witness.
+    fn quorum_nodes(&self) -> BTreeSet<String> {
+        let is_reachable = |node: &&NodeModel| node.up && node.connected && node.frozen_until <= self.now;
+        let reachable = self
+            .nodes
+            .iter()
+            .filter(|(_, node)| is_reachable(node) && node.process != EngineProcess::Nothing);
+        let reachable: BTreeSet<String> = reachable.map(|(name, _)| name.clone()).collect();
+        let remaining = self.remaining_nodes();
+        let witness = remaining.first().filter(|_| remaining.len() < MIN_NODES_FOR_FAILOVER);
+        let votes = reachable.len() + usize::from(witness.is_some_and(|node| reachable.contains(node)));
+        if votes * 2 > self.nodes.len() + usize::from(witness.is_some()) {
+            reachable
+        } else {
+            BTreeSet::new()
+        }
+    }
+
+    fn elect_leaders(&mut self) {
+        let quorum_members = self.quorum_nodes();
+        if !quorum_members.contains(&self.leader) {
+            self.leader = quorum_members.first().cloned().unwrap_or_default();
+        }
+        for stream in &mut self.streams {
+            let mut replica_nodes: Vec<String> =
+                stream.followers.iter().map(|(name, _)| name.clone()).collect();
+            replica_nodes.extend(stream.leader.take());
+            let reachable: Vec<_> =
+                replica_nodes.iter().filter(|name| quorum_members.contains(*name)).cloned().collect();
+            let quorum = reachable.len() * 2 > stream.replicas;
+            stream.leader = reachable.last().cloned().filter(|_| quorum);
+            let others = replica_nodes.into_iter().filter(|name| Some(name) != stream.leader.as_ref());
+            stream.followers = others.map(|name| (name.clone(), quorum_members.contains(&name))).collect();
+        }
+        if let Some((node, expiry_step)) = &mut self.bound {
+            let is_running =
+                self.nodes.get(node).is_some_and(|node| node.process == EngineProcess::Nimsforest);
+            match is_running && quorum_members.contains(node) {
+                true => *expiry_step = self.now + HALF_OPEN_STEPS,
+                // If a process dies on a reachable host, its connections close immediately.
+                false if !is_running && quorum_members.contains(node) => *expiry_step = 0,
+                false => {}
+            }
+        }
+        self.bound = self.bound.take().filter(|(_, expiry_step)| *expiry_step > self.now);
+    }
+
+    fn active_nodes(&self) -> Vec<&String> {
+        let is_running = |node: &&NodeModel| {
+            node.process == EngineProcess::Nimsforest && node.up && node.frozen_until <= self.now
+        };
+        self.nodes.iter().filter(|(_, node)| is_running(node)).map(|(name, _)| name).collect()
+    }
+
+    /// Runs one controller iteration on the node `name`. With `ack_lost`, the acknowledgement of its lease write is
+    /// dropped.
+    fn reconcile(&mut self, name: &str, ack_lost: bool) {
+        let mut node = self.nodes[name].clone();
+        if !node.up || node.frozen_until > self.now || node.stalled_until > self.now {
+            return;
+        }
+        if let Some((process, start_step)) = node.next_process
+            && start_step <= self.now
+        {
+            (node.process, node.next_process) = (process, None);
+            self.nodes.insert(name.to_owned(), node.clone());
+            self.elect_leaders();
+            if process == EngineProcess::Nimsforest && !self.start_nimsforest(name) {
+                (node.failed_starts, node.process) = (node.failed_starts + 1, EngineProcess::Standby);
+            }
+        }
+        let now = STEP_INTERVAL.mul_f64(f64::from(self.now) * f64::from(1000 + node.clock_drift) / 1000.0)
+            + INITIAL_BOOT_TIME;
+        let in_quorum = self.quorum_nodes().contains(name);
+        let lease_stream_available = self.streams[0].leader.is_some() && in_quorum;
+        if lease_stream_available {
+            node.tracker.record_read(self.lease.clone(), now);
+        }
+        let is_running = node.process == EngineProcess::Nimsforest;
+        let failover_disabled =
+            self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER && self.remaining_nodes().contains(name);
+        let lease_state = node.tracker.state(now, is_running);
+        let action = self.next_action(name, &node, &lease_state, in_quorum);
+        let lease_write = match &action {
+            FailoverAction::AcquireLease => Some(node.tracker.prepare_acquire(failover_disabled)),
+            FailoverAction::ReleaseLease(successor) => node.tracker.prepare_release(successor),
+            _ if lease_state == LeaderLeaseState::Held
+                && now >= node.last_renewal + LEASE_RENEWAL_INTERVAL =>
+            {
+                node.tracker.prepare_renewal(failover_disabled, now)
+            }
+            _ => None,
+        };
+        if let Some((lease, expected_sequence)) = lease_write {
+            node.last_renewal = now;
+            if lease_stream_available {
+                let sequence = self.lease.as_ref().map_or(0, |stored| stored.sequence);
+                let sequence_matches = expected_sequence == sequence;
+                if sequence_matches {
+                    self.lease = Some(StoredLease { lease: lease.clone(), sequence: sequence + 1 });
+                }
+                if !ack_lost {
+                    node.tracker.record_write(&lease, sequence_matches.then_some(sequence + 1), now);
+                }
+            }
+        }
+        self.apply_action(name, &mut node, action);
+        self.nodes.insert(name.to_owned(), node);
+        self.elect_leaders();
+    }
+
+    fn next_action(
+        &self,
+        name: &str,
+        node: &NodeModel,
+        lease_state: &LeaderLeaseState,
+        in_quorum: bool,
+    ) -> FailoverAction {
+        let quorum_members = self.quorum_nodes();
+        let member =
+            |name: &String| MetaGroupMember { name: name.clone(), current: quorum_members.contains(name) };
+        let group =
+            MetaGroup { leader: self.leader.clone(), members: self.nodes.keys().map(member).collect() };
+        let contents = NimsforestStreams {
+            streams: self.streams.clone(),
+            observers: (0..self.observers).map(|n| format!("observer-{n}")).collect(),
+            decomposer: Some(DecomposerState {
+                leader: self.streams[2].leader.clone(),
+                bound: self.bound.is_some(),
+            }),
+        };
+        let term = self.lease.as_ref().map_or(0, |stored| stored.lease.term);
+        next_failover_action(&FailoverInputs {
+            local_node: name,
+            nodes: &self.remaining_nodes(),
+            leaving_node: self.leaving_node.as_deref(),
+            process: node.process,
+            lease_state,
+            lease: node.tracker.last_lease().map(|stored| &stored.lease),
+            promote_target: None,
+            group: in_quorum.then_some(&group),
+            contents: in_quorum.then_some(&contents),
+            failed_starts: node.failed_starts,
+            previous_holder_disconnected: node.disconnected_term == term,
+            awaits_leader_transfer: true,
+        })
+    }
+
+    fn apply_action(&mut self, name: &str, node: &mut NodeModel, action: FailoverAction) {
+        // A frozen node does not count as a reader, because its agent stops NimsForest first when it resumes.
+        let is_reader = |node: &NodeModel| {
+            node.process == EngineProcess::Nimsforest && node.connected && node.frozen_until < self.now
+        };
+        let river_is_read = self.nodes.values().any(is_reader);
+        match action {
+            FailoverAction::Stop(_) => {
+                (node.process, node.next_process) =
+                    (EngineProcess::Nothing, Some((EngineProcess::Standby, self.now + 2)));
+            }
+            FailoverAction::Start => {
+                assert!(self.observers == 0 && self.bound.is_none());
+                // A leaving node is not a candidate for leadership.
+                let candidates = self.quorum_nodes().intersection(&self.remaining_nodes()).count();
+                assert!(
+                    self.leader != name || candidates < 2,
+                    "started on the meta leader although another node could lead"
+                );
+                let is_led_here =
+                    |stream: &StreamStatus| stream.leader.as_deref() == Some(name) && stream.replicas > 1;
+                assert!(!self.streams.iter().any(is_led_here));
+                (node.process, node.next_process) =
+                    (EngineProcess::Nothing, Some((EngineProcess::Nimsforest, self.now + 2)));
+            }
+            FailoverAction::DeleteOldConsumers => self.observers = 0,
+            FailoverAction::CloseRoutes(_) => {
+                node.disconnected_term = self.lease.as_ref().map_or(0, |stored| stored.lease.term);
+                self.bound = None;
+            }
+            FailoverAction::TransferLeader(RaftGroupKind::Meta, to) => self.leader = to,
+            FailoverAction::TransferLeader(RaftGroupKind::Stream(stream), to) => {
+                self.update_stream(&stream, |stream| {
+                    stream.followers.retain(|(name, _)| *name != to);
+                    stream.followers.extend(stream.leader.replace(to).map(|name| (name, true)));
+                })
+            }
+            FailoverAction::ScaleUp(stream, count) => {
+                let nodes: Vec<_> = self.nodes.keys().cloned().collect();
+                self.update_stream(&stream, |stream| {
+                    stream.replicas = count;
+                    let free =
+                        nodes.iter().filter(|name| !stream.has_replica_on(name)).cloned().collect::<Vec<_>>();
+                    let more = count.saturating_sub(stream.followers.len() + 1);
+                    stream.followers.extend(free.into_iter().take(more).map(|name| (name, true)));
+                });
+            }
+            FailoverAction::ScaleDown(stream) => {
+                assert!(stream == LEASE_STREAM || !river_is_read, "{stream} lost a replica while being read");
+                assert!(
+                    stream == RIVER || self.remaining_nodes().len() < MIN_NODES_FOR_FAILOVER,
+                    "{stream} must keep three replicas"
+                );
+                self.update_stream(&stream, |stream| (stream.replicas, stream.followers) = (1, Vec::new()));
+            }
+            FailoverAction::PeerRemove(stream, leaving_node) => {
+                assert!(stream == LEASE_STREAM || !river_is_read, "{stream} lost a replica while being read");
+                let nodes: Vec<_> = self.nodes.keys().cloned().collect();
+                self.update_stream(&stream, |stream| {
+                    assert!(stream.leader.as_ref() != Some(&leaving_node) && !stream.followers.is_empty());
+                    let free = nodes.iter().find(|name| !stream.has_replica_on(name)).cloned();
+                    stream.followers.retain(|(name, _)| *name != leaving_node);
+                    stream.followers.extend(free.map(|name| (name, true)));
+                });
+            }
+            FailoverAction::CreateStreams(_) => panic!("the streams already exist"),
+            FailoverAction::TransferLeader(RaftGroupKind::Decomposer, _)
+            | FailoverAction::Idle
+            | FailoverAction::Wait(_)
+            | FailoverAction::AcquireLease
+            | FailoverAction::ReleaseLease(_) => {}
+        }
+    }
+
+    fn update_stream(&mut self, name: &str, change: impl FnOnce(&mut StreamStatus)) {
+        change(self.streams.iter_mut().find(|stream| stream.name == name).unwrap());
+    }
+
+    /// Starts NimsForest on `name`. Returns `false` if the state of the streams would crash it.
+    fn start_nimsforest(&mut self, name: &str) -> bool {
+        let can_start = self.observers == 0 && self.bound.is_none() && self.streams[1].leader.is_some();
+        if can_start {
+            (self.observers, self.bound) = (2, Some((name.to_owned(), self.now + HALF_OPEN_STEPS)));
+        }
+        can_start
+    }
+
+    fn inject(&mut self, fault: &InjectedFault) {
+        if matches!(fault, InjectedFault::Join) && self.nodes.len() < 5 && !self.quorum_nodes().is_empty() {
+            self.nodes_created += 1;
+            let name = format!("n{}", self.nodes_created);
+            self.nodes.insert(name.clone(), node(&name, 0));
+        }
+        let (InjectedFault::KillHost(n)
+        | InjectedFault::BootHost(n)
+        | InjectedFault::RestartAgent(n)
+        | InjectedFault::KillEngine(n)
+        | InjectedFault::Partition(n)
+        | InjectedFault::Reconnect(n)
+        | InjectedFault::Freeze(n, _)
+        | InjectedFault::StallAgent(n, _)
+        | InjectedFault::Leave(n)) = fault
+        else {
+            return;
+        };
+        let name = self.nodes.keys().nth(n % self.nodes.len()).cloned().unwrap_or_default();
+        let now = self.now;
+        if matches!(fault, InjectedFault::Leave(_)) && self.leaving_node.is_none() && self.nodes.len() > 1 {
+            self.leaving_node = Some(name.clone());
+        }
+        let Some(node) = self.nodes.get_mut(&name) else { return };
+        let fresh = LeaseTracker::new(&name, None);
+        match fault {
+            InjectedFault::KillHost(_) => {
+                (node.up, node.process, node.next_process, node.tracker) =
+                    (false, EngineProcess::Nothing, None, fresh);
+            }
+            InjectedFault::BootHost(_) if !node.up => {
+                (node.up, node.next_process) = (true, Some((EngineProcess::Standby, now + 4)))
+            }
+            InjectedFault::BootHost(_) => {}
+            // A restarted agent reloads its persisted lease.
+            InjectedFault::RestartAgent(_) => {
+                node.tracker = LeaseTracker::new(&name, node.tracker.held().cloned())
+            }
+            InjectedFault::KillEngine(_) if node.process != EngineProcess::Nothing => {
+                (node.process, node.next_process) =
+                    (EngineProcess::Nothing, Some((EngineProcess::Standby, now + 2)));
+            }
+            InjectedFault::KillEngine(_) => {}
+            InjectedFault::Partition(_) => node.connected = false,
+            InjectedFault::Reconnect(_) => node.connected = true,
+            InjectedFault::Freeze(_, steps) => node.frozen_until = now + steps,
+            InjectedFault::StallAgent(_, steps) => node.stalled_until = now + steps,
+            InjectedFault::Leave(_) | InjectedFault::Join => {}
+        }
+        self.elect_leaders();
+    }
+
+    /// Removes the leaving node once it holds no replica and no lease, as its own agent would.
+    fn finish_leave(&mut self) {
+        let quorum_members = self.quorum_nodes();
+        let Some(name) = self.leaving_node.clone().filter(|name| quorum_members.contains(name)) else {
+            return;
+        };
+        let node = &self.nodes[&name];
+        let is_empty =
+            !self.streams.iter().any(|stream| stream.has_replica_on(&name) || stream.leader.is_none());
+        let holds_lease = self.lease.as_ref().is_some_and(|stored| stored.lease.holder == name);
+        let is_standby =
+            node.process == EngineProcess::Standby && node.next_process.is_none() && !holds_lease;
+        if node.stalled_until <= self.now && is_standby && is_empty {
+            self.nodes.remove(&name);
+            self.leaving_node = None;
+        }
+    }
+
+    /// Runs one iteration on every node, and asserts that at most one node runs NimsForest.
+    fn step(&mut self, order: u64, ack_lost: bool) {
+        self.now += 1;
+        self.elect_leaders();
+        let mut names: Vec<_> = self.nodes.keys().cloned().collect();
+        let count = names.len();
+        names.rotate_left(usize::try_from(order).unwrap_or_default() % count);
+        for name in names {
+            self.reconcile(&name, ack_lost);
+        }
+        self.finish_leave();
+        assert!(
+            self.active_nodes().len() <= 1,
+            "NimsForest runs on more than one node: {:?}",
+            self.active_nodes()
+        );
+    }
+}
+
+/// Initial value of the boot-time clocks.
+const INITIAL_BOOT_TIME: Duration = Duration::from_secs(1000);
+
+fn fault() -> impl Strategy<Value = InjectedFault> {
+    let node = 0usize..5;
+    prop_oneof![
+        2 => node.clone().prop_map(InjectedFault::KillHost),
+        3 => node.clone().prop_map(InjectedFault::BootHost),
+        1 => node.clone().prop_map(InjectedFault::RestartAgent),
+        2 => node.clone().prop_map(InjectedFault::KillEngine),
+        2 => node.clone().prop_map(InjectedFault::Partition),
+        2 => node.clone().prop_map(InjectedFault::Reconnect),
+        1 => (node.clone(), 1u32..120).prop_map(|(node, steps)| InjectedFault::Freeze(node, steps)),
+        // Stall for less than four seconds, because NimsForest must stop within the five-second margin.
+        1 => (node.clone(), 1u32..8).prop_map(|(node, steps)| InjectedFault::StallAgent(node, steps)),
+        2 => node.prop_map(InjectedFault::Leave),
+        1 => Just(InjectedFault::Join),
+    ]
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #[test]
+    fn at_most_one_node_runs_nimsforest_under_faults_and_the_forest_recovers(
+        count in 3usize..6,
+        clock_drift in proptest::collection::vec(-10i32..10, 5),
+        faults in proptest::collection::vec((fault(), 0u32..60, any::<u64>(), proptest::bool::weighted(0.1)), 0..25),
+    ) {
+        let mut forest = ForestModel::new(count, &clock_drift);
+        for (fault, steps, order, ack_lost) in &faults {
+            for step in 0..*steps {
+                forest.step(order.wrapping_add(step.into()), *ack_lost && step % 3 == 0);
+            }
+            forest.inject(fault);
+        }
+        for n in 0..forest.nodes.len() {
+            forest.inject(&InjectedFault::BootHost(n));
+            forest.inject(&InjectedFault::Reconnect(n));
+        }
+        for step in 0..MAX_RECOVERY_STEPS {
+            forest.step(step.into(), false);
+        }
+        prop_assert_eq!(forest.active_nodes().len(), 1, "{:#?}", forest);
+        prop_assert!(forest.leaving_node.is_none(), "{:#?}", forest);
+        let (too_few_nodes, active) = (forest.nodes.len() < MIN_NODES_FOR_FAILOVER, forest.active_nodes()[0].clone());
+        for stream in &forest.streams {
+            prop_assert_eq!(stream.replicas, if too_few_nodes { 1 } else { 3 });
+            prop_assert!(!too_few_nodes || stream.leader.as_ref() == Some(&active), "{:#?}", forest);
+        }
+    }
+}

@@ -1,0 +1,439 @@
+use super::*;
+use crate::nats::system::MetaGroupMember;
+use crate::nimsforest::streams::{DecomposerState, HUMUS, SOIL};
+
+/// Decision inputs of one node. Each test changes the fields that it is about.
+struct FailoverScenario {
+    nodes: BTreeSet<String>,
+    down: Vec<&'static str>,
+    process: EngineProcess,
+    lease_state: LeaderLeaseState,
+    lease_exists: bool,
+    lease: LeaderLease,
+    promote_target: Option<&'static str>,
+    contents: NimsforestStreams,
+    group: MetaGroup,
+    leaving_node: Option<&'static str>,
+    failed_starts: u32,
+    previous_holder_disconnected: bool,
+    awaits_leader_transfer: bool,
+}
+
+fn stream(name: &str, leader: &str, others: &[&str]) -> StreamStatus {
+    StreamStatus {
+        name: name.to_owned(),
+        replicas: others.len() + 1,
+        leader: Some(leader.to_owned()),
+        followers: others.iter().map(|node| ((*node).to_owned(), true)).collect(),
+        ..StreamStatus::default()
+    }
+}
+
+/// Returns the inputs of n1 in a forest of `count` nodes. It holds the lease and is ready to start NimsForest.
+fn ready_scenario(count: usize) -> FailoverScenario {
+    let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
+    let names = [LEASE_STREAM, RIVER, HUMUS, SOIL];
+    let streams = match count {
+        1 | 2 => names.map(|name| stream(name, "n1", &[])),
+        _ => names.map(|name| stream(name, "n2", &["n1", "n3"])),
+    };
+    let leader = if count < MIN_NODES_FOR_FAILOVER { "w" } else { "n2" };
+    let members = nodes.iter().map(|name| MetaGroupMember { name: name.clone(), current: true }).collect();
+    FailoverScenario {
+        nodes,
+        down: Vec::new(),
+        process: EngineProcess::Standby,
+        lease_state: LeaderLeaseState::Held,
+        lease_exists: true,
+        lease: LeaderLease { holder: "n1".to_owned(), term: 1, ..LeaderLease::default() },
+        promote_target: None,
+        contents: NimsforestStreams {
+            streams: streams.to_vec(),
+            observers: Vec::new(),
+            decomposer: Some(DecomposerState { leader: Some("n2".to_owned()), bound: false }),
+        },
+        group: MetaGroup { leader: leader.to_owned(), members },
+        leaving_node: None,
+        failed_starts: 0,
+        previous_holder_disconnected: false,
+        awaits_leader_transfer: true,
+    }
+}
+
+impl FailoverScenario {
+    fn with(mut self, change: impl FnOnce(&mut Self)) -> Self {
+        change(&mut self);
+        self
+    }
+
+    fn with_leaving_node(self, node: &'static str) -> Self {
+        self.with(|scenario| {
+            scenario.nodes.remove(node);
+            scenario.leaving_node = Some(node);
+        })
+    }
+
+    fn with_nimsforest_running(self) -> Self {
+        self.with(|scenario| scenario.process = EngineProcess::Nimsforest)
+    }
+
+    fn down(mut self, node: &'static str) -> Self {
+        self.down.push(node);
+        self
+    }
+
+    fn next_action(&self) -> FailoverAction {
+        let mut group = self.group.clone();
+        for member in &mut group.members {
+            member.current &= !self.down.contains(&member.name.as_str());
+        }
+        next_failover_action(&FailoverInputs {
+            local_node: "n1",
+            nodes: &self.nodes,
+            leaving_node: self.leaving_node,
+            process: self.process,
+            lease_state: &self.lease_state,
+            lease: self.lease_exists.then_some(&self.lease),
+            promote_target: self.promote_target,
+            group: Some(&group),
+            contents: Some(&self.contents),
+            failed_starts: self.failed_starts,
+            previous_holder_disconnected: self.previous_holder_disconnected,
+            awaits_leader_transfer: self.awaits_leader_transfer,
+        })
+    }
+}
+
+#[test]
+fn nimsforest_starts_when_all_preconditions_hold() {
+    for count in 1..=5 {
+        assert_eq!(ready_scenario(count).next_action(), FailoverAction::Start, "{count} nodes");
+    }
+}
+
+#[test]
+fn old_consumers_are_deleted_before_the_start() {
+    let with_old_consumer =
+        ready_scenario(3).with(|scenario| scenario.contents.observers = vec!["observer-1".to_owned()]);
+    assert_eq!(with_old_consumer.next_action(), FailoverAction::DeleteOldConsumers);
+}
+
+#[test]
+fn nimsforest_neither_starts_nor_keeps_running_without_the_lease() {
+    let n2 = || "n2".to_owned();
+    let others = [
+        (LeaderLeaseState::Unknown, FailoverWait::StateUnknown),
+        (LeaderLeaseState::HeldByOther(n2()), FailoverWait::ActiveElsewhere(n2())),
+        (LeaderLeaseState::HolderUnresponsive(n2()), FailoverWait::HolderUnresponsive(n2())),
+    ];
+    for (lease_state, wait) in others {
+        let standby = ready_scenario(3).with(|scenario| scenario.lease_state = lease_state);
+        assert_eq!(
+            standby.with(|scenario| scenario.group.leader = "n3".to_owned()).next_action(),
+            FailoverAction::Wait(wait)
+        );
+    }
+    for (lease_state, stop_reason) in [
+        (LeaderLeaseState::Unknown, NimsforestStopReason::LeaseNotHeld),
+        (LeaderLeaseState::Expired, NimsforestStopReason::LeaseExpired),
+        (LeaderLeaseState::HeldByOther(n2()), NimsforestStopReason::LeaseHeldByOther(n2())),
+    ] {
+        let running = ready_scenario(3).with(|scenario| {
+            (scenario.lease_state, scenario.process) = (lease_state, EngineProcess::Nimsforest)
+        });
+        assert_eq!(running.next_action(), FailoverAction::Stop(stop_reason));
+    }
+}
+
+#[test]
+fn two_node_forest_fails_over_only_after_the_holder_is_removed() {
+    let unresponsive = || {
+        ready_scenario(2)
+            .with(|scenario| scenario.lease_state = LeaderLeaseState::HolderUnresponsive("n2".to_owned()))
+            .down("n2")
+    };
+    assert_eq!(
+        unresponsive().next_action(),
+        FailoverAction::Wait(FailoverWait::HolderUnresponsive("n2".to_owned()))
+    );
+    assert_eq!(
+        unresponsive().with(|scenario| scenario.nodes.retain(|node| node == "n1")).next_action(),
+        FailoverAction::AcquireLease
+    );
+    // A single node keeps running NimsForest even if the lease cannot be read.
+    let running_without_lease = |scenario: &mut FailoverScenario| {
+        (scenario.lease_state, scenario.process) = (LeaderLeaseState::Unknown, EngineProcess::Nimsforest)
+    };
+    assert_eq!(
+        ready_scenario(1).with(running_without_lease).next_action(),
+        FailoverAction::Wait(FailoverWait::StateUnknown)
+    );
+}
+
+#[test]
+fn node_waits_until_it_and_another_node_are_current_in_the_meta_group() {
+    let free = || ready_scenario(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
+    assert_eq!(free().next_action(), FailoverAction::AcquireLease);
+    assert_eq!(free().down("n1").next_action(), FailoverAction::Wait(FailoverWait::MetaGroup));
+    assert_eq!(ready_scenario(3).down("n1").next_action(), FailoverAction::Wait(FailoverWait::MetaGroup));
+    assert_eq!(
+        ready_scenario(3).down("n2").down("n3").next_action(),
+        FailoverAction::Wait(FailoverWait::NoPeerAvailable)
+    );
+}
+
+#[test]
+fn standby_server_transfers_all_leaderships_before_the_start() {
+    let lead = |led| FailoverAction::TransferLeader(led, "n2".to_owned());
+    let meta = ready_scenario(3).with(|scenario| scenario.group.leader = "n1".to_owned());
+    assert_eq!(meta.next_action(), lead(RaftGroupKind::Meta));
+    for (index, name) in [LEASE_STREAM, RIVER, HUMUS, SOIL].into_iter().enumerate() {
+        let led = ready_scenario(3)
+            .with(|scenario| scenario.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
+        assert_eq!(led.next_action(), lead(RaftGroupKind::Stream(name.to_owned())));
+    }
+    let decomposer = Some(DecomposerState { leader: Some("n1".to_owned()), bound: false });
+    let led = ready_scenario(3).with(|scenario| scenario.contents.decomposer = decomposer);
+    assert_eq!(led.next_action(), lead(RaftGroupKind::Decomposer));
+}
+
+#[test]
+fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
+    let led_by = |node: &str| {
+        let leader = node.to_owned();
+        ready_scenario(3).with_leaving_node("n3").with(|scenario| scenario.group.leader = leader)
+    };
+    assert_eq!(
+        led_by("n1").with_nimsforest_running().next_action(),
+        FailoverAction::Wait(FailoverWait::MetaLeaderTransfer)
+    );
+    assert_eq!(
+        led_by("n2").with_nimsforest_running().next_action(),
+        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+    );
+    assert_eq!(
+        led_by("n1")
+            .with_nimsforest_running()
+            .with(|scenario| scenario.awaits_leader_transfer = false)
+            .next_action(),
+        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+    );
+    assert_eq!(
+        led_by("n1").with_nimsforest_running().down("n2").next_action(),
+        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval),
+        "no other node can lead"
+    );
+    // Exactly one standby node takes meta leadership from the holder.
+    let standby = |holder: &str| {
+        let lease_state = LeaderLeaseState::HeldByOther(holder.to_owned());
+        led_by(holder).with(|scenario| scenario.lease_state = lease_state)
+    };
+    let lead = FailoverAction::TransferLeader(RaftGroupKind::Meta, "n1".to_owned());
+    assert_eq!(standby("n2").next_action(), lead);
+    let standby_wait = |holder: &str| FailoverAction::Wait(FailoverWait::ActiveElsewhere(holder.to_owned()));
+    assert_eq!(
+        standby("n2").with(|scenario| scenario.group.leader = "n1".to_owned()).next_action(),
+        standby_wait("n2")
+    );
+    assert_eq!(
+        standby("n2").with(|scenario| scenario.process = EngineProcess::Nothing).next_action(),
+        standby_wait("n2")
+    );
+    let last = standby("n2").with(|scenario| {
+        scenario.nodes.insert("n0".to_owned());
+        scenario.group.members.push(MetaGroupMember { name: "n0".to_owned(), current: true });
+    });
+    assert_eq!(last.next_action(), standby_wait("n2"), "n0 is the first standby node");
+    // The node named in the lease becomes meta leader once.
+    let named = |leader: &str| {
+        standby("n2").with(|scenario| {
+            (scenario.group.leader, scenario.lease.requested_meta_leader) =
+                (leader.to_owned(), "n2".to_owned())
+        })
+    };
+    assert_eq!(
+        named("n1").next_action(),
+        FailoverAction::TransferLeader(RaftGroupKind::Meta, "n2".to_owned())
+    );
+    assert_eq!(named("n2").next_action(), standby_wait("n2"));
+}
+
+#[test]
+fn river_is_scaled_down_to_another_node_while_a_replica_is_down() {
+    let river = |leader, others: &[&str]| {
+        let river = stream(RIVER, leader, others);
+        ready_scenario(3).with(|scenario| scenario.contents.streams[1] = river)
+    };
+    let with_n2_down = |scenario: FailoverScenario| {
+        scenario.down("n2").with(|scenario| {
+            scenario.group.leader = "n3".to_owned();
+            for stream in &mut scenario.contents.streams {
+                if stream.leader.as_deref() == Some("n2") {
+                    (stream.leader, stream.followers) =
+                        (Some("n3".to_owned()), vec![("n1".to_owned(), true), ("n2".to_owned(), false)]);
+                }
+            }
+        })
+    };
+    assert_eq!(with_n2_down(ready_scenario(3)).next_action(), FailoverAction::ScaleDown(RIVER.to_owned()));
+    let lead = FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), "n3".to_owned());
+    assert_eq!(with_n2_down(river("n1", &["n2", "n3"])).next_action(), lead);
+    assert_eq!(with_n2_down(river("n3", &[])).next_action(), FailoverAction::Start);
+    // While NimsForest runs, the stream is scaled up once the dead node is back, and is never scaled down.
+    let running = |mut scenario: FailoverScenario| {
+        scenario.process = EngineProcess::Nimsforest;
+        scenario
+    };
+    assert_eq!(running(with_n2_down(river("n3", &[]))).next_action(), FailoverAction::Idle);
+    assert_eq!(running(river("n3", &[])).next_action(), FailoverAction::ScaleUp(RIVER.to_owned(), 3));
+    assert_eq!(running(with_n2_down(ready_scenario(3))).next_action(), FailoverAction::Idle);
+}
+
+#[test]
+fn connections_to_a_dead_holder_are_closed_to_unbind_decomposer() {
+    let bound = |previous_holder: &'static str| {
+        ready_scenario(3).with(|scenario| {
+            scenario.contents.decomposer =
+                Some(DecomposerState { leader: Some("n2".to_owned()), bound: true });
+            scenario.lease.previous_holder = previous_holder.to_owned();
+        })
+    };
+    assert_eq!(bound("n3").down("n3").next_action(), FailoverAction::CloseRoutes("n3".to_owned()));
+    assert_eq!(
+        bound("n3").down("n3").with(|scenario| scenario.previous_holder_disconnected = true).next_action(),
+        FailoverAction::Wait(FailoverWait::DecomposerBound)
+    );
+    // A live previous holder is left alone, because its own agent stops its NimsForest.
+    assert_eq!(bound("n3").next_action(), FailoverAction::Wait(FailoverWait::DecomposerBound));
+    assert_eq!(bound("").next_action(), FailoverAction::Wait(FailoverWait::DecomposerBound));
+}
+
+#[test]
+fn lease_is_handed_over_on_promote_leave_or_repeated_failure() {
+    let n3 = || "n3".to_owned();
+    for process in [EngineProcess::Nimsforest, EngineProcess::Standby] {
+        let promoted = ready_scenario(3)
+            .with(|scenario| (scenario.promote_target, scenario.process) = (Some("n3"), process));
+        let expected = if process == EngineProcess::Standby {
+            FailoverAction::ReleaseLease(n3())
+        } else {
+            FailoverAction::Stop(NimsforestStopReason::Switchover(n3()))
+        };
+        assert_eq!(promoted.next_action(), expected);
+        // There is no switchover to a node that is down.
+        assert_ne!(promoted.down("n3").next_action(), expected);
+    }
+    let leaving = |count| ready_scenario(count).with_leaving_node("n1");
+    assert_eq!(leaving(3).next_action(), FailoverAction::ReleaseLease("n2".to_owned()));
+    assert_eq!(
+        leaving(2).with_nimsforest_running().next_action(),
+        FailoverAction::Stop(NimsforestStopReason::Switchover("n2".to_owned()))
+    );
+    assert_eq!(leaving(1).next_action(), FailoverAction::Start);
+    let free = || leaving(3).with(|scenario| scenario.lease_state = LeaderLeaseState::Available);
+    assert_eq!(
+        free().next_action(),
+        FailoverAction::AcquireLease,
+        "the lease is reacquired in order to release it"
+    );
+    let released = free().with(|scenario| scenario.lease.holder = String::new());
+    assert_eq!(released.next_action(), FailoverAction::Wait(FailoverWait::PreferredNode("n2".to_owned())));
+    let failed = ready_scenario(3).with(|scenario| scenario.failed_starts = MAX_FAILED_STARTS);
+    assert_eq!(failed.next_action(), FailoverAction::ReleaseLease("n2".to_owned()));
+}
+
+#[test]
+fn streams_scale_up_before_the_start_and_down_only_while_nimsforest_is_stopped() {
+    let empty = |count| ready_scenario(count).with(|scenario| scenario.contents.streams.truncate(1));
+    assert_eq!(empty(3).next_action(), FailoverAction::CreateStreams(3));
+    assert_eq!(empty(1).next_action(), FailoverAction::CreateStreams(1));
+    // A replica placed on the witness would be lost with it and not be replaced.
+    let early = empty(3).with(|scenario| {
+        scenario.group.members.push(MetaGroupMember { name: "w-n1-1".to_owned(), current: true });
+    });
+    assert_eq!(early.next_action(), FailoverAction::Wait(FailoverWait::WitnessRemoval));
+    let single = |mut scenario: FailoverScenario| {
+        scenario.contents.streams =
+            [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &[])).to_vec();
+        scenario
+    };
+    assert_eq!(single(ready_scenario(3)).next_action(), FailoverAction::ScaleUp(LEASE_STREAM.to_owned(), 3));
+    // One of three nodes leaves. All streams first move to this node, so that they depend on no other.
+    let two = || ready_scenario(3).with_leaving_node("n3");
+    assert_eq!(
+        two().with_nimsforest_running().next_action(),
+        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+    );
+    assert_eq!(
+        two().next_action(),
+        FailoverAction::TransferLeader(RaftGroupKind::Stream(LEASE_STREAM.to_owned()), "n1".to_owned())
+    );
+    let led = two().with(|scenario| {
+        scenario.contents.streams =
+            [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
+    });
+    assert_eq!(led.next_action(), FailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
+    assert_eq!(single(two()).next_action(), FailoverAction::Start);
+    assert_eq!(single(two()).with_nimsforest_running().next_action(), FailoverAction::Idle);
+}
+
+#[test]
+fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
+    let river = |leader, others: &[&str]| {
+        let river = stream(RIVER, leader, others);
+        ready_scenario(4).with_leaving_node("n4").with(|scenario| scenario.contents.streams[1] = river)
+    };
+    let lead =
+        |to: &str| FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), to.to_owned());
+    assert_eq!(
+        river("n2", &["n1", "n3"]).with_nimsforest_running().next_action(),
+        FailoverAction::Idle,
+        "n4 has no replica"
+    );
+    assert_eq!(
+        river("n2", &["n1", "n4"]).with_nimsforest_running().next_action(),
+        FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
+    );
+    let released = FailoverAction::PeerRemove(RIVER.to_owned(), "n4".to_owned());
+    assert_eq!(river("n2", &["n1", "n4"]).next_action(), released);
+    assert_eq!(river("n4", &["n2", "n3"]).next_action(), lead("n2"));
+    assert_eq!(river("n4", &[]).next_action(), FailoverAction::ScaleUp(RIVER.to_owned(), 2));
+    // There is no scale-up, because the new replica could be placed on the leaving node.
+    assert_eq!(river("n2", &[]).with_nimsforest_running().next_action(), FailoverAction::Idle);
+    // The lease stream can move while NimsForest runs, because it has no reader that could miss a message.
+    let lease_stream_case = ready_scenario(4).with_leaving_node("n4").with_nimsforest_running();
+    let lease_stream_case = lease_stream_case
+        .with(|scenario| scenario.contents.streams[0] = stream(LEASE_STREAM, "n2", &["n1", "n4"]));
+    assert_eq!(
+        lease_stream_case.next_action(),
+        FailoverAction::PeerRemove(LEASE_STREAM.to_owned(), "n4".to_owned())
+    );
+}
+
+#[test]
+fn first_lease_goes_to_the_founder_even_if_it_is_leaving() {
+    let without_lease = |founder| {
+        ready_scenario(2).with_leaving_node("n2").with(|scenario| {
+            (scenario.lease_state, scenario.promote_target, scenario.lease_exists) =
+                (LeaderLeaseState::Available, Some(founder), false);
+        })
+    };
+    assert_eq!(
+        without_lease("n2").next_action(),
+        FailoverAction::Wait(FailoverWait::PreferredNode("n2".to_owned()))
+    );
+    assert_eq!(without_lease("n2").down("n2").next_action(), FailoverAction::AcquireLease);
+    assert_eq!(without_lease("n1").with_nimsforest_running().next_action(), FailoverAction::AcquireLease);
+    // The leaving holder is unresponsive and may only be partitioned. It has not released the lease yet.
+    let unresponsive = ready_scenario(2)
+        .with_leaving_node("n2")
+        .with(|scenario| scenario.lease_state = LeaderLeaseState::HolderUnresponsive("n2".to_owned()));
+    assert_eq!(
+        unresponsive.next_action(),
+        FailoverAction::Wait(FailoverWait::HolderUnresponsive("n2".to_owned()))
+    );
+    assert_eq!(
+        unresponsive.with(|scenario| scenario.leaving_node = None).next_action(),
+        FailoverAction::AcquireLease
+    );
+}

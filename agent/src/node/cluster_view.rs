@@ -1,0 +1,86 @@
+//! The cluster as the servers report it, and the endpoint for system account requests.
+
+use std::net::SocketAddr;
+
+use forest_core::cluster_record::Credentials;
+use forest_core::version::NatsVersion;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use crate::config::{AgentSettings, EngineKind};
+use crate::nats::system::MetaGroup;
+use crate::nats::witness_replicas::WitnessReplica;
+use crate::node::ObservedState;
+
+/// The state of the cluster in one probe.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ClusterView {
+    /// Pid of the engine, if the expected server responded.
+    pub responding_pid: Option<u32>,
+    /// Version of the local server.
+    pub version: Option<NatsVersion>,
+    /// Time at which the local server last loaded its configuration.
+    pub config_loaded_at: Option<Timestamp>,
+    /// Cluster name of the local server, or empty if it is standalone.
+    pub cluster_name: String,
+    /// The meta leader that the local server reports.
+    pub reported_leader: Option<String>,
+    /// JetStream limits that the local server reports, or `None` while its JetStream is disabled.
+    pub limits: Option<JetStreamLimits>,
+    /// Size of the meta group, as reported by the local server.
+    pub meta_group_size: u64,
+    /// A peer and the meta leader that it reports. Peers are queried only while the local server reports no leader.
+    pub peer_reported_leader: Option<(String, String)>,
+    /// The meta group, as reported by its leader.
+    pub meta_group: Option<MetaGroup>,
+    /// Streams with a replica on the local witness. They are queried only with NimsForest, which may place replicas
+    /// there.
+    pub witness_replicas: Vec<WitnessReplica>,
+}
+
+/// Endpoint and credentials for system account requests.
+#[derive(Debug, Clone)]
+pub struct SystemEndpoint {
+    /// Client address of the server to query.
+    pub address: SocketAddr,
+    /// Credentials of the system account user.
+    pub credentials: Credentials,
+    /// Name of the witness, if that is the server to query.
+    pub witness: Option<String>,
+}
+
+impl SystemEndpoint {
+    /// Returns the endpoint to use, which is normally the engine. NimsForest has no system user, so its nodes use the
+    /// local witness or the standby server. Returns `None` if neither is available or there is no cluster record yet.
+    #[must_use]
+    pub fn select(settings: &AgentSettings, observed: &ObservedState) -> Option<Self> {
+        let record = observed.cluster_record()?;
+        let (address, witness) = match settings.engine.kind {
+            EngineKind::NatsServer => (settings.listen.client, None),
+            EngineKind::Nimsforest => {
+                let assignment =
+                    record.witness.as_ref().filter(|assignment| assignment.node == settings.node.as_str());
+                let is_standby_serving = observed.runs_nats_server(settings)
+                    && observed.view.responding_pid == observed.engine.pid;
+                match observed.witness.pid {
+                    Some(_) => (
+                        settings.witness_listen().client,
+                        assignment.map(|assignment| assignment.name.clone()),
+                    ),
+                    None if is_standby_serving => (settings.listen.client, None),
+                    None => return None,
+                }
+            }
+        };
+        Some(Self { address, credentials: record.active_credentials().sys.clone(), witness })
+    }
+}
+
+/// JetStream's limits, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct JetStreamLimits {
+    /// Limit for memory-based streams.
+    pub max_memory: u64,
+    /// Limit for file-based streams.
+    pub max_file: u64,
+}

@@ -1,0 +1,54 @@
+//! Describes a child process that is still running but hung.
+
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+
+use crate::fault::Fault;
+
+/// The kind of hang. Each kind lasts until the process is restarted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HangKind {
+    /// Neither the monitoring port nor the client port responds.
+    Unresponsive,
+    /// JetStream is no longer available.
+    JetStreamUnavailable,
+    /// Writes failed, and the affected streams remain unusable.
+    StoreFailed,
+    /// The server follows a meta leader, but its clients' JetStream API requests get no response.
+    ApiUnreachable,
+}
+
+/// A hung process that must be restarted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Hang {
+    pub pid: u32,
+    pub kind: HangKind,
+    /// Time at which the hang was detected.
+    pub since: Instant,
+}
+
+impl Hang {
+    /// Returns the fault to report. `timeout` is the time for which a server may be unresponsive.
+    pub fn fault(&self, timeout: Duration) -> Fault {
+        let message = match self.kind {
+            HangKind::Unresponsive => format!(
+                "the server is hung: its monitoring and client ports have not responded for over {} s",
+                timeout.as_secs()
+            ),
+            HangKind::JetStreamUnavailable => {
+                "the server is running but JetStream is unavailable, although the disk has free space"
+                    .to_owned()
+            }
+            HangKind::StoreFailed => {
+                "streams are still unusable after failed store writes, although the disk has free space"
+                    .to_owned()
+            }
+            HangKind::ApiUnreachable => {
+                "the server has a meta leader, but JetStream API requests get no response even after a reload"
+                    .to_owned()
+            }
+        };
+        Fault::new(Reason::EngineHung, message).mark_public()
+    }
+}

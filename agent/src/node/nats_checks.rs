@@ -1,0 +1,238 @@
+//! Computes the `nats:server` and `nats:jetstream` checks from a probe of the engine. This module does no I/O.
+
+use forest_core::health::HealthStatus;
+use forest_core::reason::Reason;
+use serde_json::Value;
+
+use crate::nats::monitor::{Healthz, Jsz};
+use crate::node::EngineProbeResult;
+
+/// The outcome of one check.
+#[derive(Debug, Clone, PartialEq)]
+pub struct NatsCheckResult {
+    pub status: HealthStatus,
+    /// Reason code, unless the status is `pass`.
+    pub reason: Option<Reason>,
+    /// The measured value, or `null` if there is none.
+    pub value: Value,
+    /// Message for the operator.
+    pub message: String,
+}
+
+impl NatsCheckResult {
+    fn pass(value: Value, message: String) -> Self {
+        Self { status: HealthStatus::Pass, reason: None, value, message }
+    }
+
+    fn fail(reason: Reason, message: String) -> Self {
+        Self { status: HealthStatus::Fail, reason: Some(reason), value: Value::Null, message }
+    }
+}
+
+/// Computes `nats:server`: whether the expected server responds on its monitoring and client ports. The value is the
+/// round-trip time in milliseconds.
+pub fn check_server(probe: &EngineProbeResult) -> NatsCheckResult {
+    let (health, varz) = match (&probe.healthz, &probe.varz) {
+        (Ok(health), _) if health.is_starting() => return unhealthy(health),
+        (Err(err), _) | (_, Err(err)) => {
+            return NatsCheckResult::fail(Reason::NatsUnreachable, err.to_string());
+        }
+        (Ok(health), Ok(varz)) => (health, varz),
+    };
+    let wrong_server = |port: &str, name: &str| {
+        let text = format!("the server on the {port} port is `{name}`, expected `{}`", probe.node);
+        NatsCheckResult::fail(Reason::NatsWrongServer, text)
+    };
+    if varz.server_name != probe.node.as_str() {
+        return wrong_server("monitoring", &varz.server_name);
+    }
+    if health.status != "ok" {
+        return unhealthy(health);
+    }
+    if varz.max_connections < 0 {
+        let text = "the server rejects clients until it has caught up with its peers".to_owned();
+        return NatsCheckResult::fail(Reason::NatsUnhealthy, text);
+    }
+    match &probe.round_trip {
+        Err(err) => NatsCheckResult::fail(Reason::NatsNoRoundTrip, err.to_string()),
+        Ok(trip) if trip.server_name != probe.node.as_str() => wrong_server("client", &trip.server_name),
+        Ok(trip) => {
+            let micros = u32::try_from(trip.rtt.as_micros()).unwrap_or(u32::MAX);
+            let text = format!("nats-server {} is responding on port {}", varz.version, varz.port);
+            NatsCheckResult::pass((f64::from(micros) / 1000.0).into(), text)
+        }
+    }
+}
+
+fn unhealthy(health: &Healthz) -> NatsCheckResult {
+    let text = format!("/healthz reports {}: {}", health.status, health.error);
+    NatsCheckResult::fail(Reason::NatsUnhealthy, text)
+}
+
+/// Computes `nats:jetstream`: whether streams can be used. The value is the size of the meta group, or `null` on a
+/// standalone server.
+pub fn check_jetstream(probe: &EngineProbeResult) -> NatsCheckResult {
+    let jsz = match &probe.jsz {
+        Ok(jsz) => jsz,
+        Err(err) => return NatsCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string()),
+    };
+    if jsz.disabled {
+        // The monitoring port responds before JetStream has started.
+        if let Some(health) = probe.healthz.as_ref().ok().filter(|health| health.is_starting()) {
+            return unhealthy(health);
+        }
+        return NatsCheckResult::fail(Reason::JetstreamDisabled, "JetStream is not enabled".to_owned());
+    }
+    if let Some(meta) = &jsz.meta_cluster
+        && meta.leader.is_empty()
+    {
+        return NatsCheckResult::fail(Reason::JetstreamNoLeader, "the meta group has no leader".to_owned());
+    }
+    if let Err(err) = &probe.api {
+        return NatsCheckResult::fail(Reason::JetstreamApiUnreachable, err.to_string());
+    }
+    match &jsz.meta_cluster {
+        None => {
+            NatsCheckResult::pass(Value::Null, format!("standalone, no meta group; {}", format_usage(jsz)))
+        }
+        Some(meta) => {
+            let text =
+                format!("meta leader {}, {} members; {}", meta.leader, meta.cluster_size, format_usage(jsz));
+            NatsCheckResult::pass(meta.cluster_size.into(), text)
+        }
+    }
+}
+
+fn format_usage(jsz: &Jsz) -> String {
+    let mib = |bytes: u64| bytes >> 20;
+    format!(
+        "{} streams, {} of {} MiB on disk, {} of {} MiB in memory",
+        jsz.streams,
+        mib(jsz.storage),
+        mib(jsz.config.max_storage),
+        mib(jsz.memory),
+        mib(jsz.config.max_memory)
+    )
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::nats::client::RoundTripResult;
+    use crate::nats::liveness::PortStatus;
+    use crate::nats::monitor::{MetaCluster, RequestError, Routez};
+
+    pub(crate) fn healthy_probe() -> EngineProbeResult {
+        EngineProbeResult {
+            node: "grove-node-1".parse().unwrap(),
+            varz: Ok(serde_json::from_str(
+                r#"{"server_name":"grove-node-1","version":"2.15.1","port":4222}"#,
+            )
+            .unwrap()),
+            healthz: Ok(Healthz { status: "ok".to_owned(), error: String::new() }),
+            jsz: Ok(Jsz::default()),
+            routez: Ok(Routez::default()),
+            round_trip: Ok(RoundTripResult {
+                rtt: Duration::from_micros(1500),
+                server_name: "grove-node-1".to_owned(),
+            }),
+            api: Ok(()),
+            port_status: PortStatus::Responding,
+        }
+    }
+
+    fn request_error() -> RequestError {
+        RequestError { request: "http://127.0.0.1:8222/x".to_owned(), cause: "connection refused".to_owned() }
+    }
+
+    fn probe_with(change: impl FnOnce(&mut EngineProbeResult)) -> EngineProbeResult {
+        let mut probe = healthy_probe();
+        change(&mut probe);
+        probe
+    }
+
+    #[test]
+    fn healthy_standalone_server_passes_both_checks() {
+        let server = check_server(&healthy_probe());
+        assert_eq!((server.status, server.value), (HealthStatus::Pass, Value::from(1.5)));
+        let jetstream = check_jetstream(&healthy_probe());
+        assert_eq!((jetstream.status, jetstream.value), (HealthStatus::Pass, Value::Null));
+        assert!(jetstream.message.starts_with("standalone"));
+    }
+
+    #[test]
+    fn jetstream_check_value_is_the_meta_group_size() {
+        let probe = probe_with(|probe| {
+            probe.jsz.as_mut().unwrap().meta_cluster =
+                Some(MetaCluster { leader: "n2".to_owned(), cluster_size: 3, replicas: Vec::new() });
+        });
+        assert_eq!(check_jetstream(&probe).value, Value::from(3));
+    }
+
+    #[test]
+    fn each_failure_of_the_server_has_its_reason() {
+        let cases: [(Reason, EngineProbeResult); 6] = [
+            (Reason::NatsUnreachable, probe_with(|probe| probe.varz = Err(request_error()))),
+            (Reason::NatsUnreachable, probe_with(|probe| probe.healthz = Err(request_error()))),
+            (
+                Reason::NatsWrongServer,
+                probe_with(|probe| probe.varz.as_mut().unwrap().server_name = "other".to_owned()),
+            ),
+            (
+                Reason::NatsUnhealthy,
+                probe_with(|probe| probe.healthz.as_mut().unwrap().status = "unavailable".to_owned()),
+            ),
+            (Reason::NatsNoRoundTrip, probe_with(|probe| probe.round_trip = Err(request_error()))),
+            (
+                Reason::NatsWrongServer,
+                probe_with(|probe| probe.round_trip.as_mut().unwrap().server_name = "other".to_owned()),
+            ),
+        ];
+        for (reason, probe) in cases {
+            let result = check_server(&probe);
+            assert_eq!(
+                (result.status, result.reason),
+                (HealthStatus::Fail, Some(reason)),
+                "{}",
+                result.message
+            );
+        }
+    }
+
+    #[test]
+    fn server_that_is_not_listening_yet_is_unhealthy_rather_than_unreachable() {
+        let probe = probe_with(|probe| {
+            probe.varz = Err(request_error());
+            probe.healthz = Ok(Healthz {
+                status: "error".to_owned(),
+                error: "failed to be ready for connections after 1ms: server, route".to_owned(),
+            });
+        });
+        assert_eq!(check_server(&probe).reason, Some(Reason::NatsUnhealthy));
+    }
+
+    #[test]
+    fn each_failure_of_jetstream_has_its_reason() {
+        let leaderless = Some(MetaCluster::default());
+        let cases: [(Reason, EngineProbeResult); 4] = [
+            (Reason::JetstreamApiUnreachable, probe_with(|probe| probe.jsz = Err(request_error()))),
+            (Reason::JetstreamApiUnreachable, probe_with(|probe| probe.api = Err(request_error()))),
+            (Reason::JetstreamDisabled, probe_with(|probe| probe.jsz.as_mut().unwrap().disabled = true)),
+            (
+                Reason::JetstreamNoLeader,
+                probe_with(|probe| probe.jsz.as_mut().unwrap().meta_cluster = leaderless),
+            ),
+        ];
+        for (reason, probe) in cases {
+            let result = check_jetstream(&probe);
+            assert_eq!(
+                (result.status, result.reason),
+                (HealthStatus::Fail, Some(reason)),
+                "{}",
+                result.message
+            );
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Run history of NimsForest on this node: the readiness of the current run and the failures of previous ones. This
+//! module does no I/O. The caller supplies events and times.
+
+use std::time::{Duration, Instant};
+
+use forest_core::health::LastExit;
+use forest_core::reason::Reason;
+
+use crate::fault::Fault;
+use crate::node::NimsforestStartup;
+
+/// Time for which a run must be healthy before earlier failures are forgotten.
+const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
+/// Number of consecutive failures that counts as a crash loop. The next run must then be healthy for [`CRASH_LOOP_READY_DELAY`] before it
+/// is reported as ready.
+const CRASH_LOOP_THRESHOLD: u32 = 3;
+const CRASH_LOOP_READY_DELAY: Duration = Duration::from_secs(10);
+const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
+
+/// The current and previous runs of NimsForest.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RunHistory {
+    /// The current run.
+    current: Option<NimsforestRun>,
+    /// Pid of the last process that exited.
+    last_exited_pid: Option<u32>,
+    /// Number of consecutive failed runs, which exited with an error or stopped before becoming ready. SIGKILL does not
+    /// count.
+    pub failures: u32,
+    /// Time and cause of the last exit.
+    pub last_exit: Option<(Instant, Fault)>,
+}
+
+#[derive(Debug, Clone, PartialEq)]
+struct NimsforestRun {
+    pid: u32,
+    started_at: Instant,
+    startup: NimsforestStartup,
+    /// Latest result of NimsForest's own `/health`, or `None` if it has not been probed yet.
+    health: Option<Result<(), String>>,
+    ready_since: Option<Instant>,
+}
+
+impl RunHistory {
+    /// Returns the pid of the running NimsForest, if there is one.
+    pub fn pid(&self) -> Option<u32> {
+        self.current.as_ref().map(|run| run.pid)
+    }
+
+    /// Returns whether `pid` is the current process or the last one that exited.
+    pub fn has_pid(&self, pid: u32) -> bool {
+        self.pid() == Some(pid) || self.last_exited_pid == Some(pid)
+    }
+
+    /// Returns the startup state that the current run has logged.
+    pub fn startup(&self) -> Option<&NimsforestStartup> {
+        self.current.as_ref().map(|run| &run.startup)
+    }
+
+    /// Returns the time since this agent first saw the current run.
+    pub fn uptime(&self, now: Instant) -> Duration {
+        self.current.as_ref().map_or(Duration::ZERO, |run| now.saturating_duration_since(run.started_at))
+    }
+
+    /// Records that the process `pid` is running and has logged the startup state `startup`.
+    pub fn record_running(&mut self, pid: u32, startup: NimsforestStartup, now: Instant) {
+        match &mut self.current {
+            Some(run) if run.pid == pid => run.startup = startup,
+            run => {
+                *run = Some(NimsforestRun { pid, started_at: now, startup, health: None, ready_since: None })
+            }
+        }
+        self.update_readiness(now);
+    }
+
+    /// Records the result of probing NimsForest's own `/health`.
+    pub fn record_health(&mut self, pid: u32, result: Result<(), String>, now: Instant) {
+        if let Some(run) = self.current.as_mut().filter(|run| run.pid == pid) {
+            run.health = Some(result);
+        }
+        self.update_readiness(now);
+    }
+
+    /// Records that the current run has exited with the cause `fault`.
+    pub fn record_exit(&mut self, exit: Option<&LastExit>, fault: Fault, now: Instant) {
+        let Some(run) = self.current.take() else { return };
+        self.last_exited_pid = Some(run.pid);
+        let killed = exit.is_some_and(|exit| exit.signal == Some(9));
+        let has_failed = exit.is_some_and(|exit| exit.code != Some(0) && !killed);
+        if has_failed || (run.ready_since.is_none() && !killed) {
+            self.failures = self.failures.saturating_add(1);
+        }
+        self.last_exit = Some((now, fault));
+    }
+
+    fn update_readiness(&mut self, now: Instant) {
+        let Some(run) = &mut self.current else { return };
+        if run.not_ready_cause().is_some() {
+            run.ready_since = None;
+            return;
+        }
+        let since = *run.ready_since.get_or_insert(now);
+        if now.saturating_duration_since(since) >= FAILURE_RESET_DELAY {
+            (self.failures, self.last_exit) = (0, None);
+        }
+    }
+
+    /// Returns why the current run is not ready. Returns `None` if it is ready or NimsForest is not running.
+    pub fn not_ready_fault(&self, now: Instant) -> Option<Fault> {
+        let run = self.current.as_ref()?;
+        let cause = run.not_ready_cause().or_else(|| {
+            let is_stable = run
+                .ready_since
+                .is_some_and(|since| now.saturating_duration_since(since) >= CRASH_LOOP_READY_DELAY);
+            (self.failures >= CRASH_LOOP_THRESHOLD && !is_stable)
+                .then(|| format!("it must stay up longer after {} consecutive failed runs", self.failures))
+        })?;
+        let fault = Fault::new(
+            Reason::NimsforestNotReady,
+            format!("NimsForest (pid {}) is not ready: {cause}", run.pid),
+        );
+        Some(fault.with_public_message("NimsForest is running but not ready"))
+    }
+
+    /// Returns the earliest time for the next start, or `None` for no delay. The first failure causes no delay, and
+    /// further ones back off exponentially.
+    pub fn next_start_at(&self) -> Option<Instant> {
+        let factor = 2_u32.checked_pow(self.failures.checked_sub(2)?).unwrap_or(u32::MAX);
+        let (at, _) = self.last_exit.as_ref()?;
+        Some(*at + INITIAL_RESTART_DELAY.saturating_mul(factor).min(MAX_RESTART_DELAY))
+    }
+}
+
+impl NimsforestRun {
+    fn not_ready_cause(&self) -> Option<String> {
+        match (&self.startup, &self.health) {
+            (NimsforestStartup { runtime_failure: Some(line), .. }, _) => {
+                Some(format!("the runtime configured in forest.yaml failed to start: {line}"))
+            }
+            (NimsforestStartup { operational: false, .. }, _) => {
+                Some("it is not fully operational yet".to_owned())
+            }
+            (NimsforestStartup { api_address: Some(_), .. }, None) => {
+                Some("its /health endpoint has not been probed yet".to_owned())
+            }
+            (NimsforestStartup { api_address: Some(_), .. }, Some(Err(cause))) => {
+                Some(format!("its /health endpoint is not responding: {cause}"))
+            }
+            _ => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn operational() -> NimsforestStartup {
+        NimsforestStartup {
+            operational: true,
+            api_address: "127.0.0.1:8080".parse().ok(),
+            ..NimsforestStartup::default()
+        }
+    }
+
+    fn exit(code: Option<i32>, signal: Option<i32>) -> LastExit {
+        LastExit { code, signal, time: String::new() }
+    }
+
+    fn fault() -> Fault {
+        Fault::new(Reason::EngineExited, "process exited")
+    }
+
+    #[test]
+    fn run_is_ready_once_it_logs_operational_and_its_health_endpoint_responds() {
+        let (mut history, now) = (RunHistory::default(), Instant::now());
+        history.record_running(7, NimsforestStartup::default(), now);
+        assert!(
+            history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("not fully operational"))
+        );
+        history.record_running(7, operational(), now);
+        assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("not been probed")));
+        history.record_health(8, Ok(()), now);
+        history.record_health(7, Err("refused".to_owned()), now);
+        assert!(history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("refused")));
+        history.record_health(7, Ok(()), now);
+        assert_eq!(history.not_ready_fault(now), None);
+        let partly_failed = NimsforestStartup { runtime_failure: Some("⚠️".to_owned()), ..operational() };
+        history.record_running(7, partly_failed, now);
+        assert!(history.not_ready_fault(now).is_some());
+    }
+
+    #[test]
+    fn restart_is_immediate_after_a_kill_and_backs_off_after_failures() {
+        let (mut history, mut now) = (RunHistory::default(), Instant::now());
+        for _ in 0..20 {
+            history.record_running(
+                7,
+                NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+                now,
+            );
+            assert_eq!(history.not_ready_fault(now), None);
+            history.record_exit(Some(&exit(None, Some(9))), fault(), now);
+            history.record_running(
+                8,
+                NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+                now,
+            );
+            history.record_exit(Some(&exit(Some(0), None)), fault(), now);
+            assert_eq!((history.failures, history.next_start_at()), (0, None));
+        }
+        let mut waits = Vec::new();
+        for _ in 0..9 {
+            history.record_running(9, NimsforestStartup::default(), now);
+            history.record_exit(Some(&exit(Some(1), None)), fault(), now);
+            assert!(history.has_pid(9) && !history.has_pid(8));
+            waits.push(history.next_start_at().map_or(0, |start_at| (start_at - now).as_secs()));
+        }
+        assert_eq!(waits, [0, 1, 2, 4, 8, 16, 32, 60, 60]);
+        // After a crash loop, a run counts as ready only after a delay. The failures are forgotten once it stays
+        // healthy.
+        history.record_running(
+            10,
+            NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+            now,
+        );
+        assert!(history.not_ready_fault(now).is_some());
+        now += CRASH_LOOP_READY_DELAY;
+        assert_eq!(history.not_ready_fault(now), None);
+        now += FAILURE_RESET_DELAY + SECOND;
+        history.record_running(
+            10,
+            NimsforestStartup { operational: true, ..NimsforestStartup::default() },
+            now,
+        );
+        assert_eq!((history.failures, history.last_exit.as_ref()), (0, None));
+    }
+}

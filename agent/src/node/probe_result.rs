@@ -1,0 +1,135 @@
+//! The result of one probe of the engine and the peers.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::health::{EngineLoad, JetStreamReport};
+use forest_core::id::NodeId;
+
+use crate::nats::client::RoundTripResult;
+use crate::nats::liveness::{Liveness, PortStatus};
+use crate::nats::monitor::{Healthz, Jsz, RequestError, Routez, Varz, dial_address};
+use crate::node::nats_checks::{check_jetstream, check_server};
+use crate::node::{ClusterView, PeerProbe};
+
+/// Maximum duration of a probe: five sequential requests that each take almost their full timeout.
+pub const MAX_PROBE_DURATION: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Clone)]
+pub struct ProbeResult {
+    /// Pid of the engine when the probe began.
+    pub pid: Option<u32>,
+    pub engine: Option<EngineProbeResult>,
+    /// Pid and liveness of the witness, if it runs on this node.
+    pub witness: Option<(u32, Liveness)>,
+    pub peers: Vec<PeerProbe>,
+    /// Result of NimsForest's own `/health`, if it has one.
+    pub nimsforest_health: Option<Result<(), String>>,
+    pub view: ClusterView,
+    /// JetStream usage on this node.
+    pub jetstream: Option<Arc<JetStreamReport>>,
+    /// The reason why the proxy cannot accept clients although the engine can.
+    pub proxy_error: Option<Arc<str>>,
+    /// Time at which the probe finished.
+    pub finished_at: Instant,
+}
+
+impl ProbeResult {
+    /// Returns the version from `/varz`, if the expected server responded.
+    pub fn version(&self) -> Option<String> {
+        let varz = self.engine.as_ref()?.varz.as_ref().ok()?;
+        (varz.server_name == self.engine.as_ref()?.node.as_str()).then(|| varz.version.clone())
+    }
+
+    /// Returns the CPU, memory and connection figures from `/varz`. They are empty unless the expected server
+    /// responded.
+    pub fn load(&self) -> EngineLoad {
+        let engine = self.engine.as_ref();
+        let response = engine.and_then(|engine| engine.varz.as_ref().ok().map(|varz| (engine, varz)));
+        match response.filter(|(engine, varz)| varz.server_name == engine.node.as_str()) {
+            Some((_, varz)) => EngineLoad {
+                cpu_percent: Some(varz.cpu),
+                mem_mb: Some(to_mib(varz.mem)),
+                connections: Some(varz.connections),
+            },
+            None => EngineLoad::default(),
+        }
+    }
+
+    /// Returns the client port that the expected server reports.
+    pub fn client_port(&self) -> Option<u16> {
+        let engine = self.engine.as_ref()?;
+        let varz = engine.varz.as_ref().ok().filter(|varz| varz.server_name == engine.node.as_str())?;
+        (varz.port != 0).then_some(varz.port)
+    }
+
+    /// Returns the address at which local clients can reach the server.
+    pub fn client_address(&self) -> Option<SocketAddr> {
+        let (port, engine) = (self.client_port()?, self.engine.as_ref()?);
+        let host = engine.varz.as_ref().ok()?.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
+        Some(dial_address(SocketAddr::new(host, port)))
+    }
+
+    pub fn is_jetstream_healthy(&self) -> bool {
+        let engine = self.engine.as_ref();
+        engine.is_some_and(|engine| check_jetstream(engine).reason.is_none())
+    }
+
+    /// Returns whether the server accepts clients and follows a remote meta leader, but JetStream API requests fail.
+    pub fn is_api_unreachable(&self) -> bool {
+        let Some(engine) = &self.engine else { return false };
+        let has_remote_leader =
+            self.view.reported_leader.as_ref().is_some_and(|leader| leader != engine.node.as_str());
+        has_remote_leader && engine.round_trip.is_ok() && engine.api.is_err()
+    }
+
+    /// Returns whether a route is missing to a peer whose cluster port is reachable.
+    pub fn has_missing_route(&self) -> bool {
+        self.engine.as_ref().is_some_and(|engine| engine.routez.is_ok())
+            && self.peers.iter().any(|peer| peer.reachable && !peer.has_route)
+    }
+
+    /// Returns whether the JetStream API is unreachable despite a meta leader, or a route to a reachable peer is
+    /// missing.
+    pub fn has_connectivity_problem(&self) -> bool {
+        self.is_api_unreachable() || self.has_missing_route()
+    }
+
+    /// Returns whether the `nats:server` check passes.
+    pub fn is_engine_healthy(&self) -> bool {
+        let engine = self.engine.as_ref();
+        engine.is_some_and(|engine| check_server(engine).reason.is_none())
+    }
+}
+
+/// Converts bytes to MiB, rounded to one decimal place.
+#[expect(clippy::cast_precision_loss, reason = "no server has petabytes of memory")]
+fn to_mib(bytes: u64) -> f64 {
+    (bytes as f64 / 1_048_576.0 * 10.0).round() / 10.0
+}
+
+/// The responses from one probe of the engine.
+#[derive(Debug, Clone, PartialEq)]
+pub struct EngineProbeResult {
+    /// The expected `server_name`.
+    pub node: NodeId,
+    pub varz: Result<Varz, RequestError>,
+    pub healthz: Result<Healthz, RequestError>,
+    pub jsz: Result<Jsz, RequestError>,
+    pub routez: Result<Routez, RequestError>,
+    pub round_trip: Result<RoundTripResult, RequestError>,
+    /// Result of a JetStream API request over the same client connection.
+    pub api: Result<(), RequestError>,
+    /// Whether the engine's ports respond at all.
+    pub port_status: PortStatus,
+}
+
+impl EngineProbeResult {
+    /// Returns the liveness signals that the watchdog evaluates.
+    pub fn liveness(&self) -> Liveness {
+        let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
+        let jetstream_available = is_serving.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));
+        Liveness { port_status: self.port_status, jetstream_available }
+    }
+}

@@ -1,0 +1,71 @@
+//! Probe schedule: probes are frequent while the cluster is changing, and back off if the change takes long. Pure.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use forest_core::cluster_record::ClusterRecord;
+
+use crate::node::{ObservedState, ProbeResult};
+
+/// The shortest interval between two probes.
+pub(super) const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of consecutive fast probes after which the interval doubles.
+const FAST_PROBE_BACKOFF_THRESHOLD: u32 = 20;
+/// Cap on the probe duration used to estimate load. A slower probe was waiting for a response, which says nothing about
+/// how busy this machine is.
+const MAX_COUNTED_PROBE_DURATION: Duration = Duration::from_millis(100);
+
+/// The state that the servers are about to converge on. Any change to it triggers an immediate probe.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct ProbeTriggerState {
+    record: Option<ClusterRecord>,
+    nodes: BTreeSet<String>,
+    server_pids: [Option<u32>; 2],
+}
+
+impl ProbeTriggerState {
+    pub(super) fn from_observed(observed: &ObservedState) -> Self {
+        let server_pids = [observed.engine.pid, observed.witness.pid];
+        Self { record: observed.cluster_record().cloned(), nodes: observed.peers().node_ids(), server_pids }
+    }
+
+    /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because
+    /// its probes would only fill its peers' logs.
+    pub(super) fn is_membership_changing(&self, observation: &ProbeResult) -> bool {
+        let Some(record) = self.record.as_ref().filter(|_| observation.engine.is_some()) else {
+            return false;
+        };
+        let is_joined = record.join_slots.is_empty() && observation.peers.iter().all(|peer| peer.has_route);
+        let is_witness_retiring = record.witness.as_ref().is_some_and(|assignment| assignment.retiring);
+        let mut members = observation.view.meta_group.iter().flat_map(|group| &group.members);
+        !is_joined || is_witness_retiring || record.leaving.is_some() || members.any(|member| !member.current)
+    }
+}
+
+/// Returns the interval after `fast_probes` consecutive fast probes, given the duration of the last one. Probing uses
+/// at most a third of a busy machine's time.
+pub(super) fn fast_probe_interval(fast_probes: u32, probe_duration: Duration) -> Duration {
+    let doubled = MIN_PROBE_INTERVAL
+        .saturating_mul(1u32.checked_shl(fast_probes / FAST_PROBE_BACKOFF_THRESHOLD).unwrap_or(u32::MAX));
+    doubled.max(probe_duration.min(MAX_COUNTED_PROBE_DURATION) * 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn probe_interval_starts_at_50_ms_and_backs_off() {
+        let interval = |fast_probes| fast_probe_interval(fast_probes, Duration::ZERO);
+        assert_eq!(interval(1), MIN_PROBE_INTERVAL);
+        assert_eq!(interval(FAST_PROBE_BACKOFF_THRESHOLD), MIN_PROBE_INTERVAL * 2);
+        assert!((1..80).map(interval).sum::<Duration>() > Duration::from_secs(10));
+        assert_eq!(interval(u32::MAX), MIN_PROBE_INTERVAL.saturating_mul(u32::MAX));
+    }
+
+    #[test]
+    fn probe_interval_grows_with_probe_duration_up_to_a_cap() {
+        assert_eq!(fast_probe_interval(1, MIN_PROBE_INTERVAL), MIN_PROBE_INTERVAL * 2);
+        assert_eq!(fast_probe_interval(1, Duration::from_secs(2)), MAX_COUNTED_PROBE_DURATION * 2);
+    }
+}

@@ -1,0 +1,547 @@
+//! Computes the seven health checks from the reconciler's state. This module reads no clock and does no I/O.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::WitnessAssignment;
+use forest_core::health::{CheckName, HealthStatus};
+use forest_core::reason::Reason;
+
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::diagnose::find_nimsforest_warning;
+use crate::fault::Fault;
+use crate::node::nats_checks::{NatsCheckResult, check_jetstream, check_server};
+use crate::node::{CheckResult, CheckResults, ObservedState, ObservedValue, ProbeResult};
+use crate::reconciler::state_machine::{ReconcileStateMachine, StepState};
+use crate::removal_marker;
+use crate::steps::StepName;
+use crate::supervisor::{ChildPhase, ChildStatus, SpawnError, SpawnErrorKind};
+
+mod nimsforest;
+
+/// Time that a newly started server gets to find a meta leader before quorum may be reported as lost.
+const STARTUP_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Inputs of the health checks.
+#[derive(Debug, Clone, Copy)]
+pub struct HealthCheckInputs<'a> {
+    /// The agent's configuration.
+    pub settings: &'a AgentSettings,
+    /// State of each step.
+    pub machine: &'a ReconcileStateMachine,
+    /// Observed state of the node and the forest.
+    pub observed: &'a ObservedState,
+    /// Status of the engine process.
+    pub engine: &'a ChildStatus,
+    /// Status of the witness process.
+    pub witness: &'a ChildStatus,
+    /// Cause of the engine's last exit. The caller computes it, because that may involve looking up the owner of a
+    /// port.
+    pub diagnosis: Option<&'a Fault>,
+    /// Current error from the running engine's log.
+    pub log_error: Option<&'a Fault>,
+    /// Latest probe result. Its engine data always refers to the running process.
+    pub probe: Option<&'a ProbeResult>,
+    /// The current time.
+    pub now: Instant,
+}
+
+/// Computes all health checks.
+#[must_use]
+pub fn compute_checks(inputs: &HealthCheckInputs<'_>) -> CheckResults {
+    CheckResults::new(|name| match name {
+        CheckName::EngineProcess => check_engine_process(inputs),
+        CheckName::NatsServer => check_nats_server(inputs),
+        CheckName::NatsJetstream => check_nats_jetstream(inputs),
+        CheckName::PeersReachable => check_peers(inputs),
+        CheckName::RegistryEntry => check_registry(inputs),
+        CheckName::ShareMounted => check_share(inputs),
+        CheckName::FirewallRules => check_firewall(inputs),
+    })
+}
+
+fn check_engine_process(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    let status = inputs.engine;
+    let pid = status.pid().map_or(ObservedValue::Absent, |pid| ObservedValue::Count(pid.into()));
+    if let Some(result) = nimsforest::check_not_ready(inputs) {
+        return result;
+    }
+    if let Some(fault) = engine_process_fault(inputs) {
+        let severity = if status.pid().is_some() { HealthStatus::Warn } else { HealthStatus::Fail };
+        let result = CheckResult::from_fault(severity, &fault, pid, inputs.now);
+        return if is_pending_fault(inputs, &fault) { result.in_progress() } else { result };
+    }
+    match status.pid() {
+        Some(pid) => {
+            let detail =
+                if status.adopted { "adopted from the previous agent" } else { "started by this agent" };
+            let kind = inputs.settings.engine.kind;
+            let text = if kind == EngineKind::Nimsforest && inputs.observed.runs_nats_server(inputs.settings)
+            {
+                let is_two_node_standby = nimsforest::is_two_node_standby(inputs);
+                let failover_note =
+                    if is_two_node_standby { "; a two-node forest has no automatic failover" } else { "" };
+                format!(
+                    "standby nats-server is running (pid {pid}, {detail}); another node runs NimsForest{failover_note}"
+                )
+            } else {
+                format!("{} is running (pid {pid}, {detail})", kind.as_str())
+            };
+            CheckResult::pass(ObservedValue::Count(pid.into()), text, inputs.now)
+        }
+        None if inputs.machine.record(StepName::Engine).is_none_or(|record| record.checked_at.is_none()) => {
+            CheckResult::starting()
+        }
+        None => {
+            let fault = Fault::new(Reason::EngineStarting, "the engine has not started yet");
+            CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, inputs.now)
+                .in_progress()
+        }
+    }
+}
+
+/// Returns the fault of the engine process, preferring the most direct cause.
+fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let status = inputs.engine;
+    if status.ignores_sigterm && matches!(status.phase, ChildPhase::Stopping { .. }) {
+        let message = "the engine is still running after SIGTERM";
+        return Some(Fault::new(Reason::EngineIgnoresTerm, message));
+    }
+    if status.pid().is_some() {
+        if status.log_flood {
+            let message = "the engine is flooding its log; the oldest output is dropped";
+            return Some(Fault::new(Reason::EngineLogFlood, message));
+        }
+        // The engine keeps running, but the steps that it depends on may have failed since it started.
+        let steps =
+            [StepName::Address, StepName::NodeInfo, StepName::DataDir, StepName::Binaries, StepName::Engine];
+        let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
+        let notice = || {
+            find_nimsforest_warning(&status.significant_lines)
+                .or_else(|| nimsforest::no_failover_fault(inputs))
+        };
+        return hang_fault(inputs)
+            .or_else(|| inputs.log_error.cloned())
+            .or_else(dependency_fault)
+            .or_else(notice);
+    }
+    if let Some(since) = &inputs.observed.removed_at {
+        return Some(removal_marker::removed_fault(inputs.settings, since));
+    }
+    if let ChildPhase::Stopping { reason, .. } = &status.phase {
+        return Some(match reason {
+            Some(reason) => {
+                Fault::new(Reason::EngineStopped, format!("the engine is being stopped: {reason}"))
+            }
+            None => Fault::new(Reason::EngineStarting, "the engine is being restarted"),
+        });
+    }
+    let fault_from_step = |step| step_fault(inputs, step);
+    fault_from_step(StepName::DataDir)
+        .or_else(|| fault_from_step(StepName::Binaries))
+        .or_else(|| inputs.diagnosis.cloned())
+        .or_else(|| fault_from_step(StepName::Engine).map(|fault| underlying_fault(inputs, &fault)))
+        .or_else(|| failed_step_fault(inputs, StepName::NodeInfo))
+        .or_else(|| fault_from_step(StepName::Address))
+}
+
+/// Returns the fault of a hung engine. If something prevents its restart, that is reported instead.
+fn hang_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let hang = inputs.observed.engine_hang?;
+    let restart_blocker =
+        failed_step_fault(inputs, StepName::Engine).filter(|fault| fault.reason == Reason::EngineHung);
+    Some(restart_blocker.unwrap_or_else(|| hang.fault(inputs.settings.hung_after)))
+}
+
+/// Returns the fault of a step that is drifted or pending.
+fn step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
+    match &inputs.machine.record(step)?.state {
+        StepState::Drifted(fault) | StepState::Pending(fault) => Some(fault.clone()),
+        _ => None,
+    }
+}
+
+/// Returns whether `fault` belongs to a pending step, which the agent is about to fix.
+fn is_pending_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> bool {
+    let records = StepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
+    records.into_iter().any(|record| matches!(&record.state, StepState::Pending(pending) if pending == fault))
+}
+
+/// Returns the fault of a step that the agent cannot fix right now. Pending steps are excluded.
+fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
+    match &inputs.machine.record(step)?.state {
+        StepState::Drifted(fault) => Some(fault.clone()),
+        _ => None,
+    }
+}
+
+/// Checks the server, and whether clients can reach it on the ports that they use.
+fn check_nats_server(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    let base_result = check_from_probe(inputs, check_server);
+    let base_result = nimsforest::check_monitor_port(inputs, &base_result).unwrap_or(base_result);
+    match inputs.probe.and_then(|probe| probe.proxy_error.as_ref()) {
+        Some(cause) if base_result.status == HealthStatus::Pass => {
+            let message = format!("cannot listen for clients on {cause}");
+            let fault = Fault::new(Reason::EnginePortTaken, message);
+            CheckResult::from_fault(
+                HealthStatus::Warn,
+                &fault,
+                base_result.observed_value,
+                base_result.checked_at.unwrap_or(inputs.now),
+            )
+        }
+        _ => ingress_warning(inputs, &base_result).unwrap_or(base_result),
+    }
+}
+
+/// Returns a warning if the server is healthy but external clients cannot connect.
+fn ingress_warning(inputs: &HealthCheckInputs<'_>, base_result: &CheckResult) -> Option<CheckResult> {
+    let fault = step_fault(inputs, StepName::Ingress).filter(|_| base_result.status == HealthStatus::Pass)?;
+    let result = CheckResult::from_fault(
+        HealthStatus::Warn,
+        &fault,
+        base_result.observed_value,
+        base_result.checked_at.unwrap_or(inputs.now),
+    );
+    Some(if is_pending_fault(inputs, &fault) { result.in_progress() } else { result })
+}
+
+/// Checks JetStream and the state of the meta group.
+fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    if inputs.engine.pid().is_some() && inputs.probe.is_some_and(|probe| probe.engine.is_none()) {
+        let fault = Fault::new(Reason::EngineStarting, "the engine has started but has not been probed yet");
+        return CheckResult::from_fault(HealthStatus::Warn, &fault, ObservedValue::Absent, inputs.now)
+            .in_progress();
+    }
+    let base_result = check_from_probe(inputs, check_jetstream).cap_at_warn_unless_starting();
+    let fault = match base_result.reason {
+        // Without a leader, a fault that keeps the witness from running is the more direct cause.
+        Some(Reason::JetstreamNoLeader) => witness_fault(inputs)
+            .filter(|fault| fault.reason != Reason::WitnessDown)
+            .or_else(|| quorum_lost_fault(inputs)),
+        None => leave_fault(inputs)
+            .or_else(|| step_fault(inputs, StepName::StoreImport))
+            .or_else(|| nimsforest::under_replicated_fault(inputs))
+            .or_else(|| not_member_fault(inputs))
+            .or_else(|| lagging_members_fault(inputs))
+            .or_else(|| witness_fault(inputs)),
+        Some(_) => None,
+    };
+    // Use the leader's member count, because a stale follower may still count removed members.
+    let group = inputs.observed.view.meta_group.as_ref().filter(|_| base_result.status != HealthStatus::Fail);
+    let members = group.and_then(|group| u64::try_from(group.members.len()).ok());
+    let observed_value = members.map_or(base_result.observed_value, ObservedValue::Count);
+    match fault {
+        Some(fault) => {
+            let has_lagging_members = fault.reason == Reason::MemberNotCurrent;
+            let not_current = if has_lagging_members { members_not_current(inputs) } else { Vec::new() };
+            let result = CheckResult::from_fault(
+                HealthStatus::Warn,
+                &fault,
+                observed_value,
+                base_result.checked_at.unwrap_or(inputs.now),
+            );
+            CheckResult { not_current, ..result }
+        }
+        None => CheckResult { observed_value, ..base_result },
+    }
+}
+
+/// Returns the fault of the leave step, which is set while this node is involved in a node's departure.
+fn leave_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    step_fault(inputs, StepName::Leave)
+}
+
+/// Returns a fault if too few members are reachable to elect a meta leader. Call this only when there is no leader.
+fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let (view, probe) = (&inputs.observed.view, inputs.probe?);
+    let leaderless_for =
+        inputs.observed.leaderless_since.map(|(_, since)| inputs.now.saturating_duration_since(since));
+    if leaderless_for.is_some_and(|leaderless_for| leaderless_for < STARTUP_ELECTION_TIMEOUT) {
+        return None;
+    }
+    let reachable: Vec<&str> =
+        probe.peers.iter().filter(|peer| peer.reachable).map(|peer| peer.node.as_str()).collect();
+    let own_id = inputs.settings.node.as_str();
+    let witness = match witness_assignment(inputs) {
+        Some(assignment) if assignment.node == own_id => inputs.witness.pid().is_some(),
+        Some(assignment) => reachable.contains(&assignment.node.as_str()),
+        None => false,
+    };
+    let reachable_count = u64::try_from(1 + reachable.len() + usize::from(witness)).unwrap_or(u64::MAX);
+    (view.meta_group_size > 0 && reachable_count * 2 <= view.meta_group_size).then(|| {
+        let message = format!(
+            "no quorum: only {reachable_count} of {} meta group members are reachable",
+            view.meta_group_size
+        );
+        Fault::new(Reason::QuorumLost, message).mark_public()
+    })
+}
+
+/// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
+/// server within five minutes of its peer-remove.
+fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let (group, own_id) = (inputs.observed.view.meta_group.as_ref()?, inputs.settings.node.as_str());
+    let is_member = group.members.iter().any(|member| member.name == own_id);
+    (inputs.settings.engine.kind == EngineKind::NatsServer && !is_member).then(|| {
+        let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
+        Fault::new(Reason::NotMember, message).mark_public()
+    })
+}
+
+/// Returns a fault if the meta leader reports members as not current, which is the first reliable sign of a dead node.
+fn lagging_members_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let (group, lagging) =
+        (inputs.observed.view.meta_group.as_ref()?, members_not_current(inputs).join(", "));
+    (!lagging.is_empty()).then(|| {
+        let message = format!("meta leader {} reports these members as not current: {lagging}", group.leader);
+        Fault::new(Reason::MemberNotCurrent, message).mark_public()
+    })
+}
+
+fn members_not_current(inputs: &HealthCheckInputs<'_>) -> Vec<String> {
+    let members = inputs.observed.view.meta_group.iter().flat_map(|group| &group.members);
+    members.filter(|member| !member.current).map(|member| member.name.clone()).collect()
+}
+
+/// Returns the fault of the witness assigned to this node: it is not running, or it holds a stream replica.
+fn witness_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let assignment =
+        witness_assignment(inputs).filter(|assignment| assignment.node == inputs.settings.node.as_str())?;
+    let fault_from_step = step_fault(inputs, StepName::Witness);
+    if inputs.witness.pid().is_some() {
+        return fault_from_step.filter(|fault| fault.reason == Reason::StreamOnWitness);
+    }
+    let should_run = inputs.machine.is_in_sync(StepName::Witness);
+    if let Some(SpawnError { kind: SpawnErrorKind::Rejected(reason), message }) = &inputs.witness.spawn_error
+    {
+        return Some(Fault::new(*reason, format!("cannot start witness {}: {message}", assignment.name)));
+    }
+    let down_fault = || {
+        let exit = inputs.witness.last_exit.as_ref();
+        let detail = exit.map_or(String::new(), |exit| format!(" (exited at {})", exit.time));
+        Fault::new(Reason::WitnessDown, format!("witness {} is not running{detail}", assignment.name))
+    };
+    // A NimsForest that started without a cluster needs no witness.
+    let is_standalone =
+        inputs.settings.engine.kind == EngineKind::Nimsforest && inputs.observed.view.cluster_name.is_empty();
+    fault_from_step
+        .filter(|fault| fault.reason != Reason::WitnessDown)
+        .or_else(|| (should_run && !is_standalone).then(down_fault))
+}
+
+fn witness_assignment<'a>(inputs: &HealthCheckInputs<'a>) -> Option<&'a WitnessAssignment> {
+    inputs.observed.cluster_record()?.witness.as_ref()
+}
+
+fn check_from_probe(
+    inputs: &HealthCheckInputs<'_>,
+    evaluate: fn(&crate::node::EngineProbeResult) -> NatsCheckResult,
+) -> CheckResult {
+    let engine_probe = inputs.probe.and_then(|probe| Some((probe.engine.as_ref()?, probe.finished_at)));
+    match engine_probe {
+        Some((engine, at)) => {
+            let outcome = evaluate(engine);
+            let value = to_observed_value(&outcome);
+            match outcome.reason {
+                None => CheckResult::pass(value, outcome.message, at),
+                Some(reason) => {
+                    CheckResult::from_fault(outcome.status, &Fault::new(reason, outcome.message), value, at)
+                }
+            }
+        }
+        None if inputs.engine.pid().is_none() => {
+            let fault = Fault::new(Reason::NatsUnreachable, "the engine is not running");
+            CheckResult::from_fault(HealthStatus::Fail, &fault, ObservedValue::Absent, inputs.now)
+        }
+        None => CheckResult::starting(),
+    }
+}
+
+fn to_observed_value(outcome: &NatsCheckResult) -> ObservedValue {
+    match (outcome.value.as_u64(), outcome.value.as_f64()) {
+        (Some(count), _) => ObservedValue::Count(count),
+        (None, Some(ms)) => ObservedValue::Millis(ms),
+        (None, None) => ObservedValue::Absent,
+    }
+}
+
+fn check_peers(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    let Some(probe) = inputs.probe else {
+        return CheckResult::starting();
+    };
+    let peers = &probe.peers;
+    let reachable = peers.iter().filter(|peer| peer.reachable).count();
+    let observed_value = ObservedValue::Count(u64::try_from(reachable).unwrap_or(u64::MAX));
+    let list = |predicate: fn(&crate::node::PeerProbe) -> bool| {
+        let names: Vec<_> =
+            peers.iter().filter(|peer| predicate(peer)).map(|peer| peer.node.as_str()).collect();
+        names.join(", ")
+    };
+    let unreachable = list(|peer| !peer.reachable && peer.unlisted_source.is_none());
+    let unrouted = list(|peer| peer.reachable && !peer.has_route);
+    let ignored = describe_ignored_entries(inputs);
+    let ignored_note = ignored.as_ref().map_or(String::new(), |ignored| format!("; {ignored}"));
+    let warn = |reason, message| {
+        CheckResult::from_fault(
+            HealthStatus::Warn,
+            &Fault::new(reason, message).mark_public(),
+            observed_value,
+            probe.finished_at,
+        )
+    };
+    let result = if !unreachable.is_empty() {
+        warn(Reason::PeerUnreachable, format!("unreachable peers: {unreachable}{ignored_note}"))
+    } else if let Some(fault) = source_mismatch_fault(peers) {
+        CheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, probe.finished_at)
+    } else if !unrouted.is_empty() {
+        warn(Reason::PeerNoRoute, format!("no route to {unrouted}{ignored_note}"))
+    } else if let Some(ignored) = ignored {
+        warn(Reason::PeersIgnored, ignored)
+    } else if peers.is_empty() {
+        CheckResult::pass(observed_value, "no other nodes in this forest", probe.finished_at)
+    } else {
+        let text = match peers.len() {
+            1 => "the only peer is reachable".to_owned(),
+            count => format!("all {count} peers are reachable"),
+        };
+        CheckResult::pass(observed_value, text, probe.finished_at)
+    };
+    CheckResult { peers: Some(peers.clone()), ..result }
+}
+
+/// Returns a fault if peers see this node connect from an address that is not in its registry entry.
+fn source_mismatch_fault(peers: &[crate::node::PeerProbe]) -> Option<Fault> {
+    let rejecting =
+        peers.iter().filter_map(|peer| Some((peer.node.as_str(), peer.unlisted_source?.to_string())));
+    let (names, source_ips): (Vec<_>, BTreeSet<_>) = rejecting.unzip();
+    if names.is_empty() {
+        return None;
+    }
+    let (names, source_ips) = (names.join(", "), source_ips.into_iter().collect::<Vec<_>>().join(", "));
+    let message = format!(
+        "this node is blocked by {names}: its source address {source_ips} is not in its registry entry"
+    );
+    let public = format!("this node connects to {names} from an address that is not in its registry entry");
+    Some(Fault::new(Reason::PeerSourceMismatch, message).with_public_message(public))
+}
+
+/// Describes the registry entries of this forest that are not used as peers.
+fn describe_ignored_entries(inputs: &HealthCheckInputs<'_>) -> Option<String> {
+    let ignored = &inputs.observed.peers().skipped;
+    (ignored.count > 0).then(|| format!("some registry entries are ignored: {ignored}"))
+}
+
+fn check_registry(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    let last_read = inputs.observed.registry.as_ref().and_then(|last_read| last_read.read_at);
+    let observed_value = last_read.map_or(ObservedValue::Absent, ObservedValue::Since);
+    let Some(record) = inputs.machine.record(StepName::Registry) else {
+        return CheckResult::starting();
+    };
+    let at = record.checked_at.unwrap_or(inputs.now);
+    match &record.state {
+        StepState::Unknown => CheckResult::starting(),
+        StepState::InSync(_) if !inputs.observed.quarantined_files.is_empty() => {
+            let quarantined = &inputs.observed.quarantined_files;
+            let last = quarantined.last().map_or("", String::as_str);
+            let others = match quarantined.len() - 1 {
+                0 => String::new(),
+                count => format!(" ({count} older corrupt files are next to it)"),
+            };
+            let message = format!(
+                "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
+            );
+            CheckResult::from_fault(
+                HealthStatus::Warn,
+                &Fault::new(Reason::RegistryQuarantined, message),
+                observed_value,
+                at,
+            )
+        }
+        StepState::InSync(detail) => match step_fault(inputs, StepName::Secrets) {
+            Some(fault) => CheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
+            None => CheckResult::pass(observed_value, detail.clone(), at),
+        },
+        StepState::Pending(fault) => {
+            CheckResult::from_fault(HealthStatus::Warn, fault, observed_value, at).in_progress()
+        }
+        StepState::Drifted(fault) => {
+            CheckResult::from_fault(HealthStatus::Warn, &underlying_fault(inputs, fault), observed_value, at)
+        }
+        StepState::Blocked(blocker) => match blocking_step_fault(inputs, *blocker) {
+            Some(fault) => CheckResult::from_fault(HealthStatus::Warn, &fault, observed_value, at),
+            None => CheckResult::starting(),
+        },
+    }
+}
+
+/// If `fault` only reports missing secrets, returns the fault that explains why they are missing. Otherwise returns
+/// `fault`.
+fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
+    let is_missing_secrets = fault.reason == Reason::SecretsMissing;
+    let cause = is_missing_secrets.then(|| failed_step_fault(inputs, StepName::Secrets)).flatten();
+    cause.unwrap_or_else(|| fault.clone())
+}
+
+/// Returns the fault of the step `blocker`, which blocks another step. Returns `None` if it has not been checked yet.
+fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: StepName) -> Option<Fault> {
+    match &inputs.machine.record(blocker)?.state {
+        StepState::Drifted(fault) | StepState::Pending(fault) => {
+            let message = format!("blocked by step {}: {}", blocker.as_str(), fault.message);
+            Some(Fault { message, public_override: None, ..fault.clone() })
+        }
+        _ => None,
+    }
+}
+
+fn check_share(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    let Some(record) = inputs.machine.record(StepName::Share) else {
+        return CheckResult::starting();
+    };
+    let latency = inputs
+        .observed
+        .share_latency
+        .map_or(ObservedValue::Absent, |t| ObservedValue::Millis(t.as_secs_f64() * 1e3));
+    let at = record.checked_at.unwrap_or(inputs.now);
+    if inputs.settings.share.is_none() {
+        // The registry check covers a plain directory. There is no share that could fail.
+        return CheckResult::pass(ObservedValue::Absent, "no share configured", inputs.now);
+    }
+    match &record.state {
+        StepState::Unknown | StepState::Blocked(_) => CheckResult::starting(),
+        StepState::InSync(detail) => CheckResult::pass(latency, detail.clone(), at),
+        StepState::Pending(fault) => {
+            CheckResult::from_fault(HealthStatus::Warn, fault, ObservedValue::Absent, at).in_progress()
+        }
+        StepState::Drifted(fault) => {
+            CheckResult::from_fault(HealthStatus::Warn, fault, ObservedValue::Absent, at)
+        }
+    }
+}
+
+fn check_firewall(inputs: &HealthCheckInputs<'_>) -> CheckResult {
+    let Some(record) = inputs.machine.record(StepName::Firewall) else {
+        return CheckResult::starting();
+    };
+    let at = record.checked_at.unwrap_or(inputs.now);
+    let rules = inputs.observed.firewall_rules.map_or(ObservedValue::Absent, ObservedValue::Count);
+    match &record.state {
+        StepState::Unknown | StepState::Blocked(_) => CheckResult::starting(),
+        StepState::InSync(detail) => CheckResult::pass(rules, detail.clone(), at),
+        StepState::Pending(fault) => {
+            CheckResult::from_fault(HealthStatus::Warn, fault, rules, at).in_progress()
+        }
+        StepState::Drifted(fault) => CheckResult::from_fault(HealthStatus::Warn, fault, rules, at),
+    }
+}
+
+impl CheckResult {
+    /// Caps the status at a warning, because only two checks may fail. The exception is startup, when all checks fail
+    /// until they have run.
+    fn cap_at_warn_unless_starting(self) -> Self {
+        if self.reason == Some(Reason::Starting) { self } else { self.cap_at_warn() }
+    }
+}
+
+#[cfg(test)]
+mod tests;

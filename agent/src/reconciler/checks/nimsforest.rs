@@ -1,0 +1,116 @@
+//! NimsForest's part of the health checks. On the active node, `engine:process` passes only if the application works. A
+//! running embedded or standby server is not enough.
+
+use forest_core::health::HealthStatus;
+use forest_core::reason::Reason;
+
+use super::{HealthCheckInputs, failed_step_fault};
+use crate::config::EngineKind;
+use crate::fault::Fault;
+use crate::node::{CheckResult, ObservedValue};
+use crate::steps::StepName;
+
+/// NimsForest's fixed monitoring port, on which it listens on all addresses.
+const NIMSFOREST_MONITOR_PORT: u16 = 8222;
+/// Number of consecutive failed runs after which their cause is reported.
+const REPEATED_FAILURE_THRESHOLD: u32 = 2;
+
+/// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another
+/// node is active.
+pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<CheckResult> {
+    let (observed, now) = (inputs.observed, inputs.now);
+    let pid = inputs.engine.pid().filter(|_| observed.is_active_node(inputs.settings))?;
+    let observed_value = ObservedValue::Count(pid.into());
+    if observed.nimsforest_runs.pid() == Some(pid) {
+        // A failure of the part configured in `forest.yaml` is reported as a separate warning.
+        let runtime_failed =
+            observed.nimsforest_runs.startup().is_some_and(|startup| startup.runtime_failure.is_some());
+        let fault = observed.nimsforest_runs.not_ready_fault(now).filter(|_| !runtime_failed)?;
+        return Some(CheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress());
+    }
+    let engine_fault = failed_step_fault(inputs, StepName::Engine)
+        .filter(|fault| fault.reason != Reason::NimsforestPreparingStore);
+    if let Some(fault) = engine_fault.or_else(|| repeated_failure_fault(inputs)) {
+        return Some(CheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now));
+    }
+    let last_exit_note = observed
+        .nimsforest_runs
+        .last_exit
+        .as_ref()
+        .map_or(String::new(), |(_, fault)| format!("; previous run: {}", fault.message));
+    let message =
+        format!("a standby nats-server (pid {pid}) is preparing the store for NimsForest{last_exit_note}");
+    let fault =
+        Fault::new(Reason::NimsforestPreparingStore, message).with_public_message("NimsForest is starting");
+    Some(CheckResult::from_fault(HealthStatus::Fail, &fault, observed_value, now).in_progress())
+}
+
+/// Explains an unreachable server if `listen.monitor` differs from NimsForest's fixed monitoring port.
+pub(super) fn check_monitor_port(
+    inputs: &HealthCheckInputs<'_>,
+    base_result: &CheckResult,
+) -> Option<CheckResult> {
+    let port = inputs.settings.listen.monitor.port();
+    let is_running = inputs.observed.nimsforest_runs.pid().is_some()
+        && inputs.observed.nimsforest_runs.pid() == inputs.engine.pid();
+    let is_unreachable = base_result.reason == Some(Reason::NatsUnreachable);
+    (is_running && is_unreachable && port != NIMSFOREST_MONITOR_PORT).then(|| {
+        let message = format!(
+            "NimsForest always uses monitoring port {NIMSFOREST_MONITOR_PORT}, but listen.monitor is {port}"
+        );
+        let fault =
+            Fault::new(Reason::NatsUnreachable, message).with_remedy("remove listen.monitor from agent.yaml");
+        CheckResult::from_fault(
+            HealthStatus::Fail,
+            &fault,
+            base_result.observed_value,
+            base_result.checked_at.unwrap_or(inputs.now),
+        )
+    })
+}
+
+/// Returns a fault on the standby node of a two-node forest whose peer is unreachable. There is no automatic failover
+/// with two nodes, because a dead peer cannot be distinguished from a network partition.
+pub(super) fn no_failover_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let unreachable_peer = inputs.probe?.peers.iter().find(|peer| !peer.reachable)?;
+    is_two_node_standby(inputs).then(|| {
+        let message = format!(
+            "active NimsForest node {} is unreachable, and a two-node forest has no automatic failover",
+            unreachable_peer.node
+        );
+        Fault::new(Reason::NimsforestNoFailover, message).mark_public()
+    })
+}
+
+/// Returns whether this node is the standby in a two-node forest.
+pub(super) fn is_two_node_standby(inputs: &HealthCheckInputs<'_>) -> bool {
+    let (observed, settings) = (inputs.observed, inputs.settings);
+    let nodes = observed.peers().node_ids().len();
+    settings.engine.kind == EngineKind::Nimsforest && !observed.is_active_node(settings) && nodes == 2
+}
+
+/// Returns a fault on the active node if streams have a single replica and would be lost with the node that holds it.
+pub(super) fn under_replicated_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let under_replicated = inputs.observed.failover_status.under_replicated();
+    let descriptions: Vec<_> =
+        under_replicated.iter().map(|(stream, node)| format!("{stream} on {node}")).collect();
+    (!descriptions.is_empty()).then(|| {
+        let message = format!(
+            "streams with only one replica: {}; they scale back up to three once three nodes are available",
+            descriptions.join(", ")
+        );
+        Fault::new(Reason::NimsforestUnderReplicated, message)
+            .with_public_message("some streams have only one replica")
+    })
+}
+
+fn repeated_failure_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
+    let runs = &inputs.observed.nimsforest_runs;
+    let (_, fault) = runs.last_exit.as_ref().filter(|_| runs.failures >= REPEATED_FAILURE_THRESHOLD)?;
+    let message = format!(
+        "NimsForest failed {} times in a row and restarts with backoff; a standby nats-server runs \
+         in the meantime; {}",
+        runs.failures, fault.message
+    );
+    Some(Fault { message, ..fault.clone() })
+}

@@ -1,0 +1,245 @@
+//! Tests of the health check results for given step states and observations.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use jiff::Timestamp;
+
+use super::*;
+use crate::nats::monitor::MetaCluster;
+use crate::nats::system::{MetaGroup, MetaGroupMember};
+use crate::node::nats_checks::tests::healthy_probe;
+use crate::node::{ClusterView, PeerProbe};
+use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent};
+use crate::steps::StepCheck;
+
+struct CheckFixture {
+    settings: AgentSettings,
+    machine: ReconcileStateMachine,
+    observed: ObservedState,
+    engine: ChildStatus,
+    witness: ChildStatus,
+    diagnosis: Option<Fault>,
+    probe: Option<ProbeResult>,
+    now: Instant,
+}
+
+impl CheckFixture {
+    /// Creates a node on which no step has been checked.
+    fn new() -> Self {
+        let text = "{forest_id: grove, node_id: grove-node-1, share: {source: //h/s, username: u}}";
+        let now = Instant::now();
+        Self {
+            settings: AgentSettings::parse(text, Path::new("agent.yaml")).unwrap(),
+            machine: ReconcileStateMachine::new(&StepName::ALL, Duration::from_secs(5)),
+            observed: ObservedState::default(),
+            engine: ChildStatus::default(),
+            witness: ChildStatus::default(),
+            diagnosis: None,
+            probe: None,
+            now,
+        }
+    }
+
+    /// Creates a node with a healthy engine, on which all steps except those in `failing` are in sync.
+    fn healthy_except(failing: &[(StepName, Reason)]) -> Self {
+        let mut fixture = Self::new();
+        fixture.engine.phase = ChildPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
+        fixture.probe = Some(ProbeResult {
+            pid: Some(7),
+            engine: Some(healthy_probe()),
+            witness: None,
+            peers: Vec::new(),
+            nimsforest_health: None,
+            view: ClusterView::default(),
+            jetstream: None,
+            proxy_error: None,
+            finished_at: fixture.now,
+        });
+        fixture.run_pass(failing);
+        fixture
+    }
+
+    /// Runs a pass in which the steps in `failing` fail and all others are in sync.
+    fn run_pass(&mut self, failing: &[(StepName, Reason)]) {
+        let mut actions = self.machine.handle_event(ReconcileEvent::PassRequested, self.now, 0.0);
+        while let Some(ReconcileAction::Check(step)) = actions.pop() {
+            let fault = failing
+                .iter()
+                .find(|(name, _)| *name == step)
+                .map(|(_, reason)| Fault::new(*reason, "failed"));
+            let outcome = fault.map_or_else(|| Ok(StepCheck::InSync("in sync".to_owned())), Err);
+            actions = self.machine.handle_event(ReconcileEvent::Checked(step, outcome), self.now, 0.0);
+        }
+    }
+
+    fn checks(&self) -> CheckResults {
+        compute_checks(&HealthCheckInputs {
+            settings: &self.settings,
+            machine: &self.machine,
+            observed: &self.observed,
+            engine: &self.engine,
+            witness: &self.witness,
+            diagnosis: self.diagnosis.as_ref(),
+            log_error: None,
+            probe: self.probe.as_ref(),
+            now: self.now,
+        })
+    }
+
+    fn status_and_reason(&self, check: CheckName) -> (HealthStatus, Option<Reason>) {
+        let result = self.checks();
+        (result[check].status, result[check].reason)
+    }
+}
+
+fn peer(reachable: bool, has_route: bool, sees: Option<&str>) -> PeerProbe {
+    let unlisted_source = sees.map(|address| address.parse().unwrap());
+    PeerProbe {
+        node: "grove-node-2".to_owned(),
+        address: "fd00::3".to_owned(),
+        reachable,
+        has_route,
+        rtt: None,
+        error: None,
+        unlisted_source,
+    }
+}
+
+#[test]
+fn checks_report_starting_before_the_first_pass_and_pass_on_a_healthy_node() {
+    for (name, result) in CheckFixture::new().checks().iter() {
+        let needs_engine = name == CheckName::NatsServer || name == CheckName::NatsJetstream;
+        assert!(needs_engine || result.reason == Some(Reason::Starting), "{name}: {result:?}");
+    }
+    for (name, result) in CheckFixture::healthy_except(&[]).checks().iter() {
+        assert_eq!(result.status, HealthStatus::Pass, "{name}: {result:?}");
+    }
+}
+
+#[test]
+fn engine_check_reports_the_most_direct_cause() {
+    let causes = [
+        (StepName::DataDir, Reason::DataDir),
+        (StepName::Binaries, Reason::EngineMissing),
+        (StepName::Address, Reason::AddressNone),
+    ];
+    for from in 0..causes.len() {
+        let mut fixture = CheckFixture::healthy_except(&causes[from..]);
+        fixture.engine = ChildStatus::default();
+        assert_eq!(
+            fixture.status_and_reason(CheckName::EngineProcess),
+            (HealthStatus::Fail, Some(causes[from].1))
+        );
+    }
+    let mut fixture = CheckFixture::healthy_except(&[(StepName::Engine, Reason::WaitsForFounder)]);
+    assert_eq!(
+        fixture.status_and_reason(CheckName::EngineProcess),
+        (HealthStatus::Warn, Some(Reason::WaitsForFounder)),
+        "only a warning while the engine is running"
+    );
+    fixture.engine = ChildStatus::default();
+    fixture.diagnosis = Some(Fault::new(Reason::EnginePortTaken, "taken"));
+    assert_eq!(
+        fixture.status_and_reason(CheckName::EngineProcess),
+        (HealthStatus::Fail, Some(Reason::EnginePortTaken))
+    );
+    fixture.observed.removed_at = Some("2026-11-22T20:16:55Z".into());
+    assert_eq!(
+        fixture.status_and_reason(CheckName::EngineProcess),
+        (HealthStatus::Fail, Some(Reason::Removed))
+    );
+}
+
+#[test]
+fn leaderless_jetstream_reports_quorum_lost_after_the_startup_timeout() {
+    let mut fixture = CheckFixture::healthy_except(&[]);
+    let probe = fixture.probe.as_mut().unwrap();
+    let jsz = probe.engine.as_mut().unwrap().jsz.as_mut().unwrap();
+    jsz.meta_cluster = Some(MetaCluster { cluster_size: 3, ..MetaCluster::default() });
+    fixture.observed.view = Arc::new(ClusterView { meta_group_size: 3, ..ClusterView::default() });
+    fixture.observed.leaderless_since = Some((7, fixture.now));
+    assert_eq!(
+        fixture.status_and_reason(CheckName::NatsJetstream),
+        (HealthStatus::Warn, Some(Reason::JetstreamNoLeader))
+    );
+    fixture.now += STARTUP_ELECTION_TIMEOUT;
+    assert_eq!(
+        fixture.status_and_reason(CheckName::NatsJetstream),
+        (HealthStatus::Warn, Some(Reason::QuorumLost))
+    );
+}
+
+#[test]
+fn jetstream_check_reports_missing_membership_and_members_that_are_not_current() {
+    let mut fixture = CheckFixture::healthy_except(&[]);
+    let mut group = |members: &[(&str, bool)]| {
+        let member =
+            |(name, current): &(&str, bool)| MetaGroupMember { name: (*name).to_owned(), current: *current };
+        let group =
+            MetaGroup { leader: "grove-node-2".to_owned(), members: members.iter().map(member).collect() };
+        fixture.observed.view = Arc::new(ClusterView { meta_group: Some(group), ..ClusterView::default() });
+        let result = fixture.checks();
+        let jetstream = &result[CheckName::NatsJetstream];
+        (jetstream.reason, jetstream.not_current.clone(), jetstream.observed_value)
+    };
+    let (me, other) = ("grove-node-1", "grove-node-2");
+    assert_eq!(group(&[(me, true), (other, true)]), (None, Vec::new(), ObservedValue::Count(2)));
+    assert_eq!(group(&[(other, true)]).0, Some(Reason::NotMember));
+    let expected = (Some(Reason::MemberNotCurrent), vec!["grove-node-3".to_owned()], ObservedValue::Count(3));
+    assert_eq!(group(&[(me, true), (other, true), ("grove-node-3", false)]), expected);
+}
+
+#[test]
+fn peers_check_reports_the_most_severe_problem() {
+    let cases = [
+        (vec![peer(true, true, None)], None),
+        (vec![peer(true, true, None), peer(true, false, None)], Some(Reason::PeerNoRoute)),
+        (
+            vec![peer(true, false, None), peer(false, false, Some("fd00::9"))],
+            Some(Reason::PeerSourceMismatch),
+        ),
+        (vec![peer(false, false, Some("fd00::9")), peer(false, false, None)], Some(Reason::PeerUnreachable)),
+    ];
+    for (peers, reason) in cases {
+        let mut fixture = CheckFixture::healthy_except(&[]);
+        fixture.probe.as_mut().unwrap().peers.clone_from(&peers);
+        let result = fixture.checks();
+        assert_eq!(result[CheckName::PeersReachable].reason, reason, "{peers:?}");
+        assert_eq!(result[CheckName::PeersReachable].peers, Some(peers));
+    }
+}
+
+#[test]
+fn checks_report_the_fault_of_the_underlying_step() {
+    let mut fixture = CheckFixture::healthy_except(&[(StepName::Share, Reason::ShareUnreachable)]);
+    assert_eq!(
+        fixture.status_and_reason(CheckName::ShareMounted),
+        (HealthStatus::Warn, Some(Reason::ShareUnreachable))
+    );
+    assert_eq!(
+        fixture.status_and_reason(CheckName::RegistryEntry),
+        (HealthStatus::Warn, Some(Reason::ShareUnreachable))
+    );
+    let entry = fixture.checks()[CheckName::RegistryEntry].output.clone();
+    assert!(entry.starts_with("blocked by step share: failed"), "{entry}");
+    fixture = CheckFixture::healthy_except(&[
+        (StepName::Secrets, Reason::SecretsLost),
+        (StepName::Registry, Reason::SecretsMissing),
+        (StepName::Firewall, Reason::NftMissing),
+    ]);
+    assert_eq!(
+        fixture.status_and_reason(CheckName::RegistryEntry),
+        (HealthStatus::Warn, Some(Reason::SecretsLost))
+    );
+    assert_eq!(
+        fixture.status_and_reason(CheckName::FirewallRules),
+        (HealthStatus::Warn, Some(Reason::NftMissing))
+    );
+    fixture = CheckFixture::healthy_except(&[]);
+    fixture.observed.quarantined_files = vec!["registry.json.corrupt-1".to_owned()].into();
+    assert_eq!(
+        fixture.status_and_reason(CheckName::RegistryEntry),
+        (HealthStatus::Warn, Some(Reason::RegistryQuarantined))
+    );
+}

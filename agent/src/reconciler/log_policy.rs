@@ -1,0 +1,174 @@
+//! Chooses the log level for changes in the health checks. This module does no I/O.
+//!
+//! Warnings may page an operator. Conditions that occur in every start, such as no leader yet or a peer that is still
+//! booting, are logged at info level first and become a warning after [`WARNING_DELAY`]. `/health` and `/events` report them
+//! immediately.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use forest_core::health::CheckName;
+use forest_core::reason::Reason;
+
+use crate::node::CheckResult;
+
+/// Time within which a transient condition is expected to clear.
+const WARNING_DELAY: Duration = Duration::from_secs(20);
+
+/// The kind of message to log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckLogAction {
+    /// The check passes now.
+    Recovered,
+    /// The check does not pass, but the condition is expected to be transient. Logged at info level.
+    Info(Reason),
+    /// The check needs an operator's attention.
+    Warning(Reason),
+}
+
+/// The checks whose problem was logged at info level only, each with the time at which the problem began.
+#[derive(Debug, Default)]
+pub(super) struct LogPolicy(BTreeMap<CheckName, Instant>);
+
+impl LogPolicy {
+    /// Returns the message to log for a check whose result went from `old` to `new`, if any.
+    pub(super) fn decide(
+        &mut self,
+        key: CheckName,
+        old: &CheckResult,
+        new: &CheckResult,
+        now: Instant,
+    ) -> Option<CheckLogAction> {
+        let since = self.0.get(&key).copied();
+        let Some(reason) = new.reason else {
+            self.0.remove(&key);
+            return (old.reason.is_some() || old.status != new.status).then_some(CheckLogAction::Recovered);
+        };
+        let is_transient = new.in_progress || is_expected_during_startup(reason);
+        if !is_transient {
+            self.0.remove(&key);
+            // Also warn if the same reason was previously logged at info level only.
+            let changed = (old.status, old.reason) != (new.status, new.reason);
+            return (changed || since.is_some()).then_some(CheckLogAction::Warning(reason));
+        }
+        let changed = (old.status, old.reason) != (new.status, new.reason);
+        match since {
+            // Successive transient reasons share one timer.
+            Some(since) if now.saturating_duration_since(since) >= WARNING_DELAY => {
+                self.0.remove(&key);
+                Some(CheckLogAction::Warning(reason))
+            }
+            None if changed => {
+                self.0.insert(key, now);
+                Some(CheckLogAction::Info(reason))
+            }
+            _ => changed.then_some(CheckLogAction::Info(reason)),
+        }
+    }
+}
+
+/// Returns whether `reason` occurs in a normal node start or while a forest grows.
+fn is_expected_during_startup(reason: Reason) -> bool {
+    matches!(
+        reason,
+        Reason::Starting
+            | Reason::EngineStarting
+            | Reason::EntryMissing
+            | Reason::EntryDrifted
+            | Reason::SecretsMissing
+            | Reason::WaitsForFounder
+            | Reason::EngineWaitsForRegistry
+            | Reason::NotMember
+            | Reason::NimsforestPreparingStore
+            | Reason::NimsforestNotReady
+            | Reason::WitnessDown
+            | Reason::NatsUnreachable
+            | Reason::NatsUnhealthy
+            | Reason::NatsNoRoundTrip
+            | Reason::JetstreamNoLeader
+            | Reason::JetstreamApiUnreachable
+            | Reason::MemberNotCurrent
+            | Reason::PeerUnreachable
+            | Reason::PeerNoRoute
+            | Reason::FirewallDrifted
+            | Reason::Leaving
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::health::HealthStatus;
+
+    use super::*;
+    use crate::fault::Fault;
+    use crate::node::ObservedValue;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn check_result(reason: Option<Reason>) -> CheckResult {
+        let now = Instant::now();
+        match reason {
+            None => CheckResult::pass(ObservedValue::Absent, "healthy", now),
+            Some(reason) => CheckResult::from_fault(
+                HealthStatus::Warn,
+                &Fault::new(reason, "unhealthy"),
+                ObservedValue::Absent,
+                now,
+            ),
+        }
+    }
+
+    /// Feeds in each reason once a second for the given number of seconds, and returns the logged messages.
+    fn logged_actions(timeline: &[(Option<Reason>, u32)]) -> Vec<CheckLogAction> {
+        let (mut policy, mut now, mut old) = (LogPolicy::default(), Instant::now(), check_result(None));
+        let mut actions = Vec::new();
+        for (reason, seconds) in timeline {
+            for _ in 0..*seconds {
+                let new = check_result(*reason);
+                actions.extend(policy.decide(CheckName::NatsServer, &old, &new, now));
+                old = new;
+                now += SECOND;
+            }
+        }
+        actions
+    }
+
+    #[test]
+    fn normal_start_logs_no_warning() {
+        let (unreachable, leaderless) = (Reason::NatsUnreachable, Reason::JetstreamNoLeader);
+        let timeline = [(Some(unreachable), 5), (Some(leaderless), 10), (None, 60)];
+        assert_eq!(
+            logged_actions(&timeline),
+            [CheckLogAction::Info(unreachable), CheckLogAction::Info(leaderless), CheckLogAction::Recovered]
+        );
+    }
+
+    #[test]
+    fn persistent_startup_condition_logs_one_warning() {
+        let (unreachable, leaderless) = (Reason::PeerUnreachable, Reason::JetstreamNoLeader);
+        assert_eq!(
+            logged_actions(&[(Some(unreachable), 100)]),
+            [CheckLogAction::Info(unreachable), CheckLogAction::Warning(unreachable)]
+        );
+        let chain = logged_actions(&[(Some(unreachable), 15), (Some(leaderless), 15)]);
+        assert_eq!(
+            chain,
+            [
+                CheckLogAction::Info(unreachable),
+                CheckLogAction::Info(leaderless),
+                CheckLogAction::Warning(leaderless)
+            ]
+        );
+    }
+
+    #[test]
+    fn non_transient_fault_logs_a_warning_immediately() {
+        let (refused, wait) = (Reason::ShareWrongPassword, Reason::EngineStarting);
+        assert_eq!(logged_actions(&[(Some(refused), 50)]), [CheckLogAction::Warning(refused)]);
+        let after = logged_actions(&[(Some(wait), 2), (Some(refused), 50), (None, 2)]);
+        assert_eq!(
+            after,
+            [CheckLogAction::Info(wait), CheckLogAction::Warning(refused), CheckLogAction::Recovered]
+        );
+    }
+}

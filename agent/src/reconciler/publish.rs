@@ -1,0 +1,200 @@
+//! Publishes the reconciler's state as the snapshot, events, systemd's status line and log messages.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::health::{CheckName, HealthStatus, NimsforestRole};
+use tokio::sync::watch;
+
+use crate::config::EngineKind;
+use crate::firewall::policy::peer_addresses;
+use crate::node::{
+    CheckResult, CheckResults, EngineSnapshot, EventLog, NodeSnapshot, ProbeResult, ProxyTarget,
+};
+use crate::reconciler::checks::{HealthCheckInputs, compute_checks};
+use crate::reconciler::log_policy::{CheckLogAction, LogPolicy};
+use crate::steps::StepName;
+use crate::systemd;
+
+/// Step name that `/health` shows while the child processes are being stopped.
+pub(super) const STOPPING_STEP: &str = "stopping";
+
+/// Publisher of the reconciler's state. It emits events, log messages and status lines only for changes.
+pub(super) struct StatusPublisher {
+    snapshots: watch::Sender<Arc<NodeSnapshot>>,
+    systemd: systemd::SystemdNotifier,
+    status_line: String,
+    log_policy: LogPolicy,
+    /// Whether, at the previous publish, the founder was waiting for the nodes that were planted with it.
+    was_awaiting_bootstrap_peers: bool,
+}
+
+impl StatusPublisher {
+    pub(super) fn new(
+        snapshots: watch::Sender<Arc<NodeSnapshot>>,
+        systemd: systemd::SystemdNotifier,
+    ) -> Self {
+        Self {
+            snapshots,
+            systemd,
+            status_line: String::new(),
+            log_policy: LogPolicy::default(),
+            was_awaiting_bootstrap_peers: false,
+        }
+    }
+
+    /// Publishes the current state. `step_override` replaces the step name during shutdown.
+    pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<&'static str>) {
+        let checks = compute_checks(inputs);
+        let previous = Arc::clone(&self.snapshots.borrow());
+        let mut events = previous.events.clone();
+        self.report_check_changes(&previous.checks, &checks, &mut events, inputs.now);
+        self.report_witness_fallback(inputs, &mut events);
+        let step = step_override.unwrap_or_else(|| current_step(inputs, &checks));
+        if step != previous.step {
+            let status = if step == "ready" { "pass" } else { "info" };
+            events.push(step, status, None, "the node reached this step");
+        }
+        let status = systemd::status_text(step, &checks);
+        if status != self.status_line {
+            self.systemd.set_status(&status);
+            self.status_line = status;
+        }
+        let engine = inputs.engine;
+        let version = inputs.probe.and_then(ProbeResult::version);
+        let load = inputs.probe.map(ProbeResult::load).unwrap_or_default();
+        let mut cpu_history = previous.engine.cpu_history.clone();
+        cpu_history.record(load.cpu_percent, inputs.now);
+        let snapshot = NodeSnapshot {
+            last_heartbeat: inputs.now,
+            address: inputs.observed.address,
+            step,
+            engine: EngineSnapshot {
+                kind: inputs.settings.engine.kind.as_str(),
+                version: version.or_else(|| previous.engine.version.clone()),
+                pid: engine.pid(),
+                restarts: engine.restarts,
+                last_exit: engine.last_exit.clone(),
+                log_tail: engine.log_tail.iter().cloned().collect(),
+                load,
+                cpu_history,
+            },
+            role: nimsforest_role(inputs),
+            proxy_target: proxy_target(inputs),
+            rotation: inputs.observed.applied_rotation(),
+            checks,
+            routes_encrypted: inputs.observed.routes_encrypted,
+            leader: inputs.observed.view.reported_leader.clone(),
+            is_founder: is_founder(inputs),
+            runs_witness: inputs.observed.witness.pid.is_some(),
+            jetstream: inputs.probe.and_then(|probe| probe.jetstream.clone()),
+            certificate: inputs.observed.certificate.clone(),
+            ingress: inputs.observed.ingress.clone(),
+            peer_ips: peer_addresses(&inputs.observed.peers()).into_iter().collect(),
+            events,
+            ..(*previous).clone()
+        };
+        self.snapshots.send_replace(Arc::new(snapshot));
+    }
+
+    fn report_check_changes(
+        &mut self,
+        previous: &CheckResults,
+        checks: &CheckResults,
+        events: &mut EventLog,
+        now: Instant,
+    ) {
+        for ((key, old), (_, new)) in previous.iter().into_iter().zip(checks.iter()) {
+            if let Some(action) = self.log_policy.decide(key, old, new, now) {
+                log_check(key, new, action);
+            }
+            if (old.status, old.reason) != (new.status, new.reason) {
+                events.push(key.as_str(), status_str(new), new.reason, &new.output);
+            }
+        }
+    }
+
+    fn report_witness_fallback(&mut self, inputs: &HealthCheckInputs<'_>, events: &mut EventLog) {
+        let Some(record) = inputs.observed.cluster_record() else { return };
+        if std::mem::replace(&mut self.was_awaiting_bootstrap_peers, record.is_pair_bootstrap)
+            && record.witness.is_some()
+        {
+            let message = format!(
+                "timed out waiting for the other initial nodes; {} bootstraps the meta group with a witness",
+                record.founder
+            );
+            events.push(StepName::Witness.as_str(), "info", None, &message);
+        }
+    }
+
+    /// Records the outcome and duration of an apply in the step statistics.
+    pub(super) fn record_apply(&self, step: StepName, succeeded: bool, duration: Duration) {
+        self.snapshots.send_modify(|snapshot| {
+            Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration)
+        });
+    }
+
+    /// Records an event for an action of the agent itself.
+    pub(super) fn record_event(&self, step: &str, message: &str) {
+        self.snapshots
+            .send_modify(|snapshot| Arc::make_mut(snapshot).events.push(step, "info", None, message));
+    }
+}
+
+/// Returns the name of the node's current step. It is `ready` only if all steps are in sync and no fatal check fails.
+fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'static str {
+    let is_serving =
+        checks.iter().iter().all(|(name, checks)| !name.is_fatal() || checks.status != HealthStatus::Fail);
+    match inputs.machine.first_out_of_sync() {
+        Some(step) => step.as_str(),
+        None if is_serving => "ready",
+        None => StepName::Engine.as_str(),
+    }
+}
+
+/// Returns the proxy target: the random client port of a running NimsForest. Returns `None` for a standby server, which
+/// listens on the configured port.
+fn proxy_target(inputs: &HealthCheckInputs<'_>) -> Option<ProxyTarget> {
+    let is_nimsforest = inputs.settings.engine.kind == EngineKind::Nimsforest;
+    let pid = inputs.engine.pid().filter(|_| is_nimsforest)?;
+    let probe = inputs.probe.filter(|probe| probe.pid == Some(pid))?;
+    let address = probe.client_address()?;
+    (address.port() != inputs.settings.listen.client.port()).then_some(ProxyTarget { pid, address })
+}
+
+/// Returns this node's NimsForest role. A node that runs NimsForest is active, even if a newly started agent has not
+/// read the leader lease yet.
+fn nimsforest_role(inputs: &HealthCheckInputs<'_>) -> NimsforestRole {
+    let observed = inputs.observed;
+    let runs_nimsforest = |pid| {
+        observed.running_engine == Some((pid, EngineKind::Nimsforest))
+            || observed.is_active_node(inputs.settings)
+    };
+    match (inputs.settings.engine.kind, inputs.engine.pid()) {
+        (EngineKind::Nimsforest, Some(pid)) if runs_nimsforest(pid) => NimsforestRole::Active,
+        (EngineKind::Nimsforest, Some(_)) => NimsforestRole::Standby,
+        _ => NimsforestRole::None,
+    }
+}
+
+/// Returns whether this node bootstrapped its cluster.
+fn is_founder(inputs: &HealthCheckInputs<'_>) -> bool {
+    let record = inputs.observed.cluster_record();
+    record.is_some_and(|record| record.founder == inputs.settings.node.as_str())
+}
+
+fn log_check(key: CheckName, check: &CheckResult, action: CheckLogAction) {
+    match action {
+        CheckLogAction::Recovered => tracing::info!("{key} passes: {}", check.output),
+        CheckLogAction::Info(reason) => tracing::info!(reason = reason.code(), "{key}: {}", check.output),
+        CheckLogAction::Warning(reason) => tracing::warn!(reason = reason.code(), "{key}: {}", check.output),
+    }
+}
+
+fn status_str(check: &CheckResult) -> &'static str {
+    match check.status {
+        HealthStatus::Pass => "pass",
+        HealthStatus::Warn => "warn",
+        HealthStatus::Fail => "fail",
+    }
+}

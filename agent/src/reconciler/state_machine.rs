@@ -1,0 +1,434 @@
+//! The reconcile loop of a node, as a pure state machine.
+//!
+//! ```text
+//!            PassRequested             Checked: in sync
+//!    idle ───────────► checking a step ─────────────────► the next step … ► idle
+//!                             │ Checked: drifted, and no retry delay is pending
+//!                             ▼
+//!                        Apply(step) in the background; the pass continues, and steps that
+//!                        depend on this one wait. Applied ► another pass
+//! ```
+//!
+//! The loop is level-triggered: every pass checks every step again, regardless of earlier results. This module never
+//! waits, reads a clock or does I/O. The time is passed in with each event, and effects are returned as actions.
+
+use std::time::{Duration, Instant};
+
+use crate::fault::Fault;
+use crate::steps::{StepCheck, StepName};
+
+/// Maximum delay between retries of a failing step.
+pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Upper bound on the number of distinct stages that a step goes through before it is in sync.
+const MAX_STAGES: usize = 24;
+
+#[derive(Debug)]
+pub enum ReconcileEvent {
+    /// The poll timer fired, or a change calls for a pass.
+    PassRequested,
+    /// A step's check has finished.
+    Checked(StepName, Result<StepCheck, Fault>),
+    /// A step's apply has finished.
+    Applied(StepName, Result<String, Fault>),
+}
+
+/// Work for the reconciler task to perform.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReconcileAction {
+    /// Check the step: compare the observed state with the desired state.
+    Check(StepName),
+    /// Apply the step: bring about the desired state.
+    Apply(StepName),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StepState {
+    /// Not checked yet.
+    Unknown,
+    /// In sync. The string describes the state.
+    InSync(String),
+    /// Drifted, with an apply pending. The fault describes the difference.
+    Pending(Fault),
+    /// Drifted and not fixable right now. The fault describes what failed.
+    Drifted(Fault),
+    /// Not checked, because it depends on the named step, which is not in sync.
+    Blocked(StepName),
+}
+
+#[derive(Debug, Clone)]
+pub struct StepRecord {
+    pub state: StepState,
+    /// Time at which the state was last determined.
+    pub checked_at: Option<Instant>,
+    pub is_applying: bool,
+    /// Whether the current fault comes from a failed apply. Such a fault is more informative than a check's, so a check
+    /// that finds drift does not replace it.
+    apply_failed: bool,
+    failures: u32,
+    /// Distinct drift messages and apply results since the step was last in sync.
+    stages: Vec<String>,
+    retry_at: Option<Instant>,
+}
+
+impl StepRecord {
+    /// Records a stage. A new stage counts as progress and resets the backoff, so that only a step that repeats itself
+    /// is delayed.
+    fn record_stage(&mut self, stage: &str) {
+        if self.stages.len() < MAX_STAGES && self.stages.iter().all(|known| known != stage) {
+            self.stages.push(stage.to_owned());
+            (self.failures, self.retry_at) = (0, None);
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct ReconcileStateMachine {
+    records: Vec<(StepName, StepRecord)>,
+    cursor: Option<usize>,
+    pass_requested: bool,
+    initial_retry_delay: Duration,
+}
+
+impl ReconcileStateMachine {
+    /// Creates a state machine for `steps`, which are checked in the given order. A failed apply is retried after
+    /// `initial_retry_delay`, and the delay doubles up to [`MAX_RETRY_DELAY`].
+    pub fn new(steps: &[StepName], initial_retry_delay: Duration) -> Self {
+        let record = StepRecord {
+            state: StepState::Unknown,
+            checked_at: None,
+            is_applying: false,
+            apply_failed: false,
+            failures: 0,
+            stages: Vec::new(),
+            retry_at: None,
+        };
+        let records = steps.iter().map(|step| (*step, record.clone())).collect();
+        Self { records, cursor: None, pass_requested: false, initial_retry_delay }
+    }
+
+    /// Handles an event at `now` and returns the actions to perform. `jitter`, from 0 to 1, spreads out the retries of
+    /// different nodes.
+    pub fn handle_event(&mut self, event: ReconcileEvent, now: Instant, jitter: f64) -> Vec<ReconcileAction> {
+        match event {
+            ReconcileEvent::PassRequested if self.cursor.is_some() => {
+                self.pass_requested = true;
+                Vec::new()
+            }
+            ReconcileEvent::PassRequested => self.check_from(0, now),
+            ReconcileEvent::Checked(step, result) => self.handle_checked(step, result, now),
+            ReconcileEvent::Applied(step, result) => self.handle_applied(step, result, now, jitter),
+        }
+    }
+
+    /// Returns whether a pass is in progress.
+    pub fn is_in_pass(&self) -> bool {
+        self.cursor.is_some()
+    }
+
+    /// Returns the record of `step`, or `None` if this state machine does not include the step.
+    pub fn record(&self, step: StepName) -> Option<&StepRecord> {
+        self.records.iter().find(|(name, _)| *name == step).map(|(_, record)| record)
+    }
+
+    /// Returns whether `step` is in sync. A step that is not included counts as in sync, so it blocks nothing.
+    pub fn is_in_sync(&self, step: StepName) -> bool {
+        self.record(step).is_none_or(|record| matches!(record.state, StepState::InSync(_)))
+    }
+
+    /// Returns the first step that is not in sync, or `None` if the node is fully reconciled.
+    pub fn first_out_of_sync(&self) -> Option<StepName> {
+        self.records
+            .iter()
+            .find(|(_, record)| !matches!(record.state, StepState::InSync(_)))
+            .map(|(step, _)| *step)
+    }
+
+    fn index(&self, step: StepName) -> Option<usize> {
+        self.records.iter().position(|(name, _)| *name == step)
+    }
+
+    fn handle_checked(
+        &mut self,
+        step: StepName,
+        result: Result<StepCheck, Fault>,
+        now: Instant,
+    ) -> Vec<ReconcileAction> {
+        let Some(index) = self.index(step) else {
+            return Vec::new();
+        };
+        let record = &mut self.records[index].1;
+        record.checked_at = Some(now);
+        let mut actions = Vec::new();
+        match result {
+            Ok(StepCheck::InSync(detail)) => {
+                record.state = StepState::InSync(detail);
+                record.apply_failed = false;
+                record.failures = 0;
+                record.stages.clear();
+                record.retry_at = None;
+            }
+            Ok(StepCheck::Drifted(fault)) => {
+                if !record.apply_failed {
+                    record.record_stage(&fault.message);
+                    record.state = StepState::Pending(fault);
+                }
+                if record.retry_at.is_none_or(|at| now >= at) && !record.is_applying {
+                    record.is_applying = true;
+                    actions.push(ReconcileAction::Apply(step));
+                }
+            }
+            Err(fault) => {
+                record.state = StepState::Drifted(fault);
+                record.apply_failed = false;
+            }
+        }
+        if self.cursor == Some(index) {
+            actions.extend(self.check_from(index + 1, now));
+        }
+        actions
+    }
+
+    fn handle_applied(
+        &mut self,
+        step: StepName,
+        result: Result<String, Fault>,
+        now: Instant,
+        jitter: f64,
+    ) -> Vec<ReconcileAction> {
+        let initial_retry_delay = self.initial_retry_delay;
+        let Some(index) = self.index(step) else {
+            return Vec::new();
+        };
+        let record = &mut self.records[index].1;
+        record.is_applying = false;
+        match result {
+            Ok(outcome) => {
+                // Only a check can confirm that the step is in sync. Count this attempt, so that an apply that succeeds
+                // without effect cannot loop without delay.
+                record.apply_failed = false;
+                record.record_stage(&outcome);
+                record.failures = record.failures.saturating_add(1);
+                record.retry_at =
+                    Some(now + if record.failures > 3 { initial_retry_delay } else { Duration::ZERO });
+            }
+            Err(fault) => {
+                record.state = StepState::Drifted(fault);
+                record.apply_failed = true;
+                record.checked_at = Some(now);
+                record.failures = record.failures.saturating_add(1);
+                record.retry_at = Some(now + retry_delay(initial_retry_delay, record.failures, jitter));
+                return Vec::new();
+            }
+        }
+        self.handle_event(ReconcileEvent::PassRequested, now, jitter)
+    }
+
+    /// Starts the check of the first unblocked step at or after `index`. The pass ends if there is none.
+    fn check_from(&mut self, mut index: usize, now: Instant) -> Vec<ReconcileAction> {
+        while let Some((step, _)) = self.records.get(index) {
+            let step = *step;
+            let Some(blocker) =
+                step.dependencies().iter().copied().find(|dependency| !self.is_in_sync(*dependency))
+            else {
+                self.cursor = Some(index);
+                return vec![ReconcileAction::Check(step)];
+            };
+            let record = &mut self.records[index].1;
+            record.state = StepState::Blocked(blocker);
+            // Reset the backoff, so that the step is tried as soon as it is unblocked.
+            record.apply_failed = false;
+            record.failures = 0;
+            record.retry_at = None;
+            record.checked_at = Some(now);
+            index += 1;
+        }
+        self.cursor = None;
+        if std::mem::take(&mut self.pass_requested) { self.check_from(0, now) } else { Vec::new() }
+    }
+}
+
+/// Returns `initial`, doubled for each further failure and capped at [`MAX_RETRY_DELAY`]. Jitter shortens it by up to a
+/// quarter.
+fn retry_delay(initial: Duration, failures: u32, jitter: f64) -> Duration {
+    let doubled = initial.saturating_mul(1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX));
+    doubled.min(MAX_RETRY_DELAY).mul_f64(1.0 - 0.25 * jitter.clamp(0.0, 1.0))
+}
+
+#[cfg(test)]
+mod tests {
+    use forest_core::reason::Reason;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn drifted() -> StepCheck {
+        StepCheck::Drifted(Fault::new(Reason::EntryMissing, "entry is missing"))
+    }
+
+    fn fault() -> Fault {
+        Fault::new(Reason::ShareUnreachable, "no response")
+    }
+
+    fn machine() -> ReconcileStateMachine {
+        ReconcileStateMachine::new(&StepName::ALL, Duration::from_secs(5))
+    }
+
+    /// Runs a pass in which `check` supplies the check results. Returns the steps to apply.
+    fn run_pass(
+        machine: &mut ReconcileStateMachine,
+        now: Instant,
+        mut check: impl FnMut(StepName) -> Result<StepCheck, Fault>,
+    ) -> Vec<StepName> {
+        let mut actions = machine.handle_event(ReconcileEvent::PassRequested, now, 0.0);
+        let mut applies = Vec::new();
+        while let Some(action) = actions.pop() {
+            match action {
+                ReconcileAction::Check(step) => {
+                    let result = check(step);
+                    actions.extend(machine.handle_event(ReconcileEvent::Checked(step, result), now, 0.0));
+                }
+                ReconcileAction::Apply(step) => applies.push(step),
+            }
+        }
+        assert!(machine.cursor.is_none(), "every pass ends");
+        applies
+    }
+
+    #[test]
+    fn failing_share_blocks_the_registry_step_but_not_the_engine() {
+        let mut machine = machine();
+        let now = Instant::now();
+        let applies = run_pass(&mut machine, now, |step| {
+            if step == StepName::Share { Err(fault()) } else { Ok(StepCheck::InSync(String::new())) }
+        });
+        assert_eq!(applies, []);
+        assert_eq!(machine.record(StepName::Registry).unwrap().state, StepState::Blocked(StepName::Share));
+        assert!(machine.is_in_sync(StepName::Engine));
+        assert_eq!(machine.first_out_of_sync(), Some(StepName::Share));
+    }
+
+    #[test]
+    fn failed_apply_is_retried_after_a_delay_and_keeps_its_fault_until_then() {
+        let mut machine = machine();
+        let start = Instant::now();
+        let check = |step| {
+            if step == StepName::Share { Ok(drifted()) } else { Ok(StepCheck::InSync(String::new())) }
+        };
+        assert_eq!(run_pass(&mut machine, start, check), [StepName::Share]);
+        machine.handle_event(ReconcileEvent::Applied(StepName::Share, Err(fault())), start, 0.0);
+        assert_eq!(run_pass(&mut machine, start + Duration::from_secs(4), check), []);
+        assert_eq!(machine.record(StepName::Share).unwrap().state, StepState::Drifted(fault()));
+        // The fault stays while the retry runs, and is cleared only when it finishes.
+        assert_eq!(run_pass(&mut machine, start + Duration::from_secs(5), check), [StepName::Share]);
+        let step_state =
+            |machine: &ReconcileStateMachine| machine.record(StepName::Share).unwrap().state.clone();
+        assert_eq!(step_state(&machine), StepState::Drifted(fault()));
+        assert_eq!(run_pass(&mut machine, start + Duration::from_secs(6), check), []);
+        assert_eq!(step_state(&machine), StepState::Drifted(fault()));
+        machine.handle_event(
+            ReconcileEvent::Applied(StepName::Share, Ok(String::new())),
+            start + Duration::from_secs(7),
+            0.0,
+        );
+        assert!(machine.cursor.is_some());
+        machine.handle_event(ReconcileEvent::Checked(StepName::Address, Err(fault())), start, 0.0);
+        machine.handle_event(ReconcileEvent::Checked(StepName::Share, Ok(drifted())), start, 0.0);
+        assert!(matches!(step_state(&machine), StepState::Pending(_)), "{:?}", step_state(&machine));
+    }
+
+    #[test]
+    fn running_apply_is_not_started_twice() {
+        let mut machine = machine();
+        let now = Instant::now();
+        let check = |step| {
+            if step == StepName::Registry { Ok(drifted()) } else { Ok(StepCheck::InSync(String::new())) }
+        };
+        assert_eq!(run_pass(&mut machine, now, check), [StepName::Registry]);
+        assert_eq!(run_pass(&mut machine, now, check), []);
+    }
+
+    #[test]
+    fn applies_run_without_delay_only_while_they_make_progress() {
+        let undelayed_applies = |outcome: fn(usize) -> usize| {
+            let (step, now) = (StepName::Leave, Instant::now());
+            let mut machine = ReconcileStateMachine::new(&[step], Duration::from_secs(5));
+            machine.handle_event(ReconcileEvent::PassRequested, now, 0.0);
+            let applies = |number: &usize| {
+                let actions = machine.handle_event(ReconcileEvent::Checked(step, Ok(drifted())), now, 0.0);
+                machine.handle_event(
+                    ReconcileEvent::Applied(step, Ok(outcome(*number).to_string())),
+                    now,
+                    0.0,
+                );
+                actions.contains(&ReconcileAction::Apply(step))
+            };
+            (0..100).take_while(applies).count()
+        };
+        assert_eq!(undelayed_applies(|_| 0), 4);
+        assert_eq!(undelayed_applies(|number| number % 2), 5);
+        assert_eq!(undelayed_applies(|number| number), MAX_STAGES + 2);
+    }
+
+    #[test]
+    fn retry_delay_doubles_up_to_the_maximum() {
+        let initial = Duration::from_secs(5);
+        assert_eq!(retry_delay(initial, 1, 0.0), Duration::from_secs(5));
+        assert_eq!(retry_delay(initial, 3, 0.0), Duration::from_secs(20));
+        assert_eq!(retry_delay(initial, 500, 0.0), MAX_RETRY_DELAY);
+        assert_eq!(retry_delay(initial, 500, 1.0), MAX_RETRY_DELAY.mul_f64(0.75));
+    }
+
+    #[derive(Debug, Clone)]
+    enum FakeCheck {
+        InSync,
+        Drifted,
+        Fails,
+    }
+
+    fn fake_checks() -> impl Strategy<Value = Vec<FakeCheck>> {
+        let one = prop_oneof![Just(FakeCheck::InSync), Just(FakeCheck::Drifted), Just(FakeCheck::Fails)];
+        proptest::collection::vec(one, StepName::ALL.len())
+    }
+
+    proptest! {
+        /// For any check results, and whether applies succeed, fail or finish late: every pass ends, no step is checked
+        /// before its dependencies are in sync, and no apply runs twice concurrently.
+        #[test]
+        fn passes_respect_dependencies_and_never_run_an_apply_twice_at_once(
+            rounds in proptest::collection::vec((fake_checks(), any::<u8>(), 0u64..90), 1..30)
+        ) {
+            let mut machine = machine();
+            let mut now = Instant::now();
+            let mut running: Vec<StepName> = Vec::new();
+            for (checks, apply_mode, wait) in rounds {
+                now += Duration::from_secs(wait);
+                let mut in_sync: Vec<StepName> = Vec::new();
+                let applies = run_pass(&mut machine, now, |step| {
+                    for dependency in step.dependencies() {
+                        assert!(in_sync.contains(dependency), "{step:?} was checked before {dependency:?} was in sync");
+                    }
+                    match checks[StepName::ALL.iter().position(|s| *s == step).unwrap()] {
+                        FakeCheck::InSync => { in_sync.push(step); Ok(StepCheck::InSync(String::new())) }
+                        FakeCheck::Drifted => Ok(drifted()),
+                        FakeCheck::Fails => Err(fault()),
+                    }
+                });
+                for applied_step in applies {
+                    prop_assert!(!running.contains(&applied_step));
+                    running.push(applied_step);
+                }
+                if apply_mode % 3 != 0 {
+                    for step in running.drain(..) {
+                        let result = if apply_mode % 3 == 1 { Ok(String::new()) } else { Err(fault()) };
+                        let mut actions = machine.handle_event(ReconcileEvent::Applied(step, result), now, 0.5);
+                        while let Some(action) = actions.pop() {
+                            if let ReconcileAction::Check(step) = action {
+                                actions.extend(machine.handle_event(ReconcileEvent::Checked(step, Err(fault())), now, 0.5));
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,463 @@
+//! The reconciler task: runs checks and applies, tracks the child processes and probe results, and publishes the state.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use futures::future::{BoxFuture, FutureExt};
+use futures::stream::{FuturesUnordered, StreamExt};
+use tokio::sync::{mpsc, watch};
+use tokio::time::MissedTickBehavior;
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::node::{ChildName, ChildSummary, NodeSnapshot, ObservedState, ProbeResult};
+use crate::poll_schedule::IdleTracker;
+use crate::reconciler::checks::HealthCheckInputs;
+use crate::reconciler::crash_cause::CrashCause;
+use crate::reconciler::diagnosis::diagnose;
+use crate::reconciler::log_errors::LogErrors;
+use crate::reconciler::publish::StatusPublisher;
+use crate::reconciler::state_machine::{ReconcileAction, ReconcileEvent, ReconcileStateMachine};
+use crate::reconciler::watchdog::{DiskSpace, Watchdog};
+use crate::registry_watcher::RegistryChanges;
+use crate::signals::SignalRequest;
+use crate::state_file::RequestFileIdentities;
+use crate::steps::{CheckOutcome, Step, StepCheck, StepName};
+use crate::supervisor::{ChildPhase, ChildStatus, DesiredRun, SupervisorHandle};
+use crate::systemd;
+
+mod nimsforest;
+mod request_watch;
+mod schedule;
+mod shutdown;
+mod watchdog;
+
+/// Heartbeat interval. The reconciler signals liveness at least this often, regardless of `poll_interval`.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout of a check. It exceeds every check's own timeouts and ensures that a pass ends even if one is missing.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout of an apply. It is long because a registry update may wait minutes for another lease holder or on corrupt
+/// contents.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
+
+#[derive(Debug)]
+pub struct ChildSupervisors {
+    pub engine: SupervisorHandle,
+    pub witness: SupervisorHandle,
+    /// Supervisor of the admin server, which runs only while a request needs it.
+    pub admin_server: SupervisorHandle,
+    /// Supervisor of the ingress server, which accepts external clients.
+    pub ingress: SupervisorHandle,
+}
+
+/// The way in which the reconciler exits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ShutdownMode {
+    /// The child processes are stopped.
+    Stop,
+    /// The child processes keep running and are adopted by the next agent.
+    Reload,
+}
+
+pub struct ReconcilerDeps {
+    pub settings: Arc<AgentSettings>,
+    pub steps: Vec<(StepName, Arc<dyn Step>)>,
+    /// Initial observed state, such as the cached registry and a removal marker.
+    pub observed: ObservedState,
+    pub children: ChildSupervisors,
+    /// Probe results from the prober.
+    pub probe_results: mpsc::Receiver<ProbeResult>,
+    /// Notifications of writes to the registry or the secrets.
+    pub registry_changes: RegistryChanges,
+    /// Sends the observed state to the prober, which takes its targets from it.
+    pub observed_tx: watch::Sender<ObservedState>,
+    /// Channel on which snapshots are published.
+    pub snapshots: watch::Sender<Arc<NodeSnapshot>>,
+    /// Channel on which the engine's pid is published.
+    pub engine_pid_tx: watch::Sender<Option<u32>>,
+    /// Desired states of the child processes, sent by the steps.
+    pub desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
+    /// Stop and reload requests from signals.
+    pub signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
+    /// Check that must pass before a reload.
+    pub reload_check: Arc<ReloadCheck>,
+}
+
+/// Checks whether a reload may proceed. The error gives the reason for a refusal.
+pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+
+enum JobResult {
+    Checked(StepName, CheckOutcome),
+    Applied(StepName, Result<String, Fault>, Duration),
+    Diagnosed(Option<Fault>),
+    PortChecked {
+        free: bool,
+    },
+    DisksChecked {
+        engine: DiskSpace,
+        witness: DiskSpace,
+        log_and_store_full: bool,
+        request_files: RequestFileIdentities,
+    },
+    ReloadChecked(Result<(), String>),
+}
+
+/// The reconciler. [`Driver::run`] is its main loop.
+pub struct Reconciler {
+    settings: Arc<AgentSettings>,
+    children: ChildSupervisors,
+    probe_results: mpsc::Receiver<ProbeResult>,
+    registry_changes: RegistryChanges,
+    observed_tx: watch::Sender<ObservedState>,
+    engine_pid_tx: watch::Sender<Option<u32>>,
+    desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
+    signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
+    reload_check: Arc<ReloadCheck>,
+    steps: HashMap<StepName, Arc<dyn Step>>,
+    machine: ReconcileStateMachine,
+    observed: ObservedState,
+    engine: watch::Receiver<ChildStatus>,
+    witness: watch::Receiver<ChildStatus>,
+    ingress: watch::Receiver<ChildStatus>,
+    last_probe: Option<ProbeResult>,
+    diagnosis: Option<Fault>,
+    crash_cause: CrashCause,
+    log_errors: LogErrors,
+    engine_watchdog: Watchdog,
+    witness_watchdog: Watchdog,
+    /// Whether a disk check is in progress.
+    disk_check_running: bool,
+    /// Whether the file systems of both the engine's log and its store are completely full.
+    log_and_store_full: bool,
+    /// Last error of each step whose apply has not succeeded since, used to avoid logging the same error twice.
+    last_apply_errors: HashMap<StepName, String>,
+    jobs: FuturesUnordered<BoxFuture<'static, JobResult>>,
+    publisher: StatusPublisher,
+    systemd: systemd::SystemdNotifier,
+    idle_tracker: IdleTracker,
+    /// Start time of the last scheduled pass that read the share.
+    last_share_read: Instant,
+    /// Whether the current pass assumes that the share is unchanged and skips reading it.
+    skip_share_read: bool,
+    /// Identities of the request files and the store at the last disk check.
+    request_files: RequestFileIdentities,
+}
+
+impl Reconciler {
+    /// Creates a reconciler that has not checked any step yet.
+    pub fn new(deps: ReconcilerDeps, systemd: systemd::SystemdNotifier) -> Self {
+        let ReconcilerDeps {
+            settings,
+            steps,
+            observed,
+            children,
+            probe_results,
+            registry_changes,
+            observed_tx,
+            ..
+        } = deps;
+        let ReconcilerDeps { snapshots, engine_pid_tx, desired_runs, signal_requests, reload_check, .. } =
+            deps;
+        let names: Vec<StepName> = steps.iter().map(|(name, _)| *name).collect();
+        Self {
+            machine: ReconcileStateMachine::new(&names, settings.poll_interval.max(Duration::from_secs(1))),
+            engine: children.engine.status(),
+            witness: children.witness.status(),
+            ingress: children.ingress.status(),
+            steps: steps.into_iter().collect(),
+            publisher: StatusPublisher::new(snapshots, systemd),
+            engine_watchdog: Watchdog::new(settings.hung_after),
+            witness_watchdog: Watchdog::new(settings.hung_after),
+            disk_check_running: false,
+            log_and_store_full: false,
+            settings,
+            children,
+            probe_results,
+            registry_changes,
+            observed_tx,
+            engine_pid_tx,
+            desired_runs,
+            signal_requests,
+            reload_check,
+            observed,
+            last_probe: None,
+            diagnosis: None,
+            crash_cause: CrashCause::default(),
+            log_errors: LogErrors::default(),
+            last_apply_errors: HashMap::new(),
+            jobs: FuturesUnordered::new(),
+            systemd,
+            idle_tracker: IdleTracker::new(Instant::now()),
+            last_share_read: Instant::now(),
+            skip_share_read: false,
+            request_files: RequestFileIdentities::default(),
+        }
+    }
+
+    /// Reconciles the node until a stop or reload is requested, then stops the child processes or detaches from them.
+    ///
+    /// Cancel safety: every `select!` branch awaits only a receiver, a timer or the job set, none of which loses data
+    /// when another branch completes first.
+    pub async fn run(mut self) -> ShutdownMode {
+        let mut poll_timer = tokio::time::interval(self.settings.poll_interval);
+        poll_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL.min(self.settings.poll_interval));
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let request_watch = request_watch::RequestWatch::new(&self.settings.state_dir);
+        self.systemd.notify_ready();
+        self.stop_engine_if_removed();
+        loop {
+            let (mut shutdown, mut skip_publish) = (None, false);
+            tokio::select! {
+                _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(),
+                _ = heartbeat.tick() => {
+                    self.systemd.ping_watchdog();
+                    // The state is published when the disk check finishes.
+                    skip_publish = self.start_disk_check();
+                }
+                Some(()) = request_watch.changed(), if !self.disk_check_running => skip_publish = self.start_disk_check(),
+                Some(job) = self.jobs.next() => {
+                    // Do not publish in the middle of a pass. The next check starts at once, and the heartbeat
+                    // publishes if one hangs.
+                    let is_check = matches!(job, JobResult::Checked(..));
+                    shutdown = self.handle_job_result(job);
+                    skip_publish = is_check && self.machine.is_in_pass();
+                }
+                Ok(()) = self.engine.changed() => self.handle_engine_status(),
+                Ok(()) = self.witness.changed() => self.handle_witness_status(),
+                Ok(()) = self.ingress.changed() => self.handle_ingress_status(),
+                Some(()) = self.registry_changes.next() => self.reconcile_now(),
+                Ok(()) = self.observed.failover_status.0.changed() => self.reconcile_now(),
+                Some(probe) = self.probe_results.recv() => self.handle_probe(probe),
+                Some((child, desired)) = self.desired_runs.recv() => self.set_desired_run(child, desired),
+                request = self.signal_requests.recv() => match request {
+                    Some(SignalRequest::Reload) => self.check_reload(),
+                    Some(SignalRequest::Stop) | None => shutdown = Some(ShutdownMode::Stop),
+                },
+            }
+            if let Some(shutdown) = shutdown {
+                return self.shut_down(shutdown).await;
+            }
+            if !skip_publish {
+                self.publish();
+            }
+        }
+    }
+
+    fn handle_event(&mut self, event: ReconcileEvent) {
+        let actions = self.machine.handle_event(event, Instant::now(), rand::random());
+        for action in actions {
+            match action {
+                ReconcileAction::Check(name) => self.start_check(name),
+                ReconcileAction::Apply(name) => self.start_apply(name),
+            }
+        }
+    }
+
+    fn start_check(&mut self, name: StepName) {
+        let Some(step) = self.steps.get(&name) else { return };
+        let check = match self.cached_check(name) {
+            Some(outcome) => std::future::ready(outcome).boxed(),
+            None => step.check(self.observed.clone()),
+        };
+        self.jobs.push(Box::pin(async move {
+            let outcome = tokio::time::timeout(CHECK_TIMEOUT, check.then(CheckOutcome::persist)).await;
+            JobResult::Checked(
+                name,
+                outcome.unwrap_or_else(|_| Err(step_timeout_fault(name, CHECK_TIMEOUT)).into()),
+            )
+        }));
+    }
+
+    fn start_apply(&mut self, name: StepName) {
+        let Some(step) = self.steps.get(&name) else { return };
+        tracing::debug!(step = name.as_str(), "applying step");
+        let apply = step.apply(self.observed.clone());
+        self.jobs.push(Box::pin(async move {
+            let started_at = Instant::now();
+            let result = tokio::time::timeout(APPLY_TIMEOUT, apply).await;
+            let result = result.unwrap_or_else(|_| Err(step_timeout_fault(name, APPLY_TIMEOUT)));
+            JobResult::Applied(name, result, started_at.elapsed())
+        }));
+    }
+
+    fn handle_job_result(&mut self, job: JobResult) -> Option<ShutdownMode> {
+        match job {
+            JobResult::Checked(name, outcome) => self.handle_checked(name, outcome),
+            JobResult::Applied(name, result, duration) => {
+                self.publisher.record_apply(name, result.is_ok(), duration);
+                self.handle_applied(name, result);
+            }
+            JobResult::Diagnosed(fault) => {
+                let is_crash_loop = self.engine.borrow().crash_loop;
+                self.diagnosis =
+                    fault.map(|fault| self.crash_cause.resolve(fault, is_crash_loop, Instant::now()));
+            }
+            JobResult::PortChecked { free: true } => self.children.engine.retry_now(),
+            JobResult::PortChecked { free: false } => {}
+            JobResult::DisksChecked { engine, witness, log_and_store_full, request_files } => {
+                self.handle_disk_check(engine, witness, log_and_store_full);
+                self.handle_request_files(request_files);
+            }
+            JobResult::ReloadChecked(allowed) => return self.handle_reload_check(allowed),
+        }
+        None
+    }
+
+    fn handle_checked(&mut self, name: StepName, outcome: CheckOutcome) {
+        let (binary, addresses) = (self.observed.binary_identity, self.observed.addresses());
+        for update in outcome.facts {
+            self.observed.apply_update(update);
+        }
+        // If the node's addresses changed, its registry entry must be updated.
+        self.skip_share_read &= self.observed.addresses() == addresses;
+        if binary.is_some() && self.observed.binary_identity != binary {
+            // The binary changed, so the previous one's crashes are no reason to back off.
+            self.children.engine.retry_now();
+        }
+        let is_store_fault =
+            |fault: &Fault| [Reason::StoreMissing, Reason::StoreMismatch].contains(&fault.reason);
+        if name == StepName::DataDir
+            && matches!(outcome.result, Ok(StepCheck::InSync(_)))
+            && self.diagnosis.as_ref().is_some_and(is_store_fault)
+        {
+            // The store is available again.
+            self.children.engine.retry_now();
+        }
+        self.stop_engine_if_removed();
+        self.observed_tx.send_replace(self.observed.clone());
+        self.handle_event(ReconcileEvent::Checked(name, outcome.result));
+    }
+
+    fn handle_applied(&mut self, name: StepName, result: Result<String, Fault>) {
+        let step = name.as_str();
+        match &result {
+            Ok(summary) => {
+                self.last_apply_errors.remove(&name);
+                tracing::info!(step, "{summary}");
+            }
+            Err(fault) => {
+                let previous_error = self.last_apply_errors.insert(name, fault.message.clone());
+                if previous_error.as_ref() != Some(&fault.message) {
+                    tracing::warn!(step, reason = fault.reason.code(), "{fault}");
+                }
+            }
+        }
+        self.skip_share_read = false;
+        self.handle_event(ReconcileEvent::Applied(name, result));
+    }
+
+    /// Stops the engine if the node was removed on purpose, regardless of the state of the other steps.
+    fn stop_engine_if_removed(&self) {
+        if let Some(removed_at) = &self.observed.removed_at {
+            let reason = format!("the node was removed from the forest at {removed_at}");
+            self.children.engine.set_desired(DesiredRun::Stop { reason });
+        }
+    }
+
+    fn handle_engine_status(&mut self) {
+        let status = self.engine.borrow_and_update().clone();
+        let previous = std::mem::replace(&mut self.observed.engine, ChildSummary::from(&status));
+        let previous_engine = self.observed.running_engine;
+        self.track_nimsforest_runs(&status);
+        let pid = status.pid();
+        self.engine_pid_tx.send_if_modified(|published| std::mem::replace(published, pid) != pid);
+        if previous != self.observed.engine || previous_engine != self.observed.running_engine {
+            // Notify the prober immediately.
+            self.observed_tx.send_replace(self.observed.clone());
+            self.reconcile_now();
+        }
+        self.update_watchdog_processes();
+        // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
+        if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous.pid) {
+            (probe.engine, probe.jetstream) = (None, None);
+        }
+        if pid.is_some() {
+            self.diagnosis = None;
+            return;
+        }
+        let kind = self.running_kind();
+        if status.phase == ChildPhase::Starting {
+            // The process is being replaced, or its exit was already diagnosed. One that cannot be restarted enters
+            // backoff instead.
+            return;
+        }
+        // The diagnosis may scan `/proc` for the owner of a port, which blocks.
+        let diagnosis = tokio::task::spawn_blocking(move || diagnose(kind, &status));
+        self.jobs.push(Box::pin(async move { JobResult::Diagnosed(diagnosis.await.unwrap_or_default()) }));
+    }
+
+    fn handle_witness_status(&mut self) {
+        let summary = ChildSummary::from(&*self.witness.borrow_and_update());
+        self.update_watchdog_processes();
+        if std::mem::replace(&mut self.observed.witness, summary) != summary {
+            self.reconcile_now();
+        }
+    }
+
+    fn handle_ingress_status(&mut self) {
+        let summary = ChildSummary::from(&*self.ingress.borrow_and_update());
+        if std::mem::replace(&mut self.observed.ingress_server, summary) != summary {
+            self.reconcile_now();
+        }
+    }
+
+    fn handle_probe(&mut self, probe: ProbeResult) {
+        if self.unidentified_engine_pid().is_some() {
+            // Determine the kind of process before any step learns that it responds.
+            self.handle_engine_status();
+        }
+        let is_healthy = self.record_nimsforest_health(&probe);
+        // A leaving engine exits before its supervisor is asked to stop it, and must not be restarted in that window.
+        let leaving = self.observed.cluster_record().and_then(|record| record.leaving.as_ref());
+        let is_staying = leaving.is_none_or(|leaving| leaving.node != self.settings.node.as_str());
+        self.children.engine.report_health(is_healthy && is_staying);
+        self.update_watchdog_probes(&probe);
+        // Steps wait for changes such as a new leader or a member becoming current.
+        let changed = self.observed.merge_probe(&probe);
+        self.last_probe = Some(probe);
+        if changed {
+            self.reconcile_now();
+        } else if !is_healthy || self.last_probe.as_ref().is_some_and(ProbeResult::has_connectivity_problem) {
+            self.idle_tracker.record_activity(Instant::now());
+        }
+    }
+
+    fn set_desired_run(&self, child: ChildName, desired: DesiredRun) {
+        if let DesiredRun::RunOnce { reason, .. } = &desired {
+            self.publisher.record_event(StepName::Engine.as_str(), reason);
+        }
+        match child {
+            // Ignore a request that was made before the node was removed.
+            ChildName::Engine
+                if self.observed.removed_at.is_some() && !matches!(desired, DesiredRun::Stop { .. }) => {}
+            ChildName::Engine => self.children.engine.set_desired(desired),
+            ChildName::Witness => self.children.witness.set_desired(desired),
+            ChildName::AdminServer => self.children.admin_server.set_desired(desired),
+            ChildName::Ingress => self.children.ingress.set_desired(desired),
+        }
+    }
+
+    fn publish(&mut self) {
+        let complaint = self.engine_log_error();
+        let inputs = HealthCheckInputs {
+            settings: &self.settings,
+            machine: &self.machine,
+            observed: &self.observed,
+            engine: &self.engine.borrow().clone(),
+            witness: &self.witness.borrow().clone(),
+            diagnosis: self.diagnosis.as_ref(),
+            log_error: complaint.as_ref(),
+            probe: self.last_probe.as_ref(),
+            now: Instant::now(),
+        };
+        self.publisher.publish(&inputs, None);
+    }
+}
+
+fn step_timeout_fault(name: StepName, timeout: Duration) -> Fault {
+    let message = format!("step {} timed out after {} s", name.as_str(), timeout.as_secs());
+    Fault::new(Reason::Stale, message)
+}

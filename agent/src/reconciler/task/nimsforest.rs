@@ -1,0 +1,88 @@
+//! Tracks which kind of engine process is running on a node that alternates between NimsForest and a standby server.
+
+use std::time::Instant;
+
+use super::Reconciler;
+use crate::config::EngineKind;
+use crate::engine::diagnose::{ExitEvidence, diagnose};
+use crate::engine::nimsforest::standby;
+use crate::fault::Fault;
+use crate::node::{NimsforestStartup, ProbeResult};
+use crate::supervisor::{ChildPhase, ChildStatus};
+
+impl Reconciler {
+    /// Returns the kind of the running engine, or of the last one that ran.
+    pub(super) fn running_kind(&self) -> EngineKind {
+        self.observed.running_engine.map_or(self.settings.engine.kind, |(_, kind)| kind)
+    }
+
+    /// Returns the engine's pid if it is not yet known whether the process is NimsForest or the standby server.
+    pub(super) fn unidentified_engine_pid(&self) -> Option<u32> {
+        self.observed
+            .engine
+            .pid
+            .filter(|pid| self.observed.running_engine.is_none_or(|(known_pid, _)| known_pid != *pid))
+    }
+
+    pub(super) fn track_nimsforest_runs(&mut self, status: &ChildStatus) {
+        let (pid, now) = (status.pid(), Instant::now());
+        if let Some(pid) = self.unidentified_engine_pid() {
+            self.observed.running_engine = standby::process_kind(&self.settings, pid).map(|kind| (pid, kind));
+        }
+        if self.settings.engine.kind == EngineKind::NatsServer {
+            return;
+        }
+        let nimsforest_pid =
+            pid.filter(|pid| self.observed.running_engine == Some((*pid, EngineKind::Nimsforest)));
+        if let Some(exited_pid) =
+            status.last_one_off_pid.filter(|exited_pid| !self.observed.nimsforest_runs.has_pid(*exited_pid))
+        {
+            // A process that exits immediately can start and exit between two status updates.
+            self.observed.nimsforest_runs.record_running(exited_pid, NimsforestStartup::default(), now);
+        }
+        let previous = self.observed.nimsforest_runs.clone();
+        let is_stopping = matches!(status.phase, ChildPhase::Stopping { .. });
+        if previous.pid().is_some() && previous.pid() != nimsforest_pid && !is_stopping {
+            self.observed.nimsforest_runs.record_exit(
+                status.last_exit.as_ref(),
+                diagnose_last_exit(status),
+                now,
+            );
+        }
+        if let Some(pid) = nimsforest_pid {
+            self.observed.nimsforest_runs.record_running(
+                pid,
+                NimsforestStartup::from_log(&status.significant_lines, status.adopted),
+                now,
+            );
+        }
+        if self.observed.nimsforest_runs != previous {
+            // The prober takes the process to probe from the observed state.
+            self.observed_tx.send_replace(self.observed.clone());
+        }
+    }
+
+    /// Records the result of the NimsForest API probe. Returns whether the engine is healthy and, on the active node,
+    /// NimsForest works too.
+    pub(super) fn record_nimsforest_health(&mut self, probe: &ProbeResult) -> bool {
+        let now = Instant::now();
+        if let Some((pid, result)) = probe.pid.zip(probe.nimsforest_health.clone()) {
+            self.observed.nimsforest_runs.record_health(pid, result, now);
+        }
+        let runs = &self.observed.nimsforest_runs;
+        let is_nimsforest_ok = !self.observed.is_active_node(&self.settings)
+            || (runs.pid().is_some() && runs.not_ready_fault(now).is_none());
+        probe.is_engine_healthy() && is_nimsforest_ok
+    }
+}
+
+/// Diagnoses NimsForest's last exit from its exit status and final log lines.
+fn diagnose_last_exit(status: &ChildStatus) -> Fault {
+    diagnose(&ExitEvidence {
+        kind: EngineKind::Nimsforest,
+        exit: status.last_exit.as_ref(),
+        log_tail: &status.exit_log_tail,
+        spawn_failure: None,
+        port_owner: None,
+    })
+}

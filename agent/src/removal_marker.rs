@@ -1,0 +1,47 @@
+//! Removal marker: records in `state_dir` that the node was removed on purpose, so that the agent knows this after a
+//! reboot even if the share is unavailable.
+
+use forest_core::reason::Reason;
+use serde::{Deserialize, Serialize};
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::state_file::{Persisted, StateFile, StateFileKind};
+
+/// Contents of the removal marker.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct RemovalRecord {
+    forest_id: String,
+    node_id: String,
+    time: String,
+}
+
+impl Persisted for RemovalRecord {
+    const KIND: StateFileKind = StateFileKind::RemovalMarker;
+
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        Some((&self.forest_id, &self.node_id))
+    }
+}
+
+pub type RemovalMarker = StateFile<RemovalRecord>;
+
+impl RemovalMarker {
+    pub fn removed_at(&self) -> Option<String> {
+        Some(self.read()?.time)
+    }
+
+    /// Writes the marker durably, with `removed_at` as the time of removal.
+    pub fn record(&self, removed_at: &str) -> Result<(), Fault> {
+        let (forest_id, node_id) = self.owner_ids();
+        self.write(&RemovalRecord { forest_id, node_id, time: removed_at.to_owned() })
+    }
+}
+
+/// Returns the fault that a removed node reports.
+pub fn removed_fault(settings: &AgentSettings, removed_at: &str) -> Fault {
+    let AgentSettings { node, forest, .. } = settings;
+    let message =
+        format!("{node} was removed from forest {forest} at {removed_at}, so its engine is stopped");
+    Fault::new(Reason::Removed, message)
+}

@@ -1,0 +1,253 @@
+//! The service user: the account that the servers run as when it differs from the agent's. This module finds the user
+//! in `/etc/passwd`, transfers ownership of the store to it, and checks that it can reach the paths it needs.
+//!
+//! The store is traversed by file descriptor, never by path. The service user controls its contents and must not be
+//! able to gain ownership of another user's file through a link.
+
+use std::fs::Metadata;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, OFlags, Stat};
+use rustix::fs::{Gid, Uid};
+use rustix::io::Errno;
+
+use crate::fault::Fault;
+
+/// Name of the service user that `install` creates.
+pub const SERVICE_USER_NAME: &str = "nimsforest";
+
+/// Subdirectory that a server creates inside its configured store directory.
+const STORE_SUBDIR: &str = "jetstream";
+const PASSWD_PATH: &str = "/etc/passwd";
+const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+/// Recursion limit, far deeper than any real store.
+const MAX_CHOWN_DEPTH: u32 = 32;
+
+/// A local user account, as listed in `/etc/passwd`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceUser {
+    pub name: String,
+    pub uid: u32,
+    pub gid: u32,
+    pub home: PathBuf,
+}
+
+impl ServiceUser {
+    /// Looks up the user `name`. Returns `None` if no name is given or this process already runs as that user.
+    ///
+    /// # Errors
+    /// Fails with `engine_user` if the user does not exist or this process may not start programs as another user.
+    pub fn lookup(name: Option<&str>) -> Result<Option<Self>, Fault> {
+        let Some(name) = name else { return Ok(None) };
+        let fault = |message: String| Fault::new(Reason::EngineUser, message);
+        let passwd = std::fs::read_to_string(PASSWD_PATH)
+            .map_err(|err| fault(format!("cannot read {PASSWD_PATH}: {err}")))?;
+        let user = find_in_passwd(&passwd, name)
+            .ok_or_else(|| fault(format!("service user {name} does not exist in {PASSWD_PATH}")))?;
+        let current_uid = rustix::process::geteuid().as_raw();
+        match user.uid == current_uid {
+            true => Ok(None),
+            false if current_uid == 0 => Ok(Some(user)),
+            false => Err(fault(format!("cannot start servers as user {name}: the agent is not root"))
+                .with_remedy("run the agent as root, or remove engine.user from agent.yaml")),
+        }
+    }
+
+    /// Checks that the user can traverse every directory leading to `path`. The path itself need not exist.
+    ///
+    /// # Errors
+    /// Fails with `engine_user`, naming the outermost directory that the user cannot enter.
+    pub fn check_access(&self, path: &Path) -> Result<(), Fault> {
+        let inaccessible = self.inaccessible_ancestors(path);
+        let Some(dir) = inaccessible.first().map(|dir| dir.display()) else { return Ok(()) };
+        let message = format!("user {} cannot enter {dir} to access {}", self.name, path.display());
+        Err(Fault::new(Reason::EngineUser, message).with_remedy(format!("chmod o+x {dir}")))
+    }
+
+    /// Returns the ancestors of `path` that the user cannot enter, outermost first.
+    pub fn inaccessible_ancestors(&self, path: &Path) -> Vec<PathBuf> {
+        let can_enter = |dir: &Metadata| {
+            let bit = match (dir.uid() == self.uid, dir.gid() == self.gid) {
+                (true, _) => 0o100,
+                (_, true) => 0o010,
+                _ => 0o001,
+            };
+            dir.permissions().mode() & bit != 0
+        };
+        let is_inaccessible = |dir: &&Path| {
+            std::fs::metadata(dir).is_ok_and(|metadata| metadata.is_dir() && !can_enter(&metadata))
+        };
+        let mut dirs: Vec<_> = path.ancestors().skip(1).filter(is_inaccessible).map(Path::to_owned).collect();
+        dirs.reverse();
+        dirs
+    }
+
+    /// Makes the user the owner of `dir` and, recursively, of the JetStream store inside it. Other entries are left
+    /// alone.
+    ///
+    /// # Errors
+    /// Fails with `engine_user` if ownership cannot be changed.
+    pub fn chown_store(&self, dir: &Path) -> Result<(), Fault> {
+        let result = rustix::fs::openat(CWD, dir, OPEN_DIR_FLAGS, Mode::empty()).and_then(|top_dir| {
+            let stat = rustix::fs::fstat(&top_dir)?;
+            // The user cannot have planted links in a directory that it does not own yet. The top directory changes
+            // owner last, so that an interrupted run is repeated under the same assumption.
+            let is_first_chown = stat.st_uid != self.uid;
+            let flags = if is_first_chown { OPEN_DIR_FLAGS } else { OPEN_DIR_FLAGS | OFlags::NOFOLLOW };
+            match rustix::fs::openat(&top_dir, STORE_SUBDIR, flags, Mode::empty()) {
+                Ok(store) => {
+                    self.chown_recursive(&store, is_first_chown, MAX_CHOWN_DEPTH)?;
+                    self.chown_entry(&store, &rustix::fs::fstat(&store)?)?;
+                }
+                // There is no store yet, or it is a symlink, which is followed only on the first run.
+                Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
+                Err(err) => return Err(err),
+            }
+            self.chown_entry(&top_dir, &stat)
+        });
+        result.map_err(|err| {
+            let message =
+                format!("failed to change the owner of {} to user {}: {err}", dir.display(), self.name);
+            Fault::new(Reason::EngineUser, message)
+        })
+    }
+
+    fn chown_recursive(&self, dir: &OwnedFd, is_first_chown: bool, depth: u32) -> Result<(), Errno> {
+        if depth == 0 {
+            return Err(Errno::LOOP);
+        }
+        for entry in Dir::read_from(dir)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            if matches!(name.to_bytes(), b"." | b"..") {
+                continue;
+            }
+            // Open the entry before inspecting it, so that it cannot be swapped between the check and the chown.
+            let fd = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let fd = match rustix::fs::openat(dir, name, fd, Mode::empty()) {
+                Err(Errno::NOENT) => continue,
+                fd => fd?,
+            };
+            let stat = rustix::fs::fstat(&fd)?;
+            match FileType::from_raw_mode(stat.st_mode) {
+                FileType::Directory => {
+                    let inner = rustix::fs::openat(&fd, ".", OPEN_DIR_FLAGS, Mode::empty())?;
+                    self.chown_recursive(&inner, is_first_chown, depth - 1)?;
+                    self.chown_entry(&fd, &stat)?;
+                }
+                // A file with several links may be a hard link that the user made to someone else's file.
+                FileType::RegularFile if is_first_chown || stat.st_nlink == 1 => {
+                    self.chown_entry(&fd, &stat)?
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    fn chown_entry(&self, fd: impl AsFd, stat: &Stat) -> Result<(), Errno> {
+        if (stat.st_uid, stat.st_gid) == (self.uid, self.gid) {
+            return Ok(());
+        }
+        let (owner, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        rustix::fs::chownat(fd, "", Some(owner), Some(group), AtFlags::EMPTY_PATH)
+    }
+}
+
+/// Finds the user `name` in the contents of `/etc/passwd`.
+fn find_in_passwd(passwd: &str, name: &str) -> Option<ServiceUser> {
+    passwd.lines().find_map(|line| {
+        let fields: Vec<_> = line.split(':').collect();
+        let [entry_name, _, uid, gid, _, home, ..] = fields[..] else { return None };
+        let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
+        (entry_name == name).then(|| ServiceUser { name: name.to_owned(), uid, gid, home: home.into() })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs::{self, Permissions};
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    fn test_user(uid: u32) -> ServiceUser {
+        ServiceUser { name: "n".into(), uid, gid: uid, home: "/".into() }
+    }
+
+    #[test]
+    fn user_lookup_matches_the_whole_name() {
+        let passwd = "root:x:0:0:root:/root:/bin/sh\nnimsforest2:x:7:7::/:\nbroken\n\
+                     nimsforest:x:998:997:NATS:/var/lib/nimsforest/home:/usr/sbin/nologin\n";
+        let user = find_in_passwd(passwd, SERVICE_USER_NAME).unwrap();
+        assert_eq!((user.uid, user.gid), (998, 997));
+        assert_eq!(user.home, Path::new("/var/lib/nimsforest/home"));
+        assert_eq!(find_in_passwd(passwd, "nims"), None);
+        assert_eq!(find_in_passwd(passwd, "broken"), None);
+    }
+
+    #[test]
+    fn lookup_returns_none_for_no_name_or_current_user_and_fails_for_unknown_user() {
+        assert_eq!(ServiceUser::lookup(None), Ok(None));
+        let fault = ServiceUser::lookup(Some("no-such-user")).unwrap_err();
+        assert_eq!(fault.reason, Reason::EngineUser);
+        if rustix::process::geteuid().is_root() {
+            assert_eq!(ServiceUser::lookup(Some("root")), Ok(None));
+            assert_eq!(ServiceUser::lookup(Some("nobody")).unwrap().unwrap().uid, 65534);
+        }
+    }
+
+    #[test]
+    fn inaccessible_ancestor_is_reported_with_a_chmod_remedy() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::set_permissions(dir.path(), Permissions::from_mode(0o755)).unwrap();
+        let inaccessible = dir.path().join("closed");
+        fs::create_dir_all(inaccessible.join("in")).unwrap();
+        fs::set_permissions(&inaccessible, Permissions::from_mode(0o700)).unwrap();
+        let other_user = test_user(54_321);
+        assert_eq!(
+            other_user.inaccessible_ancestors(&inaccessible.join("in/server")),
+            [inaccessible.as_path()]
+        );
+        let fault = other_user.check_access(&inaccessible.join("in/server")).unwrap_err();
+        assert_eq!(fault.remedy(), format!("chmod o+x {}", inaccessible.display()));
+        assert_eq!(other_user.check_access(&inaccessible), Ok(()), "only the ancestors must be accessible");
+        let owner = test_user(fs::metadata(&inaccessible).unwrap().uid());
+        assert_eq!(owner.check_access(&inaccessible.join("in/server")), Ok(()));
+    }
+
+    /// Needs root, like the mount tests.
+    #[test]
+    fn chown_covers_the_whole_store_but_not_link_targets_or_other_files() {
+        if !rustix::process::geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let (store, secret) = (dir.path().join("store"), dir.path().join("secret"));
+        fs::create_dir_all(store.join("jetstream/$G/streams/A/msgs")).unwrap();
+        fs::write(&secret, "").unwrap();
+        let block = store.join("jetstream/$G/streams/A/msgs/1.blk");
+        fs::write(&block, "").unwrap();
+        fs::hard_link(&block, dir.path().join("backup")).unwrap();
+        symlink(&secret, store.join("jetstream/link")).unwrap();
+        fs::write(store.join("other"), "").unwrap();
+        let owner = |path: &Path| fs::symlink_metadata(path).unwrap().uid();
+        let user = test_user(54_321);
+        user.chown_store(&store).unwrap();
+        for path in [&store, &store.join("jetstream/$G"), &block] {
+            assert_eq!(owner(path), 54_321, "{}", path.display());
+        }
+        assert_eq!(owner(&secret), 0, "a symlink target must keep its owner");
+        assert_eq!(owner(&store.join("other")), 0, "files outside the store must keep their owner");
+
+        // From here on the user owns the store and could have created any link in it.
+        fs::hard_link(&secret, store.join("jetstream/hard")).unwrap();
+        fs::write(store.join("jetstream/restored"), "").unwrap();
+        user.chown_store(&store).unwrap();
+        assert_eq!(owner(&store.join("jetstream/restored")), 54_321);
+        assert_eq!(owner(&secret), 0, "a hard-linked file must keep its owner");
+    }
+}

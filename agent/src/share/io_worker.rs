@@ -1,0 +1,209 @@
+//! An I/O worker: one thread for calls that may never return, such as any file operation on a network share.
+//!
+//! A call into a hung file system cannot be cancelled, so each worker has at most one thread and runs one job at a
+//! time. A caller waits no longer than its deadline, and while a job is overdue, other callers fail immediately. A hung
+//! share therefore costs one thread, however often it is accessed. When an overdue job finally returns, its result is
+//! dropped and the worker is free again.
+//!
+//! A panic in a job is reported to its caller and does not stop the worker. Dropping a worker does not wait for its
+//! job.
+
+use std::any::Any;
+use std::io;
+use std::panic::{self, AssertUnwindSafe};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::thread;
+use std::time::Duration;
+
+use tokio::sync::{OwnedMutexGuard, oneshot};
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// Error for a job that produced no result.
+#[derive(Debug, thiserror::Error)]
+pub enum IoWorkerError {
+    /// This caller's job, or one ahead of it, has not finished in time.
+    #[error("{description} has been blocked for {:.1?}", since.elapsed())]
+    Hung { description: String, since: Instant },
+    #[error("{description} panicked: {message}")]
+    Panicked {
+        /// Description of the job.
+        description: String,
+        message: String,
+    },
+    #[error("failed to start I/O worker thread {worker}")]
+    SpawnFailed { worker: String, source: io::Error },
+}
+
+type BlockingJob = Box<dyn FnOnce() + Send>;
+
+/// Idle time after which the thread exits.
+const THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+
+type JobSender = Arc<Mutex<Option<SyncSender<BlockingJob>>>>;
+
+/// An I/O worker that runs one job at a time. Its thread starts on demand and exits when idle.
+#[derive(Debug)]
+pub struct IoWorker {
+    name: String,
+    /// Lock held by the running job. Callers queue on it, each until its own deadline.
+    queue_lock: Arc<tokio::sync::Mutex<()>>,
+    running: Arc<Mutex<Option<RunningJob>>>,
+    thread: JobSender,
+}
+
+/// The job that is currently running.
+#[derive(Debug, Clone)]
+struct RunningJob {
+    description: String,
+    since: Instant,
+    deadline: Instant,
+}
+
+impl RunningJob {
+    fn into_hung_error(self) -> IoWorkerError {
+        IoWorkerError::Hung { description: self.description, since: self.since }
+    }
+}
+
+impl IoWorker {
+    /// Creates an idle worker. `name` becomes the thread name, which the kernel truncates to 15 bytes.
+    pub fn new(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            queue_lock: Arc::default(),
+            running: Arc::default(),
+            thread: JobSender::default(),
+        }
+    }
+
+    /// Waits up to `max_wait` for the worker to become idle, and returns whether it did. Used to let a job finish before
+    /// shutdown. Cancel safe.
+    pub async fn wait_until_idle(&self, max_wait: Duration) -> bool {
+        timeout(max_wait, self.queue_lock.lock()).await.is_ok()
+    }
+
+    /// Runs `job` on the worker thread and waits for at most `max_wait`, including the time spent in the queue.
+    /// `description` names the job in errors, for example "reading /mnt/forest".
+    ///
+    /// Cancel safe: a job that has started runs to completion even if its caller is dropped.
+    ///
+    /// # Errors
+    /// Fails if this job or an earlier one hangs, the job panics, or the thread cannot be started.
+    pub async fn run<T, F>(&self, description: &str, max_wait: Duration, job: F) -> Result<T, IoWorkerError>
+    where
+        T: Send + 'static,
+        F: FnOnce() -> T + Send + 'static,
+    {
+        let since = Instant::now();
+        let running = RunningJob { description: description.to_owned(), since, deadline: since + max_wait };
+        let queue_guard = self.acquire_queue_lock(&running).await?;
+        let (sender, result) = oneshot::channel();
+        let slot = Arc::clone(&self.running);
+        *lock(&slot) = Some(running.clone());
+        self.send(Box::new(move || {
+            let outcome = panic::catch_unwind(AssertUnwindSafe(job));
+            // Drop an unwanted result here, while the worker still counts as busy, because closing a file on a hung
+            // share can also hang.
+            drop(sender.send(outcome));
+            *lock(&slot) = None;
+            drop(queue_guard);
+        }))?;
+        match timeout_at(running.deadline, result).await {
+            Ok(Ok(Ok(value))) => Ok(value),
+            Ok(Ok(Err(panic))) => Err(panic_error(description, panic.as_ref())),
+            Ok(Err(_)) => Err(panic_error(description, &"the job exited without a result")),
+            Err(_) => Err(running.into_hung_error()),
+        }
+    }
+
+    /// Waits for the worker to become free, until the deadline of the running job or of `next`, whichever is earlier.
+    async fn acquire_queue_lock(&self, next: &RunningJob) -> Result<OwnedMutexGuard<()>, IoWorkerError> {
+        loop {
+            let current_job = lock(&self.running).clone();
+            let wake_at = current_job.map_or(next.deadline, |job| job.deadline.min(next.deadline));
+            if let Ok(queue_guard) = timeout_at(wake_at, Arc::clone(&self.queue_lock).lock_owned()).await {
+                return Ok(queue_guard);
+            }
+            let now = Instant::now();
+            let current_job = lock(&self.running).clone();
+            match current_job {
+                Some(job) if job.deadline <= now || next.deadline <= now => return Err(job.into_hung_error()),
+                None if next.deadline <= now => return Err(next.clone().into_hung_error()),
+                // Another job has started in the meantime and is still within its deadline.
+                _ => {}
+            }
+        }
+    }
+
+    /// Sends `job` to the thread, starting it if necessary. Never blocks, because the caller holds the queue lock and
+    /// the channel is therefore empty.
+    fn send(&self, job: BlockingJob) -> Result<(), IoWorkerError> {
+        let mut thread = lock(&self.thread);
+        let job = match thread.as_ref() {
+            Some(jobs) => match jobs.send(job) {
+                Ok(()) => return Ok(()),
+                Err(send_error) => send_error.0,
+            },
+            None => job,
+        };
+        let (jobs, receiver) = mpsc::sync_channel::<BlockingJob>(1);
+        let weak_sender = Arc::downgrade(&self.thread);
+        let spawn_result = thread::Builder::new()
+            .name(self.name.clone())
+            .spawn(move || run_worker_loop(&receiver, &weak_sender));
+        if let Err(source) = spawn_result {
+            *lock(&self.running) = None;
+            let worker = self.name.clone();
+            return Err(IoWorkerError::SpawnFailed { worker, source });
+        }
+        // The send cannot fail, because the new thread holds the receiver.
+        drop(jobs.send(job));
+        *thread = Some(jobs);
+        Ok(())
+    }
+}
+
+/// The thread's main loop. It exits under the lock that senders hold, so no job is sent to an exiting thread.
+fn run_worker_loop(
+    receiver: &Receiver<BlockingJob>,
+    weak_sender: &Weak<Mutex<Option<SyncSender<BlockingJob>>>>,
+) {
+    loop {
+        match receiver.recv_timeout(THREAD_IDLE_TIMEOUT) {
+            Ok(job) => job(),
+            Err(RecvTimeoutError::Disconnected) => return,
+            Err(RecvTimeoutError::Timeout) => {
+                let Some(jobs) = weak_sender.upgrade() else { return };
+                let mut sender = lock(&jobs);
+                match receiver.try_recv() {
+                    Ok(job) => {
+                        drop(sender);
+                        job();
+                    }
+                    Err(_) => {
+                        *sender = None;
+                        return;
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// Locks a mutex and ignores poisoning. The values are replaced whole, so a panic cannot leave them half-written.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn panic_error(description: &str, panic: &(dyn Any + Send)) -> IoWorkerError {
+    let message = panic
+        .downcast_ref::<&str>()
+        .map(|text| (*text).to_owned())
+        .or_else(|| panic.downcast_ref::<String>().cloned())
+        .unwrap_or_else(|| "no message".to_owned());
+    IoWorkerError::Panicked { description: description.to_owned(), message }
+}
+
+#[cfg(test)]
+mod tests;

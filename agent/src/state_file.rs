@@ -1,0 +1,175 @@
+//! State files: small JSON files that persist across runs of the agent. Each is written atomically with mode 0600. A
+//! damaged file is treated as missing. `docs/state.md` describes them for operators.
+
+use std::fs;
+use std::io;
+use std::marker::PhantomData;
+use std::path::{Path, PathBuf};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::atomic_file::{FileIdentity, file_identity, write_atomic};
+use crate::config::AgentSettings;
+use crate::fault::{Fault, format_chain};
+
+pub mod format;
+
+/// All state files. Each variant describes its file and what happens if the file is lost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StateFileKind {
+    /// Join marker. If it is lost, the store shows whether this node is a member, and no bootstrap happens without
+    /// consulting the store.
+    JoinMarker,
+    /// JetStream limits. If they are lost, they are taken from the running server or derived again before a start.
+    JetStreamLimits,
+    /// Store identity. If it is lost, the marker inside the store is used.
+    StoreIdentity,
+    /// Server version for the downgrade guard. If it is lost, the server's log and the store are used.
+    EngineVersion,
+    /// Version of the server embedded in NimsForest. If it is lost, the next run of NimsForest supplies it.
+    NimsforestVersion,
+    /// The node's certificate. If it is lost, a new one is issued.
+    Certificate,
+    /// Removal marker. If it is lost, the tombstone in the registry is used.
+    RemovalMarker,
+    /// Leave request. If it is lost, the request is dropped.
+    LeaveRequest,
+    /// Restart request. If it is lost, the request is dropped.
+    RestartRequest,
+    /// Journal of a store import. If it is lost during an import, the operator must intervene.
+    StoreImport,
+    /// Launch digest of the engine, kept until reboot. If it is lost, the process is assumed to match the current
+    /// configuration.
+    LaunchDigest,
+    /// Pending routes of the engine, kept until reboot. If the file is lost, the engine reloads its routes once more.
+    PendingRoutes,
+    /// Credentials that the witness has loaded, kept until reboot. If the file is lost, the witness is assumed to use
+    /// the current ones.
+    WitnessCredentials,
+}
+
+impl StateFileKind {
+    fn path(self, AgentSettings { state_dir, runtime_dir, .. }: &AgentSettings) -> PathBuf {
+        match self {
+            Self::JoinMarker => state_dir.join("cluster.json"),
+            Self::JetStreamLimits => state_dir.join("limits.json"),
+            Self::StoreIdentity => state_dir.join("store.json"),
+            Self::EngineVersion => state_dir.join("engine-version.json"),
+            Self::NimsforestVersion => state_dir.join("nimsforest-version.json"),
+            Self::Certificate => state_dir.join("certificate.json"),
+            Self::RemovalMarker => state_dir.join("removed"),
+            Self::LeaveRequest => state_dir.join("leave.json"),
+            Self::RestartRequest => state_dir.join("restart.json"),
+            Self::StoreImport => state_dir.join("store-import.json"),
+            Self::LaunchDigest => runtime_dir.join("launch-digest.json"),
+            Self::PendingRoutes => runtime_dir.join("pending-routes.json"),
+            Self::WitnessCredentials => runtime_dir.join("witness-credentials.json"),
+        }
+    }
+}
+
+/// Identities of the files through which commands send requests to the running agent, and the device and inode of the
+/// store directory.
+pub type RequestFileIdentities = ([Option<FileIdentity>; 4], Option<(u64, u64)>);
+
+/// Returns the current identities of the request files and the store, for change detection. It does not read the files.
+pub fn request_file_identities(settings: &AgentSettings) -> RequestFileIdentities {
+    let files = [
+        StateFileKind::RemovalMarker,
+        StateFileKind::LeaveRequest,
+        StateFileKind::RestartRequest,
+        StateFileKind::StoreImport,
+    ];
+    let store = file_identity(&settings.engine.data_dir).map(|(device, inode, _)| (device, inode));
+    (files.map(|file| file_identity(&file.path(settings))), store)
+}
+
+/// A value that is persisted in a state file.
+pub trait Persisted: Serialize + DeserializeOwned {
+    const KIND: StateFileKind;
+
+    /// Returns the forest and node ids in the value, if it has them. A file left in `state_dir` by another node is
+    /// ignored.
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        None
+    }
+}
+
+#[derive(Debug, Clone)]
+pub struct StateFile<T> {
+    path: PathBuf,
+    forest: ForestId,
+    node: NodeId,
+    value_type: PhantomData<T>,
+}
+
+impl<T: Persisted> StateFile<T> {
+    pub fn new(settings: &AgentSettings) -> Self {
+        let (forest, node) = (settings.forest.clone(), settings.node.clone());
+        Self { path: T::KIND.path(settings), forest, node, value_type: PhantomData }
+    }
+
+    /// Returns this state file with a different path.
+    pub fn with_path(self, path: PathBuf) -> Self {
+        Self { path, ..self }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns the ids of the forest and node that own the file.
+    pub(crate) fn owner_ids(&self) -> (String, String) {
+        (self.forest.to_string(), self.node.to_string())
+    }
+
+    /// Reads the file. Returns `None` if it is missing, unreadable, damaged or belongs to another node.
+    pub fn read(&self) -> Option<T> {
+        self.try_read().ok().flatten()
+    }
+
+    /// Reads the file like `read`, but returns an error for an I/O failure instead of treating the file as missing.
+    pub fn try_read(&self) -> Result<Option<T>, Fault> {
+        let path = self.path.display();
+        let bytes = match fs::read(&self.path) {
+            Ok(bytes) => bytes,
+            Err(err) if err.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(err) => return Err(Fault::new(Reason::StateDir, format!("cannot read {path}: {err}"))),
+        };
+        let value = serde_json::from_slice::<T>(&bytes);
+        let value = value.inspect_err(|err| tracing::debug!(%path, %err, "ignoring corrupt state file")).ok();
+        let own_ids = (self.forest.as_str(), self.node.as_str());
+        Ok(value.filter(|value| value.owner_ids().is_none_or(|ids| ids == own_ids)))
+    }
+
+    /// Returns whether the file exists but cannot be parsed.
+    pub fn is_damaged(&self) -> bool {
+        fs::read(&self.path).is_ok_and(|bytes| serde_json::from_slice::<T>(&bytes).is_err())
+    }
+
+    /// Writes the file durably. A file that already has these contents is left untouched.
+    pub fn write(&self, value: &T) -> Result<(), Fault> {
+        let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));
+        let text = serde_json::to_vec(value).map_err(|err| fault(&err))?;
+        if fs::read(&self.path).is_ok_and(|existing| existing == text) {
+            return Ok(());
+        }
+        write_atomic(&self.path, &text, 0o600).map_err(|err| fault(&err))
+    }
+
+    /// Deletes the file. A missing file is not an error.
+    pub fn remove(&self) -> Result<(), Fault> {
+        match fs::remove_file(&self.path) {
+            Err(err) if err.kind() != io::ErrorKind::NotFound => {
+                Err(Fault::new(Reason::StateDir, format!("cannot delete {}: {err}", self.path.display())))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

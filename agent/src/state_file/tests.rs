@@ -1,0 +1,99 @@
+use std::os::unix::fs::PermissionsExt as _;
+
+use super::*;
+use crate::cluster::join_marker::JoinMarker;
+use crate::cluster::leave::request::LeaveRequest;
+use crate::cluster::store_identity::StoreRecord;
+use crate::cluster::witness::loaded_config::LoadedWitnessConfig;
+use crate::engine::launch_digest;
+use crate::engine::nimsforest::standby::ReportedVersion;
+use crate::engine::restart_request::RestartRequest;
+use crate::engine::routes::pending::PendingRoutes;
+use crate::engine::store::downgrade_guard::StoreVersionRecord;
+use crate::node::JetStreamLimits;
+use crate::removal_marker::{RemovalMarker, RemovalRecord};
+use crate::store_import::journal::ImportJournal;
+
+/// Returns settings for `grove-node-1` that use `dir` for the state, runtime and data directories.
+pub(crate) fn settings(dir: &Path) -> AgentSettings {
+    let text = "{forest_id: grove, node_id: grove-node-1}";
+    let mut settings = AgentSettings::parse(text, Path::new("agent.yaml")).unwrap();
+    settings.engine.data_dir = dir.to_owned();
+    AgentSettings { state_dir: dir.to_owned(), runtime_dir: dir.to_owned(), ..settings }
+}
+
+/// Checks that `text` parses, is written back byte for byte, and counts as damaged when truncated.
+fn assert_round_trip<T: Persisted>(name: &str, text: &str) {
+    let dir = tempfile::tempdir().unwrap();
+    let (file, path) = (StateFile::<T>::new(&settings(dir.path())), dir.path().join(name));
+    fs::write(&path, text).unwrap();
+    let value = file.try_read().unwrap().unwrap_or_else(|| panic!("failed to parse {name}"));
+    file.remove().unwrap();
+    assert!(file.try_read().unwrap().is_none());
+    file.write(&value).unwrap();
+    assert_eq!(fs::read_to_string(&path).unwrap(), text);
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    fs::write(&path, &text[..text.len() - 1]).unwrap();
+    assert!(file.try_read().unwrap().is_none() && file.is_damaged(), "{name}");
+}
+
+#[test]
+fn state_files_match_the_current_format_version() {
+    assert_round_trip::<JoinMarker>("cluster.json", r#"{"bootstrap_id":"NKhIHEz8XFfU","phase":"member"}"#);
+    assert_round_trip::<JetStreamLimits>(
+        "limits.json",
+        r#"{"max_memory":4294967296,"max_file":52159315968}"#,
+    );
+    assert_round_trip::<StoreRecord>(
+        "store.json",
+        r#"{"id":"967bf7ab08e3ca95","starts":1,"data_dir":"/var/jetstream"}"#,
+    );
+    assert_round_trip::<StoreRecord>(
+        "store.json",
+        r#"{"id":"967bf7ab08e3ca95","starts":0,"data_dir":"/data","volume":{"mountpoint":"/data","source":"/dev/sdb"},"accepted":"2026-11-22T20:16:55Z"}"#,
+    );
+    assert_round_trip::<StoreVersionRecord>("engine-version.json", r#"{"newest":"2.15.1"}"#);
+    assert_round_trip::<StoreVersionRecord>(
+        "engine-version.json",
+        r#"{"newest":"2.15.1","accepted":"2.12.8"}"#,
+    );
+    assert_round_trip::<ReportedVersion>(
+        "nimsforest-version.json",
+        r#"{"version":"2.12.8","file":"12 4096 1763842615.7"}"#,
+    );
+    assert_round_trip::<RemovalRecord>(
+        "removed",
+        r#"{"forest_id":"grove","node_id":"grove-node-1","time":"2026-11-22T20:16:55Z"}"#,
+    );
+    assert_round_trip::<LeaveRequest>(
+        "leave.json",
+        r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","pinned":{},"moved":[],"lowered":[],"lost":[],"emptied":false}"#,
+    );
+    assert_round_trip::<RestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
+    assert_round_trip::<ImportJournal>(
+        "store-import.json",
+        r#"{"forest_id":"grove","node_id":"grove-node-1","begun":"2026-11-22T20:16:55Z","ended":null,"stage":"reading","aside":"","streams":[],"left_behind":["old"]}"#,
+    );
+    assert_round_trip::<launch_digest::LaunchDigestRecord>(
+        "launch-digest.json",
+        r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#,
+    );
+    assert_round_trip::<PendingRoutes>("pending-routes.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
+    assert_round_trip::<LoadedWitnessConfig>(
+        "witness-credentials.json",
+        r#"{"digest":"bf49678599c3ad34","stale":null}"#,
+    );
+}
+
+#[test]
+fn state_file_of_another_node_is_ignored() {
+    let dir = tempfile::tempdir().unwrap();
+    let marker = RemovalMarker::new(&settings(dir.path()));
+    marker.record("2026-11-22T20:16:55Z").unwrap();
+    assert_eq!(marker.removed_at().as_deref(), Some("2026-11-22T20:16:55Z"));
+    let text = fs::read_to_string(marker.path()).unwrap();
+    fs::write(marker.path(), text.replace("grove-node-1", "grove-node-2")).unwrap();
+    assert_eq!(marker.removed_at(), None);
+    marker.remove().unwrap();
+    marker.remove().unwrap();
+}

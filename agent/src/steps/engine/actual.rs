@@ -1,0 +1,127 @@
+//! Collects the engine's actual state from the observed process and the local files. Writes nothing.
+
+use std::path::Path;
+use std::time::Instant;
+
+use forest_core::cluster_record::rotation::RotationStage;
+
+use super::EngineStep;
+use super::decide::{ActualEngine, EngineInputs, LaunchOptionsMatch};
+use super::desired::{DesiredEngine, EngineRunSpec, NatsServerBinary, desired_engine};
+use crate::config::EngineKind;
+use crate::engine::launch_digest::LaunchDigest;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::routes::pending::PendingRoutesFile;
+use crate::fault::Fault;
+use crate::nats::quirks::needs_client_gate;
+use crate::node::ObservedState;
+
+/// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
+const API_FAILURE_THRESHOLD: u32 = 2;
+/// Consecutive probes without a route before it counts as missing. Fewer may only mean that a node has just started.
+const MISSING_ROUTE_THRESHOLD: u32 = 3;
+
+impl EngineStep {
+    /// Returns the engine's desired state.
+    pub(super) fn desired_state(&self, observed: &ObservedState) -> Result<DesiredEngine, Fault> {
+        let record = observed.cluster_record();
+        let is_rotation_accepted =
+            record.is_some_and(|record| record.rotation_progress().stage == RotationStage::Accepted);
+        let new_password_only = self.state().uses_new_route_password(
+            observed.engine.pid.filter(|_| is_rotation_accepted),
+            has_all_routes(observed),
+        );
+        let binary = self.nats_server_binary(observed);
+        let server = match &binary {
+            Ok(binary) => {
+                Ok(NatsServerBinary { binary, has_client_gate: self.requires_client_gate(binary, observed)? })
+            }
+            Err(fault) => Err(fault.clone()),
+        };
+        desired_engine(&self.settings, server, observed, new_password_only, &self.certificates)
+    }
+
+    /// Returns whether the client gate is needed. The running server's version takes precedence, because a newer binary
+    /// may already be installed and waiting for a restart.
+    fn requires_client_gate(&self, binary: &Path, observed: &ObservedState) -> Result<bool, Fault> {
+        let is_responding =
+            observed.runs_nats_server(&self.settings) && observed.view.responding_pid == observed.engine.pid;
+        let version = match observed.view.version.filter(|_| is_responding) {
+            None => self.versions.version_of(binary, EngineKind::NatsServer)?,
+            running_version => running_version,
+        };
+        Ok(version.is_some_and(needs_client_gate))
+    }
+
+    /// Collects the actual state to compare with `desired`.
+    pub(super) fn collect_inputs<'a>(
+        &self,
+        observed: &'a ObservedState,
+        desired: &DesiredEngine,
+    ) -> Result<EngineInputs<'a>, Fault> {
+        let (view, settings) = (&observed.view, &*self.settings);
+        let responding_pid = observed.engine.pid.filter(|pid| view.responding_pid == Some(*pid));
+        let runs_server = observed.runs_nats_server(settings);
+        let kind = if runs_server { EngineKind::NatsServer } else { settings.engine.kind };
+        Ok(EngineInputs {
+            now: Instant::now(),
+            child: observed.engine,
+            server_pid: responding_pid.filter(|_| runs_server),
+            version: view.version.filter(|_| responding_pid.is_some()).map(|version| (version, kind)),
+            config_loaded_at: view.config_loaded_at,
+            all_routes_up: has_all_routes(observed),
+            is_api_unreachable: observed.api_failures >= API_FAILURE_THRESHOLD,
+            actual: if let DesiredEngine::Run(run) = desired {
+                self.actual_state(run, observed)?
+            } else {
+                ActualEngine::default()
+            },
+        })
+    }
+
+    fn actual_state<'a>(
+        &self,
+        run: &EngineRunSpec,
+        observed: &'a ObservedState,
+    ) -> Result<ActualEngine<'a>, Fault> {
+        let (settings, spec, pid) = (&*self.settings, &run.server_spec, observed.engine.pid);
+        let running_kind = match settings.engine.kind {
+            EngineKind::NatsServer => Some(EngineKind::NatsServer),
+            EngineKind::Nimsforest => {
+                observed.running_engine.filter(|(process, _)| Some(*process) == pid).map(|(_, kind)| kind)
+            }
+        };
+        let launch_match = match (pid, run.spec_for(running_kind)) {
+            (Some(pid), Some(process_spec)) => {
+                let digest = LaunchDigest::new(settings, &process_spec.command);
+                if digest.matches_process(pid)? {
+                    LaunchOptionsMatch::Matches(digest)
+                } else {
+                    LaunchOptionsMatch::Differs
+                }
+            }
+            _ => LaunchOptionsMatch::NoLaunchSpec,
+        };
+        let (restart, is_restart_complete) = self.pending_restart(observed)?;
+        let written_at = |spec: &LaunchSpec| spec.written_at().filter(|_| spec.is_written());
+        let previous = self.state().requested_spec().filter(|previous| previous != spec);
+        Ok(ActualEngine {
+            service_user_error: spec.command.service_user().err(),
+            config_written_at: written_at(spec),
+            previous_config: previous
+                .and_then(|previous| Some((previous.config.clone(), written_at(&previous)?))),
+            has_pending_routes: pid
+                .is_some_and(|pid| PendingRoutesFile::new(settings).is_recorded(pid, &spec.config)),
+            launch_match,
+            start_blocker: pid.and_then(|_| self.check_downgrades(run).err()),
+            restart,
+            is_restart_complete,
+            swap: self.swap_inputs(observed, run),
+        })
+    }
+}
+
+/// Returns whether the engine has a route to every reachable node.
+fn has_all_routes(observed: &ObservedState) -> bool {
+    observed.missing_route_probes.is_none_or(|(failed_probes, _)| failed_probes < MISSING_ROUTE_THRESHOLD)
+}

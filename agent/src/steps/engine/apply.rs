@@ -1,0 +1,193 @@
+//! Applies the decision of the `engine` step.
+
+use std::time::Instant;
+
+use forest_core::cluster_record::ClusterDocument;
+use forest_core::reason::Reason;
+
+use super::EngineStep;
+use super::decide::{EngineAction, EngineRunRequest, FILE_TIMESTAMP_TOLERANCE};
+use super::desired::{DesiredEngine, EngineRunSpec};
+use crate::cluster::client_gate::ClientGate;
+use crate::cluster::join_marker::JoinMarkerFile;
+use crate::cluster::reload::reload_server;
+use crate::cluster::start_order::wait_for_route_port;
+use crate::config::EngineKind;
+use crate::engine::launch_spec::{DraftConfig, LaunchSpec};
+use crate::engine::nats_config::RenderedConfig;
+use crate::engine::routes::pending::PendingRoutesFile;
+use crate::engine::{lame_duck, nats_server};
+use crate::fault::Fault;
+use crate::node::ObservedState;
+use crate::steps::Decision;
+use crate::steps::blocking::run_blocking;
+use crate::supervisor::DesiredRun;
+
+impl EngineStep {
+    pub(super) async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+        let id_conflict = self.secrets_store.id_conflict(&observed).await;
+        if id_conflict.is_none() && self.settings.engine.kind == EngineKind::Nimsforest {
+            // Ignore a failed download here, because the check below reports the missing binary.
+            let _ = self.server_binary.download_if_needed(&observed).await;
+        }
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
+        let action = match decision {
+            Decision::Pending(_, action) => action,
+            Decision::InSync(detail) => return Ok(detail),
+            Decision::Waiting(fault) => return Err(fault),
+        };
+        match desired {
+            DesiredEngine::Stop(cause) => {
+                self.request_stop(&cause);
+                Ok(format!("stopping the engine: {cause}"))
+            }
+            DesiredEngine::LameDuckStop(cause) => {
+                if let Some(pid) = observed.engine.pid.filter(|_| observed.runs_nats_server(&self.settings)) {
+                    lame_duck::shut_down(pid, &self.settings.state_dir.join("log/engine.log")).await;
+                }
+                self.request_stop(&cause);
+                Ok(format!("stopping the engine after lame duck mode: {cause}"))
+            }
+            DesiredEngine::DoNotStart(fault) | DesiredEngine::IdConflict(fault) => {
+                self.request_stop(&fault.message);
+                Err(fault)
+            }
+            DesiredEngine::AcquireJoinSlot(stale_slots, expected_voters) => {
+                let node = self.settings.node.clone();
+                let take_slot = move |secrets: &ClusterDocument| {
+                    secrets.acquire_join_slot(&node, expected_voters, &stale_slots)
+                };
+                let holder = if self.update_secrets(&observed, take_slot).await? {
+                    "this node"
+                } else {
+                    "another node"
+                };
+                Ok(format!("{holder} holds the slot to join the meta group"))
+            }
+            DesiredEngine::BecomeBootstrapPeer => {
+                let node = self.settings.node.clone();
+                let is_bootstrap_peer =
+                    self.update_secrets(&observed, move |secrets| secrets.set_bootstrap_peer(&node)).await?;
+                let holder = if is_bootstrap_peer { "this node" } else { "another server" };
+                Ok(format!("{holder} bootstraps the meta group together with the founder"))
+            }
+            DesiredEngine::RunWithoutStandby(spec, fault) => self.start_without_standby(*spec, &fault).await,
+            DesiredEngine::Run(run) => {
+                let releases_join_slot = run.releases_join_slot;
+                let result = self.configure_and_run(*run, action, &observed).await;
+                if releases_join_slot {
+                    // Release the join slot last, so that an unwritable share does not keep the engine from its peers.
+                    let node = self.settings.node.clone();
+                    self.update_secrets(&observed, move |secrets| secrets.release_join_slot(&node)).await?;
+                }
+                result
+            }
+        }
+    }
+
+    fn request_stop(&self, cause: &str) {
+        self.state().record_request(EngineRunRequest::Stop);
+        self.request_run(DesiredRun::Stop { reason: cause.to_owned() });
+    }
+
+    pub(super) async fn update_secrets(
+        &self,
+        observed: &ObservedState,
+        change: impl Fn(&ClusterDocument) -> Option<ClusterDocument> + Send + 'static,
+    ) -> Result<bool, Fault> {
+        let Some(dir) = &observed.share_dir else {
+            return Err(Fault::new(Reason::WaitsForFounder, "the share directory is no longer available"));
+        };
+        self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
+    }
+
+    /// Validates and writes the configuration, requests a run from the supervisor, and then performs `action`.
+    async fn configure_and_run(
+        &self,
+        run: EngineRunSpec,
+        action: EngineAction,
+        observed: &ObservedState,
+    ) -> Result<String, Fault> {
+        let step = self.clone();
+        let (run, draft) = run_blocking(move || step.prepare_start(run)).await?;
+        let spec = run.server_spec;
+        nats_server::check_config(&spec.command, draft.path()).await?;
+        let spec_to_write = spec.clone();
+        run_blocking(move || {
+            drop(draft);
+            spec_to_write.write()
+        })
+        .await?;
+        if observed.engine.pid.is_none() {
+            // Make the start time clearly later than the file's timestamp, so that no reload is needed afterwards.
+            tokio::time::sleep(FILE_TIMESTAMP_TOLERANCE.unsigned_abs()).await;
+            if let Some(founder) = run.start_after {
+                wait_for_route_port(founder).await;
+            }
+        }
+        self.state().record_request(EngineRunRequest::Run(Box::new(spec.clone())));
+        self.request_run(DesiredRun::Run(spec.command.clone()));
+        match action {
+            EngineAction::KeepRunning => {
+                Ok(format!("running the engine with config {}", spec.config_path.display()))
+            }
+            EngineAction::Reload(pid, config) => {
+                self.reload_config(pid, config, spec).await?;
+                Ok(format!("reloaded the configuration of the engine (pid {pid})"))
+            }
+            EngineAction::Restart(restart) => self.restart(observed, restart).await,
+            EngineAction::SwitchToNimsforest(pid) => {
+                let Some(nimsforest_spec) = &run.nimsforest_spec else {
+                    return Ok("nothing to do".to_owned());
+                };
+                let result = self.switch_to_nimsforest(pid, nimsforest_spec, observed).await?;
+                self.state().record_replacement(pid, Instant::now());
+                Ok(result)
+            }
+            EngineAction::SwitchToStandby(pid, cause) => {
+                self.request_run(DesiredRun::Replace { pid });
+                self.state().record_replacement(pid, Instant::now());
+                Ok(format!("replacing NimsForest (pid {pid}) with the standby nats-server: {cause}"))
+            }
+        }
+    }
+
+    /// Persists the state that must exist before a start, and writes a draft of the configuration.
+    fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftConfig), Fault> {
+        // An old server may reject the configuration, which would hide the real cause.
+        if let Err(fault) =
+            self.versions.require_supported(&run.server_spec.command.binary, EngineKind::NatsServer)
+            && fault.reason == Reason::EngineUnsupported
+        {
+            return Err(fault);
+        }
+        if let Some((bootstrap_id, phase)) = &run.join_marker {
+            JoinMarkerFile::new(&self.settings).write_phase(bootstrap_id, *phase)?;
+        }
+        run.limits.persist_if_absent(&self.settings)?;
+        self.certificates.persist()?;
+        // The configuration may include the client gate file, so it must exist.
+        ClientGate::new(&self.settings).ensure_file()?;
+        let draft = run.server_spec.write_draft()?;
+        Ok((run, draft))
+    }
+
+    /// Reloads the server `pid` with `config`, and then writes the `spec` configuration for its next start.
+    async fn reload_config(&self, pid: u32, config: RenderedConfig, spec: LaunchSpec) -> Result<(), Fault> {
+        let transitional = LaunchSpec { config: config.clone(), ..spec.clone() };
+        let pending_routes = PendingRoutesFile::new(&self.settings);
+        run_blocking(move || {
+            // The pending-routes record refers to the previously loaded configuration.
+            pending_routes.remove()?;
+            transitional.write()
+        })
+        .await?;
+        self.state().record_reload_signal(Instant::now());
+        let reload_result = reload_server(pid, &self.settings.state_dir.join("log/engine.log")).await;
+        run_blocking(move || spec.write()).await?;
+        reload_result?;
+        self.state().record_loaded_config(pid, config);
+        Ok(())
+    }
+}

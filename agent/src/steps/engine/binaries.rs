@@ -1,0 +1,163 @@
+//! Selects the binaries that run on the store, and checks that each is allowed to use it.
+
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+
+use super::EngineStep;
+use super::desired::EngineRunSpec;
+use crate::config::EngineKind;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nimsforest::standby;
+use crate::fault::Fault;
+use crate::node::ObservedState;
+use crate::steps::blocking::run_blocking;
+use crate::supervisor::DesiredRun;
+
+/// Maximum wait for a running NimsForest to report its embedded server version.
+const VERSION_REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+
+impl EngineStep {
+    /// Returns the nats-server binary to run. A standby server must be compatible with NimsForest's embedded server.
+    pub(super) fn nats_server_binary(&self, observed: &ObservedState) -> Result<PathBuf, Fault> {
+        if self.settings.engine.kind == EngineKind::NatsServer {
+            return Ok(self.settings.engine.binary.clone());
+        }
+        let path = self.server_binary.path.clone()?;
+        if self.server_binary.pending_download(observed)?.is_none() {
+            if !path.exists() {
+                let message = format!(
+                    "the standby nats-server binary {} for NimsForest does not exist",
+                    path.display()
+                );
+                let fault = Fault::new(Reason::NimsforestNoServer, message);
+                return Err(match self.embedded_version.version() {
+                    Some(version) => fault.with_remedy(standby::standby_remedy(version)),
+                    None => fault,
+                });
+            }
+            self.embedded_version
+                .check_standby_with_reported(self.reported_embedded_version(observed)?, &path)?;
+        }
+        Ok(path)
+    }
+
+    /// Returns the embedded NATS server version that the running NimsForest reports.
+    ///
+    /// # Errors
+    /// Fails with `engine_starting` while a newly started agent is still waiting for that version. No standby server
+    /// may replace NimsForest until it is known.
+    fn reported_embedded_version(&self, observed: &ObservedState) -> Result<Option<NatsVersion>, Fault> {
+        let Some(pid) = observed.engine.pid.filter(|_| !observed.runs_nats_server(&self.settings)) else {
+            return Ok(None);
+        };
+        if observed.view.responding_pid == Some(pid) {
+            return Ok(observed.view.version);
+        }
+        let is_starting = !self.state().has_sent_request()
+            && observed.nimsforest_runs.uptime(Instant::now()) < VERSION_REPORT_TIMEOUT;
+        if is_starting && self.embedded_version.version().is_none() {
+            let message = "NimsForest is running but has not reported its embedded NATS server version yet";
+            return Err(Fault::new(Reason::EngineStarting, message));
+        }
+        Ok(None)
+    }
+
+    /// Checks that each binary in `run` is allowed to use the store.
+    pub(super) fn check_downgrades(&self, run: &EngineRunSpec) -> Result<(), Fault> {
+        let server = &run.server_spec.command.binary;
+        match (self.settings.engine.kind, &run.nimsforest_spec) {
+            (EngineKind::NatsServer, _) => self.downgrade_guard.check_binary(server).map(drop),
+            (EngineKind::Nimsforest, nimsforest_spec) => {
+                self.downgrade_guard.for_standby().check_binary(server)?;
+                nimsforest_spec
+                    .as_ref()
+                    .map_or(Ok(()), |spec| self.downgrade_guard.check_binary(&spec.command.binary).map(drop))
+            }
+        }
+    }
+
+    /// Starts NimsForest once without a standby server. It is never restarted automatically, because nothing could
+    /// prepare its store.
+    pub(super) async fn start_without_standby(
+        &self,
+        spec: LaunchSpec,
+        fault: &Fault,
+    ) -> Result<String, Fault> {
+        let spec_to_write = spec.clone();
+        run_blocking(move || spec_to_write.write()).await?;
+        let reason = format!(
+            "starting NimsForest on an empty store; it cannot be restarted without a standby nats-server: {}",
+            fault.message
+        );
+        self.request_run(DesiredRun::RunOnce {
+            replace_pid: None,
+            command: spec.command,
+            reason: reason.clone(),
+        });
+        Ok(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+    use std::os::unix::fs::PermissionsExt as _;
+    use std::path::Path;
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::config::{AgentSettings, BinarySettings};
+    use crate::engine::certificate::CertificateManager;
+    use crate::engine::version::VersionCache;
+    use crate::node::{ChildSummary, ClusterView};
+    use crate::share::io_worker::IoWorker;
+    use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
+
+    /// The version cannot be read from the NimsForest binary, and no previous agent run has recorded it.
+    #[test]
+    fn standby_server_must_match_the_version_reported_by_the_running_nimsforest() {
+        let dir = tempfile::tempdir().unwrap();
+        let temp_path = |name: &str| dir.path().join(name);
+        fs::write(temp_path("forest"), "no version info").unwrap();
+        fs::write(temp_path("server"), "#!/bin/sh\necho 'nats-server: v2.15.1'\n").unwrap();
+        fs::set_permissions(temp_path("server"), fs::Permissions::from_mode(0o755)).unwrap();
+        let text = format!(
+            "{{forest_id: f, node_id: n, engine: {{kind: nimsforest, binary: {}}}, state_dir: {}}}",
+            temp_path("forest").display(),
+            dir.path().display()
+        );
+        let settings = Arc::new(AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        let server = AuxiliaryServerBinary::new(
+            &settings,
+            Ok(BinarySettings { path: temp_path("server"), download: None }),
+        );
+        let registrar =
+            NodeRegistrar::new(Arc::clone(&settings), Default::default(), Arc::new(IoWorker::new("reads")));
+        let supervisor_tx = tokio::sync::mpsc::unbounded_channel().0;
+        let stores = (SecretsStore::new(registrar), CertificateManager::new(Arc::clone(&settings)));
+        let step = EngineStep::new(settings, server, stores, supervisor_tx, &VersionCache::default());
+        let observed_with = |responding_pid, version| ObservedState {
+            engine: ChildSummary { pid: Some(7), active: true, stopped: false },
+            view: Arc::new(ClusterView { responding_pid, version, ..ClusterView::default() }),
+            ..ObservedState::default()
+        };
+        let refusal_reason = |observed: &ObservedState| step.nats_server_binary(observed).unwrap_err().reason;
+        assert_eq!(refusal_reason(&observed_with(None, None)), Reason::EngineStarting);
+        assert_eq!(
+            refusal_reason(&observed_with(Some(7), Some(NatsVersion::new(2, 12, 3)))),
+            Reason::NimsforestNoServer
+        );
+        assert_eq!(
+            step.nats_server_binary(&observed_with(Some(7), Some(NatsVersion::new(2, 15, 0)))),
+            Ok(temp_path("server"))
+        );
+        assert_eq!(
+            step.nats_server_binary(&ObservedState::default()),
+            Ok(temp_path("server")),
+            "any standby server is accepted if the embedded version is unknown"
+        );
+    }
+}

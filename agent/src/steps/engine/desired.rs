@@ -1,0 +1,303 @@
+//! Computes the engine's desired state from the settings and the observed state. Writes nothing.
+
+use std::net::SocketAddr;
+use std::path::Path;
+
+use forest_core::address::NodeAddress;
+use forest_core::cluster_record::{ClusterRecord, LeaveStage};
+use forest_core::reason::Reason;
+use forest_core::registry::PeerNode;
+
+use crate::cluster::inputs::MembershipInputs;
+use crate::cluster::join_marker::JoinPhase;
+use crate::cluster::membership::{EnginePlan, MembershipWait, expected_voter_count};
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::certificate::{CertificateManager, TlsFiles};
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
+use crate::engine::{launch_options, nats_server, nimsforest, routes};
+use crate::fault::Fault;
+use crate::node::{JetStreamLimits, ObservedState};
+
+/// The engine's desired state.
+pub(super) enum DesiredEngine {
+    Run(Box<EngineRunSpec>),
+    /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
+    /// restart.
+    RunWithoutStandby(Box<LaunchSpec>, Fault),
+    /// Acquire a join slot, revoking those of the listed nodes. The number is the expected voter count, or `None` for
+    /// an exclusive slot.
+    AcquireJoinSlot(Vec<String>, Option<usize>),
+    /// Become the founder's bootstrap peer.
+    BecomeBootstrapPeer,
+    /// Do not start the engine, for this reason. A running engine is left alone.
+    DoNotStart(Fault),
+    /// Stop the engine and report this fault, because another machine has this node's id.
+    IdConflict(Fault),
+    /// Stop the engine, for this reason.
+    Stop(String),
+    /// Put the engine into lame duck mode and then stop it, for this reason.
+    LameDuckStop(String),
+}
+
+/// The nats-server to run, either as the engine or as NimsForest's standby server.
+#[derive(Clone, Copy)]
+pub(super) struct NatsServerBinary<'a> {
+    pub(super) binary: &'a Path,
+    /// See [`needs_door`](crate::jetstream::version::needs_client_gate).
+    pub(super) has_client_gate: bool,
+}
+
+/// Everything needed to start the engine or keep it running.
+pub(super) struct EngineRunSpec {
+    pub(super) server_spec: LaunchSpec,
+    /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
+    pub(super) nimsforest_spec: Option<LaunchSpec>,
+    /// The storage limits in the configuration. They are fixed, because recomputed limits would vary with free space
+    /// and a running server rejects changes to them.
+    pub(super) limits: JetStreamLimits,
+    /// The bootstrap id and phase to write to the join marker first.
+    pub(super) join_marker: Option<(String, JoinPhase)>,
+    /// Whether the node has joined and must release its join slot.
+    pub(super) releases_join_slot: bool,
+    /// Route address of a server that must be listening before this one starts.
+    pub(super) start_after: Option<SocketAddr>,
+}
+
+impl EngineRunSpec {
+    /// Returns the launch spec for a process of this kind, if there is one.
+    pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&LaunchSpec> {
+        match kind? {
+            EngineKind::NatsServer => Some(&self.server_spec),
+            EngineKind::Nimsforest => self.nimsforest_spec.as_ref(),
+        }
+    }
+}
+
+/// Computes the engine's desired state from the settings and the observed state. Writes nothing.
+///
+/// # Errors
+/// Fails with `engine_waits_for_registry` if the registry has never been read and is not cached. Also fails if a launch
+/// spec cannot be built.
+pub(super) fn desired_engine(
+    settings: &AgentSettings,
+    server: Result<NatsServerBinary<'_>, Fault>,
+    observed: &ObservedState,
+    new_password_only: bool,
+    certificates: &CertificateManager,
+) -> Result<DesiredEngine, Fault> {
+    if let Some(since) = &observed.removed_at {
+        return Ok(DesiredEngine::Stop(format!("the node was removed from the forest at {since}")));
+    }
+    if let Some(since) = leaving_since(settings, observed) {
+        return Ok(DesiredEngine::LameDuckStop(format!("the node is leaving the forest (since {since})")));
+    }
+    if observed.registry.is_none() {
+        let message = "the registry has not been read yet and is not cached; starting the engine now could create \
+             an isolated node";
+        return Err(Fault::new(Reason::EngineWaitsForRegistry, message));
+    }
+    let Some(address) = observed.address else {
+        return Err(Fault::new(Reason::AddressNone, "the node's address is not known yet"));
+    };
+    let membership = MembershipInputs::collect(settings, observed)?;
+    let with_launch_options = |spec: LaunchSpec| -> Result<LaunchSpec, Fault> {
+        let secrets = observed.secrets.as_ref().map(|last_read| &last_read.secrets);
+        Ok(LaunchSpec {
+            command: launch_options::apply_launch_options(spec.command, settings, secrets)?,
+            ..spec
+        })
+    };
+    let peers = observed.peers();
+    let build_nimsforest_spec = |single_node_mode| {
+        with_launch_options(nimsforest_launch_spec(settings, &peers.peers, address, single_node_mode)?)
+    };
+    let server = match server {
+        Ok(server) => server,
+        Err(fault) if membership.has_empty_store() && membership.plan.engine == EnginePlan::Run => {
+            // Start standalone, because a single node in cluster mode has no quorum and would never elect a leader.
+            return Ok(DesiredEngine::RunWithoutStandby(
+                Box::new(build_nimsforest_spec(nimsforest::SingleNodeMode::Standalone)?),
+                fault,
+            ));
+        }
+        Err(fault) => return Ok(DesiredEngine::DoNotStart(fault)),
+    };
+    let limits_unknown = || {
+        let message = "waiting for the running engine to report its JetStream storage limits";
+        DesiredEngine::DoNotStart(Fault::new(Reason::EngineStarting, message))
+    };
+    if membership.is_permanently_standalone(settings) {
+        let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
+        let spec = server_launch_spec(settings, server, limits, true, None);
+        let nimsforest_spec = Some(build_nimsforest_spec(nimsforest::SingleNodeMode::Standalone)?);
+        let run = EngineRunSpec {
+            server_spec: spec,
+            nimsforest_spec,
+            limits,
+            join_marker: None,
+            releases_join_slot: false,
+            start_after: None,
+        };
+        return Ok(DesiredEngine::Run(Box::new(run)));
+    }
+    match (&membership.plan.engine, &membership.record) {
+        (EnginePlan::Wait(MembershipWait::StandaloneStore), _)
+            if settings.engine.kind == EngineKind::Nimsforest =>
+        {
+            let remedy = "remove the other nodes with `morpheus shrink`: NimsForest's store on this node is \
+                 standalone and cannot join a cluster. NimsForest then starts automatically";
+            Ok(DesiredEngine::DoNotStart(MembershipWait::StandaloneStore.to_fault().with_remedy(remedy)))
+        }
+        (EnginePlan::Wait(wait), _) => Ok(DesiredEngine::DoNotStart(wait.to_fault())),
+        (EnginePlan::AcquireJoinSlot(stale_slots), _) => Ok(DesiredEngine::AcquireJoinSlot(
+            stale_slots.clone(),
+            expected_voter_count(membership.nodes.len(), membership.has_empty_store()),
+        )),
+        (EnginePlan::BecomeBootstrapPeer, _) => Ok(DesiredEngine::BecomeBootstrapPeer),
+        (EnginePlan::YieldJoinSlot(node), _) => Ok(DesiredEngine::Stop(format!(
+            "{node} holds the slot to join the meta group, and this node has not joined yet"
+        ))),
+        (EnginePlan::Run, None) => {
+            Ok(DesiredEngine::DoNotStart(MembershipWait::CredentialsMissing.to_fault()))
+        }
+        (EnginePlan::Run, Some(record)) => {
+            let join_marker = membership.plan.phase.map(|phase| (record.bootstrap_id.clone(), phase));
+            let Some(limits) = storage_limits(settings, observed)? else { return Ok(limits_unknown()) };
+            let tls = certificates.current(record, address)?;
+            let routes = MemberRouteInputs { address, new_password_only, tls: tls.as_ref() };
+            let spec = member_spec(settings, server, &membership, record, limits, routes);
+            // The launch options apply to the engine only, and not to a standby server.
+            let is_engine = settings.engine.kind == EngineKind::NatsServer;
+            let spec = if is_engine { with_launch_options(spec)? } else { spec };
+            let nimsforest_spec = observed
+                .is_active_node(settings)
+                .then(|| build_nimsforest_spec(nimsforest::SingleNodeMode::OpenClusterPort))
+                .transpose()?;
+            let releases_join_slot = membership.plan.releases_join_slot;
+            let run = EngineRunSpec {
+                server_spec: spec,
+                nimsforest_spec,
+                limits,
+                join_marker,
+                releases_join_slot,
+                start_after: membership.founder_route,
+            };
+            Ok(DesiredEngine::Run(Box::new(run)))
+        }
+    }
+}
+
+/// Returns the engine's storage limits as reported by the server, or else as persisted or derived. Returns `None` if
+/// none are persisted and the running server has not responded yet.
+fn storage_limits(
+    settings: &AgentSettings,
+    observed: &ObservedState,
+) -> Result<Option<JetStreamLimits>, Fault> {
+    // Ignore the limits that NimsForest reports, because they do not come from the agent's configuration.
+    let runs_server = observed.runs_nats_server(settings);
+    let is_responding = runs_server && observed.view.responding_pid == observed.engine.pid;
+    if let Some(limits) = observed.view.limits.filter(|_| is_responding) {
+        return Ok(Some(limits));
+    }
+    match JetStreamLimits::load(settings)? {
+        None if runs_server && !is_responding => Ok(None),
+        _ => JetStreamLimits::load_or_derive(settings).map(Some),
+    }
+}
+
+/// Returns when this node began leaving, if it has been evacuated and its engine should stop.
+fn leaving_since(settings: &AgentSettings, observed: &ObservedState) -> Option<String> {
+    let leaving = observed.cluster_record()?.leaving.as_ref()?;
+    let should_stop = leaving.node == settings.node.as_str() && leaving.stage >= LeaveStage::Stopping;
+    should_stop.then(|| leaving.since.clone())
+}
+
+/// The inputs for a member's route configuration.
+struct MemberRouteInputs<'a> {
+    address: NodeAddress,
+    /// See [`routes::engine_dial_credentials`].
+    new_password_only: bool,
+    tls: Option<&'a TlsFiles>,
+}
+
+/// Returns the launch spec of a cluster member. Routes in a NimsForest cluster have no password, because NimsForest
+/// cannot send one.
+fn member_spec(
+    settings: &AgentSettings,
+    server: NatsServerBinary<'_>,
+    membership: &MembershipInputs,
+    record: &ClusterRecord,
+    limits: JetStreamLimits,
+    MemberRouteInputs { address, new_password_only, tls }: MemberRouteInputs<'_>,
+) -> LaunchSpec {
+    let (credentials, listen) = (record.active_credentials(), settings.listen);
+    let requires_route_auth = settings.engine.kind == EngineKind::NatsServer;
+    let dial = if requires_route_auth {
+        routes::engine_dial_credentials(record, new_password_only)
+    } else {
+        Vec::new()
+    };
+    let takes_streams = record.leaving.as_ref().is_none_or(|leaving| leaving.node != settings.node.as_str());
+    let cluster = ClusterConfig {
+        name: settings.forest.as_str(),
+        listen: listen.cluster,
+        advertise: SocketAddr::new(address.ip(), listen.cluster.port()),
+        routes: &membership.routes,
+        expected_voters: membership.plan.expected_voters.unwrap_or_default(),
+        route_auth: requires_route_auth.then_some(credentials.accept),
+        dial_credentials: &dial,
+        system_user: credentials.sys,
+        tls,
+    };
+    server_launch_spec(settings, server, limits, takes_streams, Some(cluster))
+}
+
+fn server_launch_spec(
+    settings: &AgentSettings,
+    NatsServerBinary { binary, has_client_gate }: NatsServerBinary<'_>,
+    limits: JetStreamLimits,
+    accepts_streams: bool,
+    cluster: Option<ClusterConfig<'_>>,
+) -> LaunchSpec {
+    let (engine, listen) = (&settings.engine, settings.listen);
+    let config = NatsConfig {
+        name: settings.node.as_str(),
+        role: ServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },
+        client_listen: listen.client,
+        store_dir: &engine.data_dir,
+        limits,
+        cluster,
+    };
+    let config_path = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);
+    let command = nats_server::command(binary, &config_path, &engine.data_dir)
+        .run_as(engine.user.as_deref(), Some(&engine.data_dir));
+    let extra_files = cluster.and_then(|cluster| cluster.tls).map(TlsFiles::files).unwrap_or_default();
+    LaunchSpec { command, config_path, config: config.render(), extra_files }
+}
+
+fn nimsforest_launch_spec(
+    settings: &AgentSettings,
+    peers: &[PeerNode],
+    address: NodeAddress,
+    single_node_mode: nimsforest::SingleNodeMode,
+) -> Result<LaunchSpec, Fault> {
+    let first_ipv6 = nimsforest::own_ipv6()?;
+    let text = nimsforest::render_registry_view(
+        &settings.forest,
+        &settings.node,
+        address,
+        first_ipv6,
+        peers,
+        single_node_mode,
+    );
+    let config_path = settings.runtime_dir.join(nimsforest::REGISTRY_VIEW_FILE_NAME);
+    let command = nimsforest::command(nimsforest::NimsforestPaths {
+        binary: &settings.engine.binary,
+        node_info: &settings.node_info,
+        registry_view: &config_path,
+        data_dir: &settings.engine.data_dir,
+    });
+    let command = command.run_as(settings.engine.user.as_deref(), Some(&settings.engine.data_dir));
+    Ok(LaunchSpec { command, config: text.into(), config_path, extra_files: Vec::new() })
+}

@@ -1,0 +1,217 @@
+//! Restarts the engine, either at the operator's request or because it is hung or its store has failed.
+
+use std::io::Write as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::ClusterDocument;
+use forest_core::reason::Reason;
+use jiff::Timestamp;
+
+use super::EngineStep;
+use crate::cluster::inputs::{MembershipInputs, is_share_data_fresh};
+use crate::cluster::restart_order::{RestartOrderAction, RestartOrderInputs, next_restart_action};
+use crate::cluster::witness::{self, loaded_config::LoadedWitnessConfigFile};
+use crate::engine::lame_duck;
+use crate::engine::restart_request::{RestartRequest, RestartRequestFile};
+use crate::engine::version::runs_different_binary;
+use crate::fault::Fault;
+use crate::nats::monitor::{Jsz, MonitoringClient};
+use crate::node::{Hang, HangKind, ObservedState};
+use crate::service_user::ServiceUser;
+use crate::steps::blocking::run_blocking;
+use crate::supervisor::DesiredRun;
+
+/// Number of bytes that must be writable before a server is restarted after a disk failure.
+const WRITE_TEST_BYTES: usize = 1 << 20;
+/// Maximum wait for the new engine before other nodes may restart theirs. It is longer than an election.
+const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A pending restart of the engine.
+#[derive(Debug, Clone)]
+pub(super) struct RestartReason {
+    pid: u32,
+    /// The failure that requires the restart, or `None` if the operator requested it.
+    hang_kind: Option<HangKind>,
+    /// Whether the restart may proceed now or must wait for other nodes.
+    pub(super) action: RestartOrderAction,
+    /// The fault that is reported while the restart is pending.
+    pub(super) fault: Fault,
+}
+
+impl RestartReason {
+    /// Returns an operator-requested restart of the process `pid`.
+    pub(super) fn requested(pid: u32) -> Self {
+        let fault = Fault::new(Reason::EngineStarting, "a restart of the engine was requested");
+        Self { pid, hang_kind: None, action: RestartOrderAction::Restart, fault }
+    }
+}
+
+impl EngineStep {
+    /// Returns the pending restart, if any, and whether an operator-requested restart has completed. Writes nothing.
+    pub(super) fn pending_restart(
+        &self,
+        observed: &ObservedState,
+    ) -> Result<(Option<RestartReason>, bool), Fault> {
+        let request = RestartRequestFile::new(&self.settings).read();
+        if let Some(pid) =
+            observed.engine.pid.filter(|pid| request.as_ref().is_some_and(|restart| restart.engine == *pid))
+        {
+            return Ok((Some(RestartReason::requested(pid)), false));
+        }
+        if let Some(hang) = observed.engine_hang.filter(|hang| observed.engine.pid == Some(hang.pid)) {
+            let (action, hang_fault) =
+                (self.schedule_restart(observed, &hang)?, hang.fault(self.settings.hung_after));
+            let fault = match &action {
+                RestartOrderAction::Wait(blocker) => Fault::new(
+                    hang_fault.reason,
+                    format!("{}; the restart is waiting for {blocker}", hang_fault.message),
+                )
+                .mark_public(),
+                _ => hang_fault,
+            };
+            return Ok((
+                Some(RestartReason { pid: hang.pid, hang_kind: Some(hang.kind), action, fault }),
+                false,
+            ));
+        }
+        let is_witness_replaced =
+            |restart: &RestartRequest| restart.witness.is_none() || restart.witness != observed.witness.pid;
+        Ok((None, observed.engine.pid.is_some() && request.as_ref().is_some_and(is_witness_replaced)))
+    }
+
+    /// Decides when to restart. An unresponsive engine restarts at once because it is already down. Any other may still
+    /// be needed for the quorum.
+    fn schedule_restart(&self, observed: &ObservedState, hang: &Hang) -> Result<RestartOrderAction, Fault> {
+        if hang.kind == HangKind::Unresponsive {
+            return Ok(RestartOrderAction::Restart);
+        }
+        let membership = MembershipInputs::collect(&self.settings, observed)?;
+        Ok(next_restart_action(&RestartOrderInputs {
+            local_node: self.settings.node.as_str(),
+            nodes: &membership.nodes,
+            join_slots: observed.join_slots(),
+            stale_slot_holders: &observed.join_slot_tracker.expired(Instant::now()),
+            is_fresh: is_share_data_fresh(&self.settings, observed),
+            follows_leader: observed.view.reported_leader.is_some(),
+            group: observed.view.meta_group.as_ref(),
+            api_unreachable: hang.kind == HangKind::ApiUnreachable,
+            fully_routed: observed.has_all_routes,
+            waited: hang.since.elapsed(),
+            unix_time: u64::try_from(Timestamp::now().as_second()).unwrap_or_default(),
+        }))
+    }
+
+    /// Stops the process. The supervisor already has the command and starts the next one.
+    pub(super) async fn restart(
+        &self,
+        observed: &ObservedState,
+        pending: RestartReason,
+    ) -> Result<String, Fault> {
+        let RestartReason { pid, hang_kind, action, .. } = pending;
+        match hang_kind {
+            None => {
+                let restart = RestartRequest { engine: pid, witness: self.outdated_witness_pid(observed) };
+                RestartRequestFile::new(&self.settings).write(&restart)?;
+                self.request_run(DesiredRun::ExpectExit { pid });
+                self.stop_process(pid, observed.runs_nats_server(&self.settings)).await;
+                Ok(format!("restarting the engine (pid {pid}) as requested"))
+            }
+            Some(HangKind::Unresponsive) => {
+                self.stop_process(pid, false).await;
+                Ok(format!("restarting the engine (pid {pid}) because it stopped responding"))
+            }
+            Some(hang_kind) => self.restart_after_jetstream_failure(observed, pid, hang_kind, action).await,
+        }
+    }
+
+    /// Returns the witness's pid if a restart would change its binary, user or configuration. It is not restarted
+    /// otherwise, because each restart may cause an election.
+    fn outdated_witness_pid(&self, observed: &ObservedState) -> Option<u32> {
+        let account = ServiceUser::lookup(self.settings.engine.user.as_deref()).ok()?;
+        let user = account.map_or_else(|| rustix::process::geteuid().as_raw(), |account| account.uid);
+        let is_current = |pid| {
+            let binary = self.server_binary.path.as_deref();
+            binary.is_ok_and(|binary| !runs_different_binary(pid, binary))
+                && std::fs::metadata(format!("/proc/{pid}")).is_ok_and(|process| process.uid() == user)
+                && LoadedWitnessConfigFile::new(&self.settings)
+                    .is_current(pid, &witness::config_path(&self.settings))
+        };
+        observed.witness.pid.filter(|pid| !is_current(*pid))
+    }
+
+    async fn restart_after_jetstream_failure(
+        &self,
+        observed: &ObservedState,
+        pid: u32,
+        hang_kind: HangKind,
+        action: RestartOrderAction,
+    ) -> Result<String, Fault> {
+        let dir = self.settings.engine.data_dir.clone();
+        run_blocking(move || test_writable(&dir)).await?;
+        let node = self.settings.node.clone();
+        let mut holds_slot = observed.join_slots().iter().any(|slot| slot.node == node.as_str());
+        if let RestartOrderAction::AcquireSlot(stale_slots) = action {
+            let take_slot =
+                move |secrets: &ClusterDocument| secrets.acquire_join_slot(&node, None, &stale_slots);
+            if !self.update_secrets(observed, take_slot).await? {
+                return Ok("engine restart postponed: another node is joining or restarting".to_owned());
+            }
+            holds_slot = true;
+        }
+        let use_lame_duck = matches!(hang_kind, HangKind::StoreFailed | HangKind::ApiUnreachable)
+            && observed.runs_nats_server(&self.settings);
+        self.stop_process(pid, use_lame_duck).await;
+        self.wait_until_restarted(pid, observed.view.reported_leader.is_some()).await;
+        if holds_slot {
+            let node = self.settings.node.clone();
+            self.update_secrets(observed, move |secrets| secrets.release_join_slot(&node)).await?;
+        }
+        Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
+    }
+
+    /// Stops the process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that clients can
+    /// move.
+    async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
+        let log = self.settings.state_dir.join("log/engine.log");
+        if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {
+            self.request_run(DesiredRun::Replace { pid });
+        }
+    }
+
+    /// Waits until a process other than `pid` serves JetStream and, if `requires_leader` is set, has a meta leader. The wait is
+    /// limited, because a large store takes a long time to load.
+    async fn wait_until_restarted(&self, pid: u32, requires_leader: bool) {
+        let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
+        let is_serving = |jsz: Jsz| {
+            !jsz.disabled && (!requires_leader || jsz.meta_cluster.is_none_or(|meta| !meta.leader.is_empty()))
+        };
+        let started_at = Instant::now();
+        while started_at.elapsed() < RESTART_TIMEOUT {
+            if !lame_duck::is_alive(pid)
+                && monitor.jsz(self.settings.listen.monitor).await.is_ok_and(is_serving)
+            {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Tests that the store directory is writable, leaving no file behind.
+fn test_writable(dir: &Path) -> Result<(), Fault> {
+    let result = tempfile::tempfile_in(dir).and_then(|mut file| {
+        file.write_all(&vec![1; WRITE_TEST_BYTES])?;
+        file.sync_all()
+    });
+    result.map_err(|err| {
+        let message = format!(
+            "cannot restart the engine after a store failure: {} is still not writable: {err}",
+            dir.display()
+        );
+        Fault::new(Reason::EngineStore, message)
+    })
+}

@@ -1,0 +1,455 @@
+//! Step `ingress`: runs the ingress server while any external client has a key, and stops it otherwise.
+
+use std::fs::File;
+use std::io::{Read as _, Seek as _, SeekFrom};
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use forest_core::ca::NO_CA_REMEDY;
+use forest_core::cluster_record::ExternalClients;
+use forest_core::health::IngressReport;
+use forest_core::reason::Reason;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::blocking::run_blocking;
+use super::secrets::SecretsStore;
+use super::server_binary::AuxiliaryServerBinary;
+use crate::cluster;
+use crate::cluster::ingress::IngressLaunchInputs;
+use crate::cluster::inputs::route_addresses as all_routes;
+use crate::cluster::reload::reload_server;
+use crate::config::{AgentSettings, EngineKind};
+use crate::engine::certificate::CertificateManager;
+use crate::engine::launch_spec::LaunchSpec;
+use crate::engine::nats_config::RenderedConfig;
+use crate::engine::nimsforest::client_port;
+use crate::engine::version::{VersionCache, runs_different_binary};
+use crate::engine::{nats_server, routes};
+use crate::fault::Fault;
+use crate::node::{ChildName, ChildSummary, DesiredRunSender, ObservedState, StateUpdate};
+use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
+use crate::supervisor::DesiredRun;
+
+/// The ingress step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
+#[derive(Clone)]
+pub struct IngressStep {
+    settings: Arc<AgentSettings>,
+    binary: AuxiliaryServerBinary,
+    secrets_store: SecretsStore,
+    certificates: CertificateManager,
+    supervisor_tx: DesiredRunSender,
+    versions: VersionCache,
+    state: Arc<Mutex<IngressStepState>>,
+}
+
+/// Timeout for the server's greeting. It takes milliseconds on a healthy machine.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay between the restarts on consecutive nodes, so that clients can move to another ingress server.
+const RESTART_STAGGER_DELAY: Duration = Duration::from_secs(3);
+/// Number of bytes at the end of the log that are searched for the last error.
+const LOG_TAIL_BYTES: u64 = 8192;
+
+/// In-memory record of the step's previous actions and observations.
+#[derive(Default)]
+struct IngressStepState {
+    last_request: Option<DesiredRun>,
+    /// The configuration that the running server has loaded, or that it will load at its start.
+    loaded_config: Option<RenderedConfig>,
+    /// Pid of an unresponsive server, and the time of its first failed probe.
+    unresponsive_since: Option<(u32, Instant)>,
+    /// A configuration that requires a restart, and the time since which it has been pending.
+    pending_restart: Option<(RenderedConfig, Instant)>,
+}
+
+/// The way to apply a new configuration to the running process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ConfigUpdateMethod {
+    /// Nothing is needed, because the process already has it or none is running.
+    None,
+    Reload,
+    Restart,
+}
+
+/// The ingress server's desired state.
+enum DesiredIngress {
+    /// The desired state is not known yet. A running server is left alone.
+    Unknown,
+    /// No server should run, for this reason.
+    Stopped(&'static str),
+    Run(Box<LaunchSpec>, ExternalClients),
+}
+
+/// The action to apply.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum IngressAction {
+    Stop,
+    /// Run the server and make it load the planned configuration.
+    Run,
+}
+
+impl IngressStep {
+    /// Creates the step. `binary` is the same binary that the witness uses.
+    pub fn new(
+        settings: Arc<AgentSettings>,
+        binary: AuxiliaryServerBinary,
+        (secrets_store, certificates): (SecretsStore, CertificateManager),
+        supervisor_tx: DesiredRunSender,
+        versions: &VersionCache,
+    ) -> Self {
+        let (versions, state) = (versions.clone(), Arc::default());
+        Self { settings, binary, secrets_store, certificates, supervisor_tx, versions, state }
+    }
+
+    fn state(&self) -> MutexGuard<'_, IngressStepState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn request_run(&self, request: DesiredRun) {
+        self.state().last_request = Some(request.clone());
+        // Sending fails only while the agent is shutting down.
+        let _ = self.supervisor_tx.send((ChildName::Ingress, request));
+    }
+
+    /// Computes the desired state from the observed state. Blocks, but writes nothing.
+    fn desired_state(&self, observed: &ObservedState) -> Result<DesiredIngress, Fault> {
+        let Some(secrets) = observed.secrets.as_ref().map(|last_read| &last_read.secrets) else {
+            return Ok(DesiredIngress::Unknown);
+        };
+        let clients = secrets.clients();
+        if observed.removed_at.is_some() {
+            return Ok(DesiredIngress::Stopped("the node was removed from the forest"));
+        }
+        if clients.users.is_empty() {
+            return Ok(DesiredIngress::Stopped("no external users are configured"));
+        }
+        if self.settings.engine.kind == EngineKind::Nimsforest {
+            let fault = ingress_fault(
+                "external users are configured, but a NimsForest forest does not support external clients",
+            );
+            return Err(fault.with_remedy(
+                "remove the users with `morpheus user remove`, and use `morpheus connect` to connect over \
+                 ssh",
+            ));
+        }
+        let (Some(record), Some(addresses)) = (secrets.record(), observed.addresses()) else {
+            return Err(ingress_fault(
+                "cannot start the ingress server: the forest is not bootstrapped yet, or the node's \
+                 address is unknown",
+            ));
+        };
+        let Some(tls) = self.certificates.for_clients(record, &addresses)? else {
+            let fault = ingress_fault(
+                "cannot start the ingress server: the forest has no CA to issue its TLS certificate",
+            );
+            return Err(fault.with_remedy(NO_CA_REMEDY));
+        };
+        let plan = IngressLaunchInputs {
+            settings: &self.settings,
+            binary: &self.binary.path.clone()?,
+            record,
+            address: addresses.address,
+            routes: &all_routes(&self.settings, observed.address, &observed.peers().peers),
+            users: &clients.users,
+            tls: &tls,
+        };
+        Ok(DesiredIngress::Run(Box::new(plan.launch_spec()), clients))
+    }
+
+    /// Compares the actual state with the desired state. Blocks, but writes nothing.
+    fn compare(&self, observed: &ObservedState) -> Result<(DesiredIngress, Decision<IngressAction>), Fault> {
+        let desired = self.desired_state(observed)?;
+        let decision = match &desired {
+            DesiredIngress::Unknown => {
+                Decision::InSync("the forest's secrets have not been read yet".to_owned())
+            }
+            DesiredIngress::Stopped(cause) => {
+                let is_stop_requested = matches!(self.state().last_request, Some(DesiredRun::Stop { .. }));
+                decide_stop(observed.ingress_server, is_stop_requested, cause)
+            }
+            DesiredIngress::Run(spec, clients) => {
+                let (binary_problem, method) = (
+                    self.binary.pending_download(observed)?,
+                    self.update_method(spec, observed.ingress_server.pid)?,
+                );
+                let is_requested =
+                    self.state().last_request.as_ref() == Some(&DesiredRun::Run(spec.command.clone()));
+                let is_configured = binary_problem.is_none()
+                    && is_requested
+                    && method == ConfigUpdateMethod::None
+                    && spec.is_written();
+                if method == ConfigUpdateMethod::Restart && !self.has_stagger_elapsed(spec, observed) {
+                    Decision::Waiting(ingress_fault(
+                        "the ingress server restart is delayed so that the preceding nodes restart theirs \
+                         first",
+                    ))
+                } else {
+                    decide_run(observed.ingress_server, is_configured, clients.users.len())
+                }
+            }
+        };
+        Ok((desired, decision))
+    }
+
+    /// Returns how to apply the planned configuration to the process `pid`.
+    fn update_method(&self, spec: &LaunchSpec, pid: Option<u32>) -> Result<ConfigUpdateMethod, Fault> {
+        let binary = &spec.command.binary;
+        self.versions.require_supported(binary, EngineKind::NatsServer)?;
+        let Some(pid) = pid else { return Ok(ConfigUpdateMethod::None) };
+        let (unresponsive, is_first_check, loaded) = {
+            let state = self.state();
+            (state.unresponsive_since, state.last_request.is_none(), state.loaded_config.clone())
+        };
+        let hang_timeout = self.settings.hung_after;
+        let is_hung = |(unresponsive, since): (u32, Instant)| {
+            unresponsive == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
+        };
+        if unresponsive.is_some_and(is_hung) || runs_different_binary(pid, binary) {
+            return Ok(ConfigUpdateMethod::Restart);
+        }
+        // A server started by a previous agent run has loaded the file, unless a leftover draft shows that the agent
+        // died during a reload.
+        let loaded_by_previous_agent = is_first_check && spec.is_written() && !spec.has_draft();
+        if loaded_by_previous_agent || loaded.as_ref() == Some(&spec.config) {
+            return Ok(ConfigUpdateMethod::None);
+        }
+        let keeps_routes = loaded.is_some_and(|loaded| routes::reload_keeps_routes(&loaded, &spec.config));
+        Ok(if keeps_routes { ConfigUpdateMethod::Reload } else { ConfigUpdateMethod::Restart })
+    }
+
+    /// Returns whether the restart delay for the nodes that precede this one has passed.
+    fn has_stagger_elapsed(&self, spec: &LaunchSpec, observed: &ObservedState) -> bool {
+        let mut state = self.state();
+        if state.pending_restart.as_ref().is_none_or(|(text, _)| *text != spec.config) {
+            state.pending_restart = Some((spec.config.clone(), Instant::now()));
+        }
+        let names = observed.peers().node_ids();
+        let preceding_nodes =
+            names.iter().take_while(|name| name.as_str() < self.settings.node.as_str()).count();
+        let delay = RESTART_STAGGER_DELAY * u32::try_from(preceding_nodes).unwrap_or(u32::MAX);
+        state.pending_restart.as_ref().is_some_and(|(_, since)| since.elapsed() >= delay)
+    }
+
+    async fn run_check(self, observed: ObservedState) -> CheckOutcome {
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let comparison = run_blocking(move || step.compare(&snapshot)).await;
+        let (result, report) = match comparison {
+            Ok((DesiredIngress::Run(_, clients), Decision::InSync(detail))) => {
+                let probe_result = self.probe_client_port(observed.ingress_server).await;
+                let port = self.settings.ingress_listen().client.port();
+                let report =
+                    probe_result.is_ok().then(|| IngressReport { port, users_digest: clients.digest() });
+                let result =
+                    probe_result.and_then(|()| validate_users(&clients)).map(|()| StepCheck::InSync(detail));
+                (result, report)
+            }
+            Ok((_, decision)) => (decision.into(), None),
+            Err(fault) => (Err(fault), None),
+        };
+        let rotation_progress =
+            observed.rotation_progress().filter(|_| matches!(result, Ok(StepCheck::InSync(_))));
+        CheckOutcome::new(
+            result,
+            vec![
+                StateUpdate::Ingress(report),
+                StateUpdate::RotationApplied(ChildName::Ingress, rotation_progress),
+            ],
+        )
+    }
+
+    /// Checks that the server accepts client connections.
+    async fn probe_client_port(&self, child: ChildSummary) -> Result<(), Fault> {
+        let address = self.settings.ingress_listen().client;
+        let name = cluster::ingress::ingress_server_name(&self.settings.node);
+        let is_responding = client_port::accepts_clients(address, &name, GREETING_TIMEOUT).await;
+        let mut state = self.state();
+        let since = |pid| {
+            state
+                .unresponsive_since
+                .filter(|(known_pid, _)| *known_pid == pid)
+                .unwrap_or((pid, Instant::now()))
+        };
+        state.unresponsive_since = child.pid.filter(|_| !is_responding).map(since);
+        if is_responding {
+            return Ok(());
+        }
+        let log = self.settings.state_dir.join("log/ingress.log");
+        let last_error = last_logged_error(&log)
+            .map(|last_error| format!("; last logged error: {last_error}"))
+            .unwrap_or_default();
+        let message = format!("the ingress server is not accepting clients at {address}{last_error}");
+        Err(ingress_fault(&message).with_remedy(format!("check the log {}", log.display())))
+    }
+
+    async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
+        if let Some(fault) = self.secrets_store.id_conflict(&observed).await {
+            self.request_run(DesiredRun::Stop { reason: fault.message.clone() });
+            return Err(fault);
+        }
+        let (step, snapshot) = (self.clone(), observed.clone());
+        let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
+        match (desired, decision) {
+            (_, Decision::InSync(detail)) => Ok(detail),
+            (_, Decision::Waiting(fault)) => Err(fault),
+            (DesiredIngress::Unknown, Decision::Pending(..)) => Ok("nothing to do".to_owned()),
+            (DesiredIngress::Stopped(cause), Decision::Pending(..)) => {
+                self.request_run(DesiredRun::Stop { reason: cause.to_owned() });
+                Ok(format!("stopping the ingress server: {cause}"))
+            }
+            (DesiredIngress::Run(spec, clients), Decision::Pending(..)) => {
+                self.configure_and_run(*spec, &clients, &observed).await
+            }
+        }
+    }
+
+    async fn configure_and_run(
+        &self,
+        spec: LaunchSpec,
+        clients: &ExternalClients,
+        observed: &ObservedState,
+    ) -> Result<String, Fault> {
+        if observed.ingress_server.active && observed.ingress_server.pid.is_none() {
+            // Wait for the pid, because it would be unclear which configuration a starting process has loaded.
+            return Err(Fault::new(
+                Reason::IngressUnavailable,
+                "waiting for the ingress server to start before updating its configuration",
+            ));
+        }
+        self.binary.download_if_needed(observed).await?;
+        let (step, blocking_spec, pid) = (self.clone(), spec.clone(), observed.ingress_server.pid);
+        let method = run_blocking(move || step.update_method(&blocking_spec, pid)).await?;
+        let (step, spec_to_write) = (self.clone(), spec.clone());
+        let draft = run_blocking(move || {
+            step.certificates.persist()?;
+            spec_to_write.write_draft()
+        })
+        .await?;
+        nats_server::check_config(&spec.command, draft.path()).await?;
+        let spec_to_write = spec.clone();
+        run_blocking(move || spec_to_write.write()).await?;
+        self.request_run(DesiredRun::Run(spec.command.clone()));
+        match (method, observed.ingress_server.pid) {
+            (ConfigUpdateMethod::Reload, Some(pid)) => {
+                reload_server(pid, &self.settings.state_dir.join("log/ingress.log")).await?;
+            }
+            (ConfigUpdateMethod::Restart, Some(pid)) => {
+                // These are one-off requests, so they are not remembered as the desired state. The next process starts
+                // immediately.
+                for request in [DesiredRun::ExpectExit { pid }, DesiredRun::Replace { pid }] {
+                    let _ = self.supervisor_tx.send((ChildName::Ingress, request));
+                }
+            }
+            _ => {}
+        }
+        // Delete the draft last. If the agent dies before this, the leftover draft marks the update as incomplete.
+        drop(draft);
+        self.state().loaded_config = Some(spec.config);
+        Ok(format!("configured the ingress server for {}", format_user_count(clients.users.len())))
+    }
+}
+
+fn ingress_fault(message: &str) -> Fault {
+    Fault::new(Reason::IngressUnavailable, message)
+}
+
+/// Fails with the names of any client entries that could not be parsed.
+fn validate_users(clients: &ExternalClients) -> Result<(), Fault> {
+    if clients.invalid_entries.is_empty() {
+        return Ok(());
+    }
+    let names = clients.invalid_entries.join(", ");
+    let fault =
+        ingress_fault(&format!("these external users have invalid entries and cannot connect: {names}"));
+    Err(fault.with_remedy(
+        "run `morpheus user remove FOREST NAME`, then add the user again with `morpheus user add`",
+    ))
+}
+
+/// Returns the last error or fatal message in a server log.
+fn last_logged_error(log: &Path) -> Option<String> {
+    let mut file = File::open(log).ok()?;
+    let offset = file.metadata().ok()?.len().saturating_sub(LOG_TAIL_BYTES);
+    file.seek(SeekFrom::Start(offset)).ok()?;
+    let mut bytes = Vec::new();
+    file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes).into_owned();
+    let extract_error = |line: &str| {
+        ["[FTL] ", "[ERR] "].into_iter().find_map(|level| Some(line.split_once(level)?.1.to_owned()))
+    };
+    text.lines().rev().find_map(extract_error)
+}
+
+fn decide_stop(child: ChildSummary, is_stop_requested: bool, cause: &str) -> Decision<IngressAction> {
+    if child == ChildSummary::default() || is_stop_requested && child.stopped {
+        return Decision::InSync(cause.to_owned());
+    }
+    Decision::Pending(
+        Fault::new(Reason::IngressUnavailable, format!("stopping the ingress server: {cause}")),
+        IngressAction::Stop,
+    )
+}
+
+fn decide_run(child: ChildSummary, is_configured: bool, count: usize) -> Decision<IngressAction> {
+    let fault = |message| Fault::new(Reason::IngressUnavailable, message);
+    match child.pid {
+        _ if !is_configured || child.stopped => Decision::Pending(
+            fault("the ingress server has not loaded the current users and configuration yet"),
+            IngressAction::Run,
+        ),
+        // The caller checks next whether the server responds.
+        _ => Decision::InSync(format!("the ingress server accepts {}", format_user_count(count))),
+    }
+}
+
+fn format_user_count(count: usize) -> String {
+    if count == 1 { "1 user".to_owned() } else { format!("{count} users") }
+}
+
+impl Step for IngressStep {
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        self.clone().run_check(observed).boxed()
+    }
+
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        self.clone().run_apply(observed).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RUNNING: ChildSummary = ChildSummary { pid: Some(7), active: true, stopped: false };
+    const EXITED: ChildSummary = ChildSummary { pid: None, active: false, stopped: true };
+
+    fn action_of(decision: &Decision<IngressAction>) -> Option<IngressAction> {
+        match decision {
+            Decision::Pending(_, action) => Some(*action),
+            Decision::InSync(_) | Decision::Waiting(_) => None,
+        }
+    }
+
+    #[test]
+    fn unneeded_ingress_server_is_stopped_even_if_a_previous_agent_started_it() {
+        assert_eq!(action_of(&decide_stop(ChildSummary::default(), false, "")), None);
+        assert_eq!(action_of(&decide_stop(RUNNING, false, "")), Some(IngressAction::Stop));
+        assert_eq!(
+            action_of(&decide_stop(RUNNING, true, "")),
+            Some(IngressAction::Stop),
+            "the server has not exited yet"
+        );
+        assert_eq!(action_of(&decide_stop(EXITED, true, "")), None);
+    }
+
+    #[test]
+    fn ingress_server_is_in_sync_once_it_has_loaded_its_configuration() {
+        assert_eq!(action_of(&decide_run(RUNNING, false, 1)), Some(IngressAction::Run));
+        assert_eq!(
+            action_of(&decide_run(EXITED, true, 1)),
+            Some(IngressAction::Run),
+            "a stopped server must be started again"
+        );
+        assert!(matches!(decide_run(RUNNING, true, 1), Decision::InSync(_)));
+    }
+}

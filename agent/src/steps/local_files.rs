@@ -1,0 +1,230 @@
+//! Steps that manage local files: `node-info.json` and the JetStream directory.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::node_info::{self, NodeInfoError};
+use forest_core::reason::Reason;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+
+use super::blocking::{ensure_dir_creatable, run_blocking};
+use crate::atomic_file::{create_parent_dirs, create_private_dir, write_atomic};
+use crate::cluster::store_identity::StoreIdentity;
+use crate::config::AgentSettings;
+use crate::fault::{Fault, format_chain};
+use crate::node::ObservedState;
+use crate::steps::{CheckOutcome, Step, StepCheck};
+
+/// Step `node_info`: keeps this node's identity in `node-info.json`. The file has mode 0644 because NimsForest and
+/// operators read it.
+#[derive(Debug, Clone)]
+pub struct NodeInfoStep {
+    path: PathBuf,
+    forest: ForestId,
+    node: NodeId,
+}
+
+impl NodeInfoStep {
+    /// Creates the step for the file at `path`.
+    pub fn new(path: PathBuf, forest: ForestId, node: NodeId) -> Self {
+        Self { path, forest, node }
+    }
+
+    /// Returns the text to write, with the parse error if the existing file is unusable. Returns `None` if the file is
+    /// in sync.
+    fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoError>)>, Fault> {
+        let fresh = |parse_error| Ok(Some((node_info::render_new(&self.forest, &self.node), parse_error)));
+        match std::fs::read(&self.path) {
+            Ok(bytes) => {
+                match node_info::render_updated(&String::from_utf8_lossy(&bytes), &self.forest, &self.node) {
+                    Ok(updated) => Ok(updated.map(|text| (text, None))),
+                    Err(err) => fresh(Some(err)),
+                }
+            }
+            Err(err) if err.kind() == io::ErrorKind::NotFound => fresh(None),
+            Err(err) => Err(Fault::new(
+                Reason::NodeInfoWrite,
+                format!("failed to read {}: {err}", self.path.display()),
+            )),
+        }
+    }
+
+    fn compare(&self) -> Result<StepCheck, Fault> {
+        let path = self.path.display();
+        let message = match self.pending_content()? {
+            None => return Ok(StepCheck::InSync(path.to_string())),
+            Some((_, Some(err))) => format!("{path} is invalid and must be rewritten: {err}"),
+            Some((_, None)) => format!("{path} is missing or does not identify this node as {}", self.node),
+        };
+        Ok(StepCheck::Drifted(Fault::new(Reason::NodeInfoWrite, message)))
+    }
+
+    fn write(&self) -> Result<String, Fault> {
+        let Some((text, parse_error)) = self.pending_content()? else {
+            return Ok("nothing to do".to_owned());
+        };
+        let parent = self.path.parent().unwrap_or(Path::new("/"));
+        std::fs::create_dir_all(parent).map_err(|err| {
+            Fault::new(Reason::NodeInfoWrite, format!("failed to create {}: {err}", parent.display()))
+        })?;
+        write_atomic(&self.path, text.as_bytes(), 0o644)
+            .map_err(|err| Fault::new(Reason::NodeInfoWrite, format_chain(&err)))?;
+        let path = self.path.display();
+        Ok(parse_error.map_or_else(
+            || format!("wrote {path}"),
+            |err| format!("rewrote {path} because it was invalid: {err}"),
+        ))
+    }
+}
+
+impl Step for NodeInfoStep {
+    fn check(&self, _observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        let step = self.clone();
+        run_blocking(move || step.compare()).map(CheckOutcome::from).boxed()
+    }
+
+    fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        let step = self.clone();
+        run_blocking(move || step.write()).boxed()
+    }
+
+    fn preflight(&self, _observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        let parent = self.path.parent().filter(|_| is_drifted).map(Path::to_owned);
+        run_blocking(move || parent.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::NodeInfoWrite)))
+            .boxed()
+    }
+}
+
+/// Step `data_dir`: ensures that the JetStream directory exists, is writable, and holds no store other than this
+/// node's.
+#[derive(Debug, Clone)]
+pub struct DataDirStep {
+    path: PathBuf,
+    store: StoreIdentity,
+}
+
+impl DataDirStep {
+    pub fn new(settings: &AgentSettings) -> Self {
+        Self { path: settings.engine.data_dir.clone(), store: StoreIdentity::new(settings) }
+    }
+
+    /// Checks the directory and the store's identity. `is_engine_running` says whether the engine is running.
+    fn compare(&self, is_engine_running: bool) -> Result<StepCheck, Fault> {
+        let dir_check = self.compare_directory()?;
+        // Check even if the directory is missing, because one created under an empty mount point would be mistaken for
+        // the store.
+        let has_marker = self.store.check()?;
+        Ok(match dir_check {
+            StepCheck::InSync(_) if is_engine_running && !has_marker => {
+                let message = format!("the store in {} has no identity marker yet", self.path.display());
+                StepCheck::Drifted(Fault::new(Reason::DataDir, message))
+            }
+            dir_check => dir_check,
+        })
+    }
+
+    fn compare_directory(&self) -> Result<StepCheck, Fault> {
+        let path = self.path.display();
+        match std::fs::metadata(&self.path) {
+            Ok(meta) if !meta.is_dir() => {
+                Err(Fault::new(Reason::DataDir, format!("the JetStream data path {path} is not a directory")))
+            }
+            Ok(_) => match rustix::fs::access(&self.path, rustix::fs::Access::WRITE_OK) {
+                Ok(()) => Ok(StepCheck::InSync(path.to_string())),
+                Err(err) => {
+                    let fault = Fault::new(Reason::DataDir, format!("{path} is not writable: {err}"));
+                    // The systemd unit allows writes only to the paths that `agent.yaml` had at install time.
+                    let is_read_only = err == rustix::io::Errno::ROFS;
+                    Err(if is_read_only {
+                        fault.with_remedy("run `forest-agent install` again")
+                    } else {
+                        fault
+                    })
+                }
+            },
+            Err(err) if err.kind() == io::ErrorKind::NotFound => {
+                Ok(StepCheck::Drifted(Fault::new(Reason::DataDir, format!("{path} does not exist yet"))))
+            }
+            Err(err) => Err(Fault::new(Reason::DataDir, format!("failed to stat {path}: {err}"))),
+        }
+    }
+}
+
+impl Step for DataDirStep {
+    fn check(&self, observed: ObservedState) -> BoxFuture<'static, CheckOutcome> {
+        let step = self.clone();
+        run_blocking(move || step.compare(observed.engine.pid.is_some())).map(CheckOutcome::from).boxed()
+    }
+
+    fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
+        let (path, store) = (self.path.clone(), self.store.clone());
+        let create = move || {
+            // The store may have changed since the check.
+            store.check()?;
+            let result = create_parent_dirs(&path).and_then(|()| create_private_dir(&path));
+            result.map_err(|err| Fault::new(Reason::DataDir, format_chain(&err)))?;
+            if observed.engine.pid.is_none() {
+                return Ok(format!("created {}", path.display()));
+            }
+            store.restore_identity_files()?;
+            Ok(format!("wrote the identity marker of the store in {}", path.display()))
+        };
+        run_blocking(create).boxed()
+    }
+
+    fn preflight(&self, _observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
+        let path = Some(self.path.clone()).filter(|_| is_drifted);
+        run_blocking(move || path.map_or(Ok(()), |dir| ensure_dir_creatable(&dir, Reason::DataDir))).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn check_step(step: &impl Step) -> Result<StepCheck, Fault> {
+        step.check(ObservedState::default()).await.result
+    }
+
+    #[tokio::test]
+    async fn node_info_is_written_and_updates_preserve_unknown_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("etc/node-info.json");
+        let step = NodeInfoStep::new(path.clone(), "grove".parse().unwrap(), "grove-node-1".parse().unwrap());
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::Drifted(_))));
+        step.apply(ObservedState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::InSync(_))));
+        std::fs::write(&path, r#"{"node_id":"other","zone":"fsn1"}"#).unwrap();
+        step.apply(ObservedState::default()).await.unwrap();
+        let text = std::fs::read_to_string(&path).unwrap();
+        assert!(text.contains("\"zone\": \"fsn1\"") && text.contains("\"node_id\": \"grove-node-1\""));
+        std::fs::write(&path, "[]").unwrap();
+        let summary = step.apply(ObservedState::default()).await.unwrap();
+        assert!(
+            summary.ends_with("because it was invalid: expected a JSON object, found a list"),
+            "{summary}"
+        );
+    }
+
+    #[tokio::test]
+    async fn data_dir_is_created_and_a_file_in_its_place_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("jetstream");
+        let text = format!(
+            "{{forest_id: f, node_id: n, engine: {{data_dir: {}}}, state_dir: {}}}",
+            path.display(),
+            dir.path().join("state").display()
+        );
+        let step = DataDirStep::new(&AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap());
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::Drifted(_))));
+        step.apply(ObservedState::default()).await.unwrap();
+        assert!(matches!(check_step(&step).await, Ok(StepCheck::InSync(_))));
+        std::fs::remove_dir(&path).unwrap();
+        std::fs::write(&path, "").unwrap();
+        let fault = check_step(&step).await.unwrap_err();
+        assert_eq!(fault.reason, Reason::DataDir);
+        assert!(fault.message.contains(&path.display().to_string()));
+    }
+}

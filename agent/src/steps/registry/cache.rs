@@ -1,0 +1,111 @@
+//! The registry cache: persists the last good registry and this node's removal across reboots. Data that the shared
+//! registry has lost is restored from it.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::registry::{Registry, SharedDocument};
+use tokio::task::spawn_blocking;
+
+use crate::atomic_file::write_atomic;
+use crate::config::AgentSettings;
+use crate::fault::format_chain;
+use crate::removal_marker::RemovalMarker;
+
+/// The cached registry and the removal marker, both in `state_dir`.
+#[derive(Debug, Clone)]
+pub struct RegistryCache {
+    registry: PathBuf,
+    marker: RemovalMarker,
+    forest: ForestId,
+    node: NodeId,
+    state: Arc<Mutex<RegistryCacheState>>,
+}
+
+/// The last observed registry, and the last write error so that it is logged only once.
+#[derive(Debug, Default)]
+struct RegistryCacheState {
+    registry: Option<Arc<Registry>>,
+    last_write_error: Option<String>,
+}
+
+impl RegistryCache {
+    pub fn new(settings: &AgentSettings) -> Self {
+        let path = settings.state_dir.join("registry.json");
+        let cached = std::fs::read(&path).ok().and_then(|bytes| Registry::parse(&bytes).ok());
+        Self {
+            registry: path,
+            marker: RemovalMarker::new(settings),
+            forest: settings.forest.clone(),
+            node: settings.node.clone(),
+            state: Arc::new(Mutex::new(RegistryCacheState {
+                registry: cached.map(Arc::new),
+                last_write_error: None,
+            })),
+        }
+    }
+
+    fn state(&self) -> std::sync::MutexGuard<'_, RegistryCacheState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the last observed registry, which may come from a previous agent run.
+    pub fn registry(&self) -> Option<Arc<Registry>> {
+        self.state().registry.clone()
+    }
+
+    /// Returns the cached registry if it has an entry for this node. The shared registry must then be a later version
+    /// of it.
+    pub fn registry_with_own_entry(&self) -> Option<Arc<Registry>> {
+        let has_own_entry = |registry: &Arc<Registry>| {
+            registry.entries(&self.forest).iter().any(|entry| entry.id == self.node.as_str())
+        };
+        self.registry().filter(has_own_entry)
+    }
+
+    /// Returns when this node was removed, according to the removal marker or the cached registry.
+    pub fn cached_removal_time(&self) -> Option<String> {
+        self.marker.removed_at().or_else(|| self.registry()?.tombstone(&self.forest, &self.node))
+    }
+
+    /// Returns when this node was removed, according to `tombstone` or else the marker left by an earlier tombstone.
+    pub(crate) async fn removal_time(&self, tombstone: Option<String>) -> Option<String> {
+        let marker = self.marker.clone();
+        match tombstone {
+            None => spawn_blocking(move || marker.removed_at()).await.unwrap_or_default(),
+            since => since,
+        }
+    }
+
+    /// Updates the in-memory copy of the shared registry.
+    pub(crate) fn update(&self, registry: Registry) {
+        self.state().registry = Some(Arc::new(registry));
+    }
+
+    /// Persists the registry's text and the time of this node's removal. Blocks.
+    pub(crate) fn persist(&self, text: Option<&[u8]>, removed_at: Option<&str>) {
+        // Compare with the file itself, because it may have been changed or deleted.
+        let changed_text =
+            text.filter(|text| !std::fs::read(&self.registry).is_ok_and(|on_disk| on_disk == *text));
+        if let Some(text) = changed_text {
+            let write_error = write_atomic(&self.registry, text, 0o600).err().map(|err| format_chain(&err));
+            let mut state = self.state();
+            if let Some(write_error) = write_error.as_ref().filter(|_| state.last_write_error != write_error)
+            {
+                tracing::warn!(
+                    "failed to cache the registry, so the node cannot boot without the share: {write_error}"
+                );
+            }
+            state.last_write_error = write_error;
+        }
+        if let (Some(since), None) = (removed_at, self.marker.removed_at())
+            && let Err(fault) = self.marker.record(since)
+        {
+            tracing::warn!(
+                "failed to write the removal marker, so this removed node would start again after a \
+                 reboot without the share: {fault}"
+            );
+        }
+    }
+}

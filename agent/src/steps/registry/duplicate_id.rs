@@ -1,0 +1,62 @@
+//! Detects an unreachable agent with the same node id. Pure.
+//!
+//! This agent overwrites an entry whose address does not respond. If that address reappears in the entry, its agent is
+//! alive, perhaps behind a firewall. Without this check, the two agents would overwrite each other's entry forever.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// Time for which an agent that rewrote the entry is considered alive. After that the entry is overwritten again.
+const OVERWRITTEN_ADDRESS_TTL: Duration = Duration::from_secs(600);
+
+/// The addresses that this process has overwritten in its entry, each with the time.
+#[derive(Debug, Default)]
+pub(super) struct DuplicateIdDetector(BTreeMap<String, Instant>);
+
+impl DuplicateIdDetector {
+    /// Records that the unresponsive `addresses` in this node's entry were replaced with `own_address`.
+    pub(super) fn record_overwritten(&mut self, addresses: Vec<String>, own_address: &str, now: Instant) {
+        self.0.retain(|_, overwritten_at| {
+            now.saturating_duration_since(*overwritten_at) < OVERWRITTEN_ADDRESS_TTL
+        });
+        self.0.extend(addresses.into_iter().map(|address| (address, now)));
+        // This node may have had its current address before, so that address must not count as another agent's.
+        self.0.remove(own_address);
+    }
+
+    /// Records that `address` has responded. From now on, a failed probe is enough to consider it dead.
+    pub(super) fn record_response(&mut self, address: &str) {
+        self.0.remove(address);
+    }
+
+    /// Returns whether `address` was overwritten recently, so that its presence in the entry proves that its agent is
+    /// alive.
+    pub(super) fn was_recently_overwritten(&self, address: &str, now: Instant) -> bool {
+        self.0.get(address).is_some_and(|overwritten_at| {
+            now.saturating_duration_since(*overwritten_at) < OVERWRITTEN_ADDRESS_TTL
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overwritten_address_that_reappears_counts_as_alive_until_the_timeout() {
+        let (mut detector, start) = (DuplicateIdDetector::default(), Instant::now());
+        assert!(!detector.was_recently_overwritten("b", start));
+        detector.record_overwritten(vec!["b".to_owned()], "a", start);
+        assert!(
+            detector.was_recently_overwritten("b", start + OVERWRITTEN_ADDRESS_TTL / 2)
+                && !detector.was_recently_overwritten("b", start + OVERWRITTEN_ADDRESS_TTL)
+        );
+        detector.record_response("b");
+        assert!(!detector.was_recently_overwritten("b", start));
+        // A node that returns to its previous address is not a duplicate of itself.
+        detector.record_overwritten(vec!["a".to_owned()], "b", start);
+        assert!(
+            !detector.was_recently_overwritten("b", start) && detector.was_recently_overwritten("a", start)
+        );
+    }
+}

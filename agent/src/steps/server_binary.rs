@@ -1,0 +1,75 @@
+//! The nats-server binary of an auxiliary server, such as the witness or the standby server. The step that starts the
+//! server fetches it.
+
+use std::path::PathBuf;
+
+use forest_core::reason::Reason;
+
+use super::binaries::BinariesStep;
+use super::blocking::run_blocking;
+use crate::config::{AgentSettings, BinarySettings};
+use crate::fault::Fault;
+use crate::node::ObservedState;
+use crate::steps::{Step, StepCheck};
+
+#[derive(Clone)]
+pub struct AuxiliaryServerBinary {
+    /// The binary's path, or the fault if none was found.
+    pub(super) path: Result<PathBuf, Fault>,
+    /// The step that downloads the binary, if a download is configured.
+    downloader: Option<BinariesStep>,
+}
+
+impl AuxiliaryServerBinary {
+    pub fn new(settings: &AgentSettings, resolved: Result<BinarySettings, Fault>) -> Self {
+        let downloader = resolved.as_ref().ok().filter(|binary| binary.download.is_some());
+        Self {
+            downloader: downloader.map(|binary| {
+                BinariesStep::for_binary(settings, binary.path.clone(), binary.download.clone())
+            }),
+            path: resolved.map(|binary| binary.path),
+        }
+    }
+
+    /// Returns the problem with the binary if a download would fix it. Blocks while a changed file is hashed.
+    ///
+    /// # Errors
+    /// Fails if there is a problem that a download cannot fix now.
+    pub(super) fn pending_download(&self, observed: &ObservedState) -> Result<Option<Fault>, Fault> {
+        let Some(downloader) = &self.downloader else {
+            return Ok(None);
+        };
+        match downloader.compare(observed).0 {
+            Ok(StepCheck::InSync(_)) => Ok(None),
+            Ok(StepCheck::Drifted(fault)) => Ok(Some(adapt_fault(fault))),
+            Err(fault) => Err(adapt_fault(fault)),
+        }
+    }
+
+    /// Downloads the binary if necessary.
+    pub(super) async fn download_if_needed(&self, observed: &ObservedState) -> Result<(), Fault> {
+        let (this, snapshot) = (self.clone(), observed.clone());
+        let pending = run_blocking(move || this.pending_download(&snapshot)).await?;
+        let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
+            return Ok(());
+        };
+        let summary = downloader.apply(observed.clone()).await.map_err(adapt_fault)?;
+        tracing::info!("{summary} (nats-server binary for the witness, ingress or standby server)");
+        Ok(())
+    }
+}
+
+/// Adapts the reason and remedy of a fault about the engine binary to this binary.
+fn adapt_fault(fault: Fault) -> Fault {
+    match fault.reason {
+        Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },
+        Reason::DownloadFailed => fault.with_remedy(
+            "check witness.download.url or engine.server.download.url, and that it is reachable from this \
+             machine",
+        ),
+        Reason::DownloadSha256 => fault.with_remedy(
+            "correct the url or sha256 in witness.download or engine.server.download so that they match",
+        ),
+        _ => fault,
+    }
+}

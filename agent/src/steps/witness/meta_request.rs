@@ -1,0 +1,135 @@
+//! Sends step-down and peer-remove requests about a witness to the meta leader.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use forest_core::cluster_record::ClusterRecord;
+use forest_core::reason::Reason;
+use futures::FutureExt;
+use tokio::time::timeout;
+
+use super::WitnessStep;
+use super::decide::WitnessMetaRequest;
+use crate::cluster::admin_server::TargetCluster;
+use crate::cluster::inputs::MembershipInputs;
+use crate::cluster::membership::{can_remove_witness, remaining_nodes};
+use crate::config::EngineKind;
+use crate::fault::Fault;
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::RequestError;
+use crate::nats::peer_remove::PeerRemover;
+use crate::nats::system;
+use crate::node::{ObservedState, SystemEndpoint};
+
+/// Timeout for a request to the meta leader.
+pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Short timeout for a step-down, because no server responds during the election. The next check observes the new
+/// leader.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl WitnessStep {
+    pub(super) async fn send_meta_request(
+        &self,
+        membership: &MembershipInputs,
+        observed: &ObservedState,
+        request: WitnessMetaRequest,
+        name: &str,
+    ) -> Result<String, Fault> {
+        let to_fault = |err: RequestError| Fault::new(Reason::WitnessDown, err.to_string());
+        let Some(record) = membership.record.clone() else {
+            return Err(Fault::new(Reason::SecretsMissing, "the forest's secrets are no longer available"));
+        };
+        let cluster_state = (membership.nodes.clone(), record);
+        let send = |client: NatsClient| {
+            request.send(client, name.to_owned(), cluster_state.clone(), self.remover.clone()).boxed()
+        };
+        let via = if let Some(SystemEndpoint { address, credentials, .. }) =
+            SystemEndpoint::select(&self.settings, observed)
+        {
+            let mut cached_client = self.client.lock().await;
+            let client = cached_client
+                .get_or_connect(address, Some(&credentials), META_REQUEST_TIMEOUT)
+                .await
+                .map_err(to_fault)?;
+            send(client).await.map_err(to_fault)?;
+            ""
+        } else {
+            let destination = self.admin_server_target(membership, observed)?;
+            self.binary.download_if_needed(observed).await?;
+            self.admin_server.run_request(destination, send).await?;
+            ", through a temporary admin server"
+        };
+        Ok(match request {
+            WitnessMetaRequest::StepDown => format!("asked witness {name} to step down as meta leader{via}"),
+            WitnessMetaRequest::PeerRemove => format!("peer-removed witness {name} from the meta group{via}"),
+        })
+    }
+
+    /// Returns the cluster that the admin server must join. Only NimsForest clusters need one.
+    fn admin_server_target<'a>(
+        &self,
+        membership: &'a MembershipInputs,
+        observed: &'a ObservedState,
+    ) -> Result<TargetCluster<'a>, Fault> {
+        let cluster = observed.view.cluster_name.as_str();
+        match (&membership.record, observed.address) {
+            (Some(record), Some(address))
+                if self.settings.engine.kind == EngineKind::Nimsforest && !cluster.is_empty() =>
+            {
+                Ok(TargetCluster { cluster, routes: &membership.routes, address, record })
+            }
+            _ => Err(Fault::new(Reason::SecretsMissing, "no local server accepts system account requests")),
+        }
+    }
+}
+
+impl WitnessMetaRequest {
+    /// Sends the request about the server `name`. The meta group is queried again first, because the observed state may
+    /// be one poll interval old. A server is not removed if it is now the leader or if `nodes` still need its vote.
+    async fn send(
+        self,
+        client: NatsClient,
+        name: String,
+        (nodes, record): (BTreeSet<String>, ClusterRecord),
+        remover: PeerRemover,
+    ) -> Result<(), RequestError> {
+        let refusal =
+            |cause: &str| RequestError { request: format!("peer-remove of {name}"), cause: cause.to_owned() };
+        match self {
+            // Step down only if the witness is still the leader, so that a new leader does not step down too.
+            Self::StepDown => match system::fetch_meta_group(&client, STEP_DOWN_TIMEOUT).await? {
+                Some(group) if group.leader == name => {
+                    timeout(STEP_DOWN_TIMEOUT, system::step_down_meta_leader(&client, META_REQUEST_TIMEOUT))
+                        .await
+                        .unwrap_or(Ok(()))
+                }
+                _ => Ok(()),
+            },
+            Self::PeerRemove => match system::fetch_meta_group(&client, META_REQUEST_TIMEOUT)
+                .await?
+                .map(|group| group.resolve_names(&nodes))
+            {
+                None => Err(refusal("no response from a meta leader")),
+                Some(group) if group.leader == name => {
+                    Err(refusal("refused because it is now the meta leader"))
+                }
+                Some(group)
+                    if !can_remove_witness(&remaining_nodes(&nodes, &record), &record, &group, &name) =>
+                {
+                    Err(refusal("refused because not all nodes are current"))
+                }
+                // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
+                Some(group) if group.has_current_member(&name) && !is_assigned(&record, &name) => {
+                    Err(refusal("refused because the server is alive and current"))
+                }
+                Some(group) => remover.remove(&client, &name, &group.leader, META_REQUEST_TIMEOUT).await,
+            },
+        }
+    }
+}
+
+/// Returns whether the cluster record assigns this witness to a node.
+fn is_assigned(record: &ClusterRecord, name: &str) -> bool {
+    let leaving_witnesses = record.leaving.iter().filter_map(|leaving| leaving.witness.as_ref());
+    record.witness.iter().chain(leaving_witnesses).any(|assignment| assignment.name == name)
+}

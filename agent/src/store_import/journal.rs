@@ -1,0 +1,233 @@
+//! The store import journal: a file in `state_dir` that records progress. It is written before each action that it
+//! describes.
+
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+use forest_core::time::rfc3339;
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::config::AgentSettings;
+use crate::fault::Fault;
+use crate::state_file::{Persisted, StateFile, StateFileKind};
+
+/// Name of the snapshot directory. It is in `engine.data_dir`, because that disk is sized for the store.
+pub const SNAPSHOT_DIR_NAME: &str = "store-import";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ImportStage {
+    /// Snapshots are being taken. The store is still in its original place.
+    Reading,
+    /// The snapshots are complete, and the store is being moved to `old_store_path`.
+    Moving,
+    /// The store has been moved, and streams are being restored.
+    Restoring,
+    Done,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RestoreProgress {
+    /// No restore has been requested yet.
+    Pending,
+    /// A restore has been requested.
+    Started,
+    Restored,
+    /// The stream was restored with wrong consumer positions. It is being deleted so that it can be restored again.
+    RollingBack,
+}
+
+/// The position of a durable consumer in the old store.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConsumerPosition {
+    pub name: String,
+    /// All messages up to this stream sequence are acknowledged.
+    pub ack_floor: u64,
+    /// The last stream sequence that was delivered.
+    pub delivered: u64,
+}
+
+/// The range of messages in a stream, from the stream's state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MessageRange {
+    pub messages: u64,
+    pub bytes: u64,
+    pub first_seq: u64,
+    /// Timestamp of the first message.
+    pub first_ts: String,
+    /// Sequence number of the last message, even if that message has been deleted.
+    pub last_seq: u64,
+    /// Timestamp of the last message.
+    pub last_ts: String,
+}
+
+impl MessageRange {
+    /// Returns whether this is a strict prefix of `full`. A message published since then would be newer than all of
+    /// `full`.
+    pub fn is_prefix_of(&self, full: &Self) -> bool {
+        let last_time = |range: &Self| range.last_ts.parse::<Timestamp>().ok();
+        let is_old = last_time(self).zip(last_time(full)).is_some_and(|(own, full)| own <= full);
+        (self.first_seq, &self.first_ts) == (full.first_seq, &full.first_ts)
+            && self.last_seq < full.last_seq
+            && is_old
+    }
+
+    /// Returns whether this is the same stream as `original`, allowing for messages published or consumed since.
+    /// Timestamps distinguish it from a stream with the same name that another client created.
+    pub fn is_continuation_of(&self, original: &Self) -> bool {
+        if self.last_seq == original.last_seq {
+            return self.messages == 0 || self.last_ts == original.last_ts;
+        }
+        self.last_seq > original.last_seq
+            && (original.messages == 0
+                || self.first_seq > original.first_seq
+                || (self.first_seq == original.first_seq && self.first_ts == original.first_ts))
+    }
+}
+
+/// A stream that is being imported.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportedStream {
+    pub name: String,
+    /// Name of the snapshot file in the snapshot directory.
+    pub snapshot: String,
+    /// The stream configuration reported by the old server.
+    pub config: Value,
+    /// The stream state reported by the old server.
+    pub state: Value,
+    pub range: MessageRange,
+    /// Positions of the stream's durable consumers.
+    pub consumers: Vec<ConsumerPosition>,
+    pub progress: RestoreProgress,
+}
+
+impl ImportedStream {
+    /// Returns whether the restore was never seen to finish and cannot be verified now.
+    ///
+    /// If a restore lacks only its final message, nats-server 2.15 keeps all the stream's messages but never serves
+    /// them. A stream with consumers can be verified through them. A sealed stream is excluded because it cannot be
+    /// deleted safely.
+    pub fn is_unconfirmed(&self) -> bool {
+        self.progress == RestoreProgress::Started
+            && self.consumers.is_empty()
+            && self.config["sealed"] != true
+    }
+}
+
+/// The state of a store import, as stored in the journal file.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImportJournal {
+    pub forest_id: String,
+    pub node_id: String,
+    /// Time at which the streams became unavailable.
+    pub started_at: Timestamp,
+    /// Time at which the streams became available again.
+    pub finished_at: Option<Timestamp>,
+    pub stage: ImportStage,
+    /// The path that the old store is moved to.
+    pub old_store_path: PathBuf,
+    pub streams: Vec<ImportedStream>,
+    /// Streams that the operator chose not to import. They remain in the old store.
+    pub left_behind: Vec<String>,
+}
+
+impl ImportJournal {
+    /// Returns the downtime of the streams in seconds, or `None` if it has not ended.
+    pub fn downtime_secs(&self) -> Option<f64> {
+        Some(self.finished_at?.duration_since(self.started_at).as_secs_f64())
+    }
+
+    /// Marks restored streams for verification, because a power cut may have lost data that the server had not flushed.
+    pub fn mark_for_verification(&mut self) {
+        if self.stage == ImportStage::Restoring {
+            let restored = |stream: &&mut ImportedStream| stream.progress == RestoreProgress::Restored;
+            self.streams
+                .iter_mut()
+                .filter(restored)
+                .for_each(|stream| stream.progress = RestoreProgress::Started);
+        }
+    }
+
+    /// Returns a progress description for `/health`, or `None` if the import is done.
+    pub fn describe_progress(&self) -> Option<String> {
+        let restored =
+            self.streams.iter().filter(|stream| stream.progress == RestoreProgress::Restored).count();
+        let progress = match self.stage {
+            ImportStage::Reading => "taking stream snapshots".to_owned(),
+            ImportStage::Moving => "moving the old store aside".to_owned(),
+            ImportStage::Restoring => format!("{restored} of {} streams restored", self.streams.len()),
+            ImportStage::Done => return None,
+        };
+        Some(format!(
+            "import of a standalone store in progress since {}: {progress}",
+            rfc3339(self.started_at)
+        ))
+    }
+}
+
+impl Persisted for ImportJournal {
+    const KIND: StateFileKind = StateFileKind::StoreImport;
+
+    fn owner_ids(&self) -> Option<(&str, &str)> {
+        Some((&self.forest_id, &self.node_id))
+    }
+}
+
+/// The journal file and the location of the snapshots that it refers to.
+#[derive(Debug, Clone)]
+pub struct ImportJournalFile {
+    file: StateFile<ImportJournal>,
+    data_dir: PathBuf,
+}
+
+impl ImportJournalFile {
+    pub fn new(settings: &AgentSettings) -> Self {
+        Self { file: StateFile::new(settings), data_dir: settings.engine.data_dir.clone() }
+    }
+
+    pub fn path(&self) -> &Path {
+        self.file.path()
+    }
+
+    /// Builds a journal for an import that starts now. It is not written yet.
+    pub fn new_journal(&self, left_behind: Vec<String>) -> ImportJournal {
+        let (forest_id, node_id) = self.file.owner_ids();
+        ImportJournal {
+            forest_id,
+            node_id,
+            started_at: Timestamp::now(),
+            finished_at: None,
+            stage: ImportStage::Reading,
+            old_store_path: PathBuf::new(),
+            streams: Vec::new(),
+            left_behind,
+        }
+    }
+
+    /// Reads the journal. Returns `None` if it is missing, belongs to a node that previously used this `state_dir`, or
+    /// is damaged while no import is in progress.
+    ///
+    /// # Errors
+    /// Fails with `state_dir` if the file cannot be read, or is damaged during an import.
+    pub fn read(&self) -> Result<Option<ImportJournal>, Fault> {
+        // The snapshot directory exists from before the first change until the import is done.
+        if self.file.is_damaged() && self.data_dir.join(SNAPSHOT_DIR_NAME).exists() {
+            let (path, dir) = (self.path().display(), self.data_dir.display());
+            let message = format!("{path} is corrupt while a store import is in progress");
+            return Err(Fault::new(Reason::StateDir, message).with_remedy(format!(
+                "check for {dir}/jetstream.standalone-0, which holds the intact streams; if it does not \
+                 exist, delete {path} and run forest-agent import-store again"
+            )));
+        }
+        self.file.try_read()
+    }
+
+    /// Writes the journal. It is durable when this returns.
+    pub fn write(&self, journal: &ImportJournal) -> Result<(), Fault> {
+        self.file.write(journal)
+    }
+}

@@ -1,0 +1,133 @@
+//! Plans the next action of a store import from its journal and the observed state. Pure.
+//!
+//! The store is moved only when every snapshot is complete and durable. Its new path is chosen beforehand, so a store
+//! at that path is known to be the moved one. A stream in the forest is never touched if this import did not request
+//! it, or if it has messages that the snapshot does not account for.
+//!
+//! Measured on 2.15.1: an interrupted restore leaves a name without a stream, which must be deleted before the next
+//! restore. It may also leave the messages that had already arrived.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::engine::store::StoreKind;
+use crate::store_import::journal::{
+    ImportJournal, ImportStage, ImportedStream, MessageRange, RestoreProgress,
+};
+
+/// The observed state of a stream in the forest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ObservedStream {
+    /// The name exists but no server has the stream, because a restore is in progress or was interrupted.
+    NameOnly,
+    Present {
+        range: MessageRange,
+        /// Names of the stream's durable consumers.
+        consumers: BTreeSet<String>,
+    },
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct ImportInputs<'a> {
+    /// The import journal, if there is one.
+    pub journal: Option<&'a ImportJournal>,
+    /// The kind of store in the engine's data directory.
+    pub store: StoreKind,
+    /// Whether the path that the store is moved to exists.
+    pub old_store_path_exists: bool,
+    /// The forest's streams, or `None` if they have not been queried yet.
+    pub streams: Option<&'a BTreeMap<String, ObservedStream>>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ImportAction {
+    /// There is no standalone store and no import has been started.
+    Nothing,
+    /// The import has already finished.
+    AlreadyDone,
+    /// Take all snapshots, then move the store aside.
+    TakeSnapshots,
+    /// Record that the store has been moved.
+    RecordMoved,
+    QueryStreams,
+    Restore(String),
+    /// Delete this partially restored stream and restore it again, unless its restore completes by itself.
+    Replace(String),
+    /// Record that this stream has been restored.
+    RecordRestored(String),
+    /// Delete this stream because its consumer positions are wrong, unless it has been written to.
+    RollBack(String),
+    /// All streams are restored except these, whose names are taken by other streams. Each comes with that stream's
+    /// last sequence number.
+    Conflict(Vec<(String, u64)>),
+    /// Finish the import, because all streams are restored.
+    Finish,
+    /// The store is neither in its original place nor at its new path.
+    StoreMissing,
+    /// A new standalone store has been created during the import.
+    UnexpectedStore,
+}
+
+pub fn next_import_action(inputs: &ImportInputs<'_>) -> ImportAction {
+    let standalone = inputs.store == StoreKind::Standalone;
+    let Some(journal) = inputs.journal else {
+        return if standalone { ImportAction::TakeSnapshots } else { ImportAction::Nothing };
+    };
+    match journal.stage {
+        ImportStage::Done if standalone => ImportAction::TakeSnapshots,
+        ImportStage::Done => ImportAction::AlreadyDone,
+        ImportStage::Moving if inputs.old_store_path_exists => ImportAction::RecordMoved,
+        ImportStage::Reading | ImportStage::Moving if standalone => ImportAction::TakeSnapshots,
+        ImportStage::Reading | ImportStage::Moving => ImportAction::StoreMissing,
+        ImportStage::Restoring if standalone => ImportAction::UnexpectedStore,
+        ImportStage::Restoring => plan_restore(journal, inputs.streams),
+    }
+}
+
+fn plan_restore(journal: &ImportJournal, streams: Option<&BTreeMap<String, ObservedStream>>) -> ImportAction {
+    let mut pending =
+        journal.streams.iter().filter(|stream| stream.progress != RestoreProgress::Restored).peekable();
+    if pending.peek().is_none() {
+        return ImportAction::Finish;
+    }
+    let Some(streams) = streams else { return ImportAction::QueryStreams };
+    let mut conflicts = Vec::new();
+    for stream in pending {
+        let name = stream.name.clone();
+        match (stream.progress, streams.get(&name)) {
+            (_, None) => return ImportAction::Restore(name),
+            (RestoreProgress::Started, Some(observed)) if is_fully_restored(stream, observed) => {
+                return ImportAction::RecordRestored(name);
+            }
+            (RestoreProgress::Started | RestoreProgress::RollingBack, Some(observed))
+                if last_seq(observed) == 0 =>
+            {
+                return ImportAction::Replace(name);
+            }
+            (RestoreProgress::Started, Some(ObservedStream::Present { range, .. }))
+                if range.is_prefix_of(&stream.range) =>
+            {
+                return ImportAction::Replace(name);
+            }
+            (RestoreProgress::RollingBack, Some(_)) => return ImportAction::RollBack(name),
+            (_, Some(observed)) => conflicts.push((name, last_seq(observed))),
+        }
+    }
+    ImportAction::Conflict(conflicts)
+}
+
+fn is_fully_restored(stream: &ImportedStream, observed: &ObservedStream) -> bool {
+    let ObservedStream::Present { range, consumers } = observed else { return false };
+    // A stream that had no messages can be identified only by its consumers.
+    let has_all_consumers = || stream.consumers.iter().all(|position| consumers.contains(&position.name));
+    range.is_continuation_of(&stream.range) && (stream.range.messages > 0 || has_all_consumers())
+}
+
+fn last_seq(observed: &ObservedStream) -> u64 {
+    match observed {
+        ObservedStream::NameOnly => 0,
+        ObservedStream::Present { range, .. } => range.last_seq,
+    }
+}
+
+#[cfg(test)]
+mod tests;

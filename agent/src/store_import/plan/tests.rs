@@ -1,0 +1,398 @@
+//! Model of a store import. The command may be killed between any two actions and is then run again, while applications
+//! create streams and publish to them.
+
+use proptest::prelude::*;
+use serde_json::Value;
+
+use super::*;
+use crate::store_import::journal::ConsumerPosition;
+
+const STREAM_NAMES: [&str; 3] = ["a", "b", "empty"];
+
+/// A stream in the modelled forest. `from_snapshot` means that it was restored from a snapshot.
+#[derive(Debug, Clone, PartialEq)]
+enum StreamModel {
+    NameOnly,
+    Present { from_snapshot: bool, last_seq: u64 },
+}
+
+#[derive(Debug, Clone)]
+struct NodeModel {
+    journal: Option<ImportJournal>,
+    store: StoreKind,
+    store_moved: bool,
+    streams: BTreeMap<String, StreamModel>,
+    /// Streams whose consumer positions are wrong.
+    wrong_positions: BTreeSet<String>,
+    /// Number of other clients' messages that were lost in deleted streams.
+    lost_messages: u64,
+}
+
+/// An event that happens between two actions of the command.
+#[derive(Debug, Clone)]
+enum InjectedEvent {
+    Kill,
+    CreateStream(usize, u64),
+    Publish(usize),
+    /// The server resets a stream's consumers to the beginning.
+    ResetConsumers(usize),
+    /// The server abandons an interrupted restore, or completes it.
+    ResolveRestore(usize, bool),
+    /// A power cut loses a restored stream that was not flushed.
+    PowerCut(usize),
+}
+
+fn message_range(name: &str, from_snapshot: bool, last_seq: u64) -> MessageRange {
+    let first = if from_snapshot { format!("old {name}") } else { format!("new {name}") };
+    let last = if from_snapshot && last_seq == snapshot_last_seq(name) {
+        "old last".to_owned()
+    } else {
+        format!("{from_snapshot} {last_seq}")
+    };
+    MessageRange {
+        messages: last_seq,
+        bytes: last_seq,
+        first_seq: u64::from(last_seq > 0),
+        first_ts: first,
+        last_seq,
+        last_ts: last,
+    }
+}
+
+fn restored_stream(name: &str) -> StreamModel {
+    StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) }
+}
+
+fn snapshot_last_seq(name: &str) -> u64 {
+    match name {
+        "a" => 5,
+        "b" => 2,
+        _ => 0,
+    }
+}
+
+fn imported_stream(name: &str) -> ImportedStream {
+    ImportedStream {
+        name: name.to_owned(),
+        snapshot: name.to_owned(),
+        config: Value::Null,
+        state: Value::Null,
+        range: message_range(name, true, snapshot_last_seq(name)),
+        consumers: vec![ConsumerPosition { name: "worker".to_owned(), ack_floor: 1, delivered: 1 }],
+        progress: RestoreProgress::Pending,
+    }
+}
+
+impl NodeModel {
+    fn new() -> Self {
+        Self {
+            journal: None,
+            store: StoreKind::Standalone,
+            store_moved: false,
+            streams: BTreeMap::new(),
+            wrong_positions: BTreeSet::new(),
+            lost_messages: 0,
+        }
+    }
+
+    fn observed_streams(&self) -> BTreeMap<String, ObservedStream> {
+        let observed = |(name, stream): (&String, &StreamModel)| {
+            let observed = match stream {
+                StreamModel::NameOnly => ObservedStream::NameOnly,
+                StreamModel::Present { from_snapshot, last_seq } => {
+                    let consumers =
+                        if *from_snapshot { ["worker".to_owned()].into() } else { BTreeSet::new() };
+                    ObservedStream::Present {
+                        range: message_range(name, *from_snapshot, *last_seq),
+                        consumers,
+                    }
+                }
+            };
+            (name.clone(), observed)
+        };
+        self.streams.iter().map(observed).collect()
+    }
+
+    fn next_action(&self) -> ImportAction {
+        let streams = self.observed_streams();
+        let streams = (self.store == StoreKind::Clustered).then_some(&streams);
+        next_import_action(&ImportInputs {
+            journal: self.journal.as_ref(),
+            store: self.store,
+            old_store_path_exists: self.store_moved,
+            streams,
+        })
+    }
+
+    fn set_progress(&mut self, name: &str, progress: RestoreProgress) {
+        let streams = self.journal.as_mut().unwrap().streams.iter_mut();
+        streams.filter(|stream| stream.name == name).for_each(|stream| stream.progress = progress);
+    }
+
+    fn set_stage(&mut self, stage: ImportStage) {
+        self.journal.as_mut().unwrap().stage = stage;
+    }
+
+    fn inject(&mut self, event: &InjectedEvent) {
+        let moved = self.store == StoreKind::Clustered;
+        match event {
+            InjectedEvent::CreateStream(index, last_seq) if moved => {
+                let created = StreamModel::Present { from_snapshot: false, last_seq: *last_seq };
+                self.streams.entry(STREAM_NAMES[*index].to_owned()).or_insert(created);
+            }
+            InjectedEvent::Publish(index) => {
+                if let Some(StreamModel::Present { last_seq, .. }) =
+                    self.streams.get_mut(STREAM_NAMES[*index])
+                {
+                    *last_seq += 1;
+                }
+            }
+            InjectedEvent::ResetConsumers(index) => {
+                let name = STREAM_NAMES[*index].to_owned();
+                if self.streams.contains_key(&name) {
+                    self.wrong_positions.insert(name);
+                }
+            }
+            InjectedEvent::ResolveRestore(index, completes) => {
+                let name = STREAM_NAMES[*index];
+                if self.streams.get(name) == Some(&StreamModel::NameOnly) {
+                    self.streams.remove(name);
+                    if *completes {
+                        self.streams.insert(
+                            name.to_owned(),
+                            StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) },
+                        );
+                    }
+                }
+            }
+            InjectedEvent::PowerCut(index) => {
+                let finished =
+                    self.journal.as_ref().is_some_and(|journal| journal.stage == ImportStage::Done);
+                let name = STREAM_NAMES[*index];
+                let fresh = StreamModel::Present { from_snapshot: true, last_seq: snapshot_last_seq(name) };
+                if !finished && self.streams.get(name) == Some(&fresh) {
+                    self.streams.remove(name);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Runs the command. Returns `true` if it finished and `false` if it was killed.
+    fn run(&mut self, events: &mut impl Iterator<Item = InjectedEvent>) -> bool {
+        if let Some(journal) = &mut self.journal {
+            journal.mark_for_verification();
+        }
+        // One event follows each action. A kill does not undo completed actions.
+        macro_rules! deed {
+            ($deed:expr) => {
+                $deed;
+                let event = events.next();
+                if let Some(event) = &event {
+                    self.inject(event);
+                }
+                if matches!(event, Some(InjectedEvent::Kill | InjectedEvent::PowerCut(_))) {
+                    return false;
+                }
+            };
+        }
+        loop {
+            match self.next_action() {
+                ImportAction::TakeSnapshots => {
+                    deed!(self.journal = Some(journal()));
+                    deed!({
+                        let journal = self.journal.as_mut().unwrap();
+                        journal.streams = STREAM_NAMES.map(imported_stream).to_vec();
+                        journal.stage = ImportStage::Moving;
+                    });
+                    deed!((self.store, self.store_moved) = (StoreKind::Empty, true));
+                }
+                ImportAction::RecordMoved => {
+                    deed!(self.set_stage(ImportStage::Restoring));
+                }
+                // The agent has bootstrapped the meta group by now.
+                ImportAction::QueryStreams => self.store = StoreKind::Clustered,
+                ImportAction::Restore(name) => {
+                    assert!(!self.streams.contains_key(&name));
+                    deed!(self.set_progress(&name, RestoreProgress::Started));
+                    // The restore is refused if another client created the stream first.
+                    if !self.streams.contains_key(&name) {
+                        deed!({
+                            self.streams.insert(name.clone(), StreamModel::NameOnly);
+                        });
+                        self.complete_restore(&name);
+                        if matches!(
+                            self.streams.get(&name),
+                            Some(StreamModel::Present { from_snapshot: true, .. })
+                        ) {
+                            let progress = self.progress_after_verify(&name);
+                            deed!(self.set_progress(&name, progress));
+                        }
+                    }
+                }
+                ImportAction::Replace(name) => {
+                    if let Some(StreamModel::Present { from_snapshot: false, last_seq }) =
+                        self.streams.remove(&name)
+                    {
+                        self.lost_messages += last_seq;
+                    }
+                }
+                ImportAction::RecordRestored(name) => {
+                    let progress = self.progress_after_verify(&name);
+                    deed!(self.set_progress(&name, progress));
+                }
+                // No client can write to the stream after this check.
+                ImportAction::RollBack(name) if self.streams[&name] == restored_stream(&name) => {
+                    deed!(self.streams.remove(&name));
+                }
+                ImportAction::RollBack(name) => {
+                    deed!(self.set_progress(&name, RestoreProgress::Started));
+                }
+                ImportAction::Finish => {
+                    deed!(self.set_stage(ImportStage::Done));
+                }
+                ImportAction::AlreadyDone | ImportAction::Conflict(_) => return true,
+                other => panic!("{other:?} {self:?}"),
+            }
+        }
+    }
+
+    /// Completes a restore, as its last chunk does.
+    fn complete_restore(&mut self, name: &str) {
+        if self.streams.get(name) == Some(&StreamModel::NameOnly) {
+            self.streams.insert(name.to_owned(), restored_stream(name));
+            self.wrong_positions.remove(name);
+        }
+    }
+
+    /// Returns the progress to record after verifying a stream.
+    fn progress_after_verify(&self, name: &str) -> RestoreProgress {
+        let matches_snapshot = self.streams.get(name) == Some(&restored_stream(name));
+        if matches_snapshot && self.wrong_positions.contains(name) {
+            RestoreProgress::RollingBack
+        } else {
+            RestoreProgress::Restored
+        }
+    }
+}
+
+fn journal() -> ImportJournal {
+    ImportJournal {
+        forest_id: "grove".to_owned(),
+        node_id: "grove-node-1".to_owned(),
+        started_at: jiff::Timestamp::UNIX_EPOCH,
+        finished_at: None,
+        stage: ImportStage::Reading,
+        old_store_path: "/aside".into(),
+        streams: Vec::new(),
+        left_behind: Vec::new(),
+    }
+}
+
+fn events() -> impl Strategy<Value = Vec<InjectedEvent>> {
+    let event = prop_oneof![
+        3 => Just(InjectedEvent::Kill),
+        1 => (0..3usize, 0..9u64).prop_map(|(index, last)| InjectedEvent::CreateStream(index, last)),
+        1 => (0..3usize).prop_map(InjectedEvent::Publish),
+        1 => (0..3usize).prop_map(InjectedEvent::ResetConsumers),
+        1 => (0..3usize, any::<bool>()).prop_map(|(index, completes)| InjectedEvent::ResolveRestore(index, completes)),
+        1 => (0..3usize).prop_map(InjectedEvent::PowerCut),
+    ];
+    proptest::collection::vec(event, 0..40)
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2000))]
+
+    #[test]
+    fn import_finishes_without_data_loss_however_often_it_is_killed(events in events()) {
+        let mut node = NodeModel::new();
+        let mut events = events.into_iter();
+        while !node.run(&mut events) {}
+        prop_assert_eq!(node.lost_messages, 0, "another client's messages were deleted");
+        prop_assert!(node.store_moved, "the old store is kept");
+        let restored = |name: &str| matches!(node.streams.get(name), Some(StreamModel::Present { from_snapshot: true, last_seq }) if *last_seq >= snapshot_last_seq(name));
+        match node.next_action() {
+            ImportAction::AlreadyDone => prop_assert!(STREAM_NAMES.into_iter().all(restored), "{:?}", node),
+            ImportAction::Conflict(names) => for (name, _) in &names {
+                prop_assert!(!restored(name), "{} of {:?}", name, node);
+            },
+            other => prop_assert!(false, "{other:?}"),
+        }
+    }
+}
+
+fn import_inputs<'a>(
+    journal: Option<&'a ImportJournal>,
+    store: StoreKind,
+    old_store_path_exists: bool,
+) -> ImportInputs<'a> {
+    ImportInputs { journal, store, old_store_path_exists, streams: None }
+}
+
+#[test]
+fn plan_reports_missing_unexpected_and_already_imported_stores() {
+    assert_eq!(next_import_action(&import_inputs(None, StoreKind::Empty, false)), ImportAction::Nothing);
+    assert_eq!(next_import_action(&import_inputs(None, StoreKind::Clustered, false)), ImportAction::Nothing);
+    let mut journal = journal();
+    assert_eq!(
+        next_import_action(&import_inputs(Some(&journal), StoreKind::Empty, false)),
+        ImportAction::StoreMissing
+    );
+    journal.stage = ImportStage::Restoring;
+    assert_eq!(
+        next_import_action(&import_inputs(Some(&journal), StoreKind::Standalone, true)),
+        ImportAction::UnexpectedStore
+    );
+    journal.stage = ImportStage::Done;
+    assert_eq!(
+        next_import_action(&import_inputs(Some(&journal), StoreKind::Clustered, true)),
+        ImportAction::AlreadyDone
+    );
+    assert_eq!(
+        next_import_action(&import_inputs(Some(&journal), StoreKind::Standalone, true)),
+        ImportAction::TakeSnapshots,
+        "a later standalone store is imported too"
+    );
+}
+
+#[test]
+fn restored_stream_is_distinguished_from_a_new_stream_with_the_same_name() {
+    let original = message_range("a", true, 5);
+    assert!(
+        message_range("a", true, 5).is_continuation_of(&original)
+            && message_range("a", true, 7).is_continuation_of(&original)
+    );
+    for last in [1, 5, 7] {
+        assert!(!message_range("a", false, last).is_continuation_of(&original), "{last}");
+    }
+    // All of the original messages have been consumed since.
+    let consumed = MessageRange { first_seq: 8, first_ts: "x".to_owned(), ..message_range("a", true, 9) };
+    assert!(consumed.is_continuation_of(&original));
+}
+
+#[test]
+fn partial_restore_is_replaced_unless_a_client_wrote_to_it() {
+    let range_until = |from_snapshot, last_seq, year: u16| MessageRange {
+        last_ts: format!("{year}-01-01T00:00:00Z"),
+        ..message_range("a", from_snapshot, last_seq)
+    };
+    let mut node = NodeModel::new();
+    node.run(&mut std::iter::empty());
+    let mut journal = node.journal.unwrap();
+    journal.streams = vec![ImportedStream {
+        range: range_until(true, 5, 2025),
+        progress: RestoreProgress::Started,
+        ..imported_stream("a")
+    }];
+    let action_for = |range| {
+        plan_restore(
+            &journal,
+            Some(&[("a".to_owned(), ObservedStream::Present { range, consumers: BTreeSet::new() })].into()),
+        )
+    };
+    let conflict = ImportAction::Conflict(vec![("a".to_owned(), 3)]);
+    assert_eq!(action_for(range_until(true, 3, 2024)), ImportAction::Replace("a".to_owned()));
+    assert_eq!(action_for(range_until(true, 3, 2026)), conflict);
+    assert_eq!(action_for(range_until(false, 3, 2024)), conflict);
+}

@@ -1,0 +1,210 @@
+//! Lists streams, snapshots them to files and restores them, using only the public JetStream API.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::Duration;
+
+use bytes::Bytes;
+use forest_core::reason::Reason;
+use futures::StreamExt as _;
+use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::time::timeout;
+
+use crate::fault::Fault;
+use crate::nats::client::NatsClient;
+use crate::nats::monitor::RequestError;
+use crate::store_import::journal::{ConsumerPosition, ImportedStream, MessageRange, RestoreProgress};
+use crate::store_import::plan::ObservedStream;
+use crate::store_import::preflight::ReportedStream;
+
+/// Chunk size in bytes. It fits the smallest common `max_payload`.
+const CHUNK_BYTES: usize = 128 << 10;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
+/// Error code for a stream name that the meta group knows but no server has.
+const STREAM_NOT_FOUND_CODE: u64 = 404;
+/// Timeout for the next snapshot chunk, or for the acknowledgement of a restore chunk.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout after the last restore chunk, while the server unpacks and loads the stream and, in a cluster, elects its
+/// leader.
+const RESTORE_COMPLETION_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Returns all streams as reported by `STREAM.LIST`.
+pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, RequestError> {
+    nats.fetch_all_pages("STREAM.LIST", "streams").await
+}
+
+/// Extracts the facts that the preflight checks need from a `STREAM.LIST` item.
+pub fn reported_stream(stream: &Value) -> ReportedStream {
+    ReportedStream {
+        name: stream_name(stream),
+        in_memory: stream.pointer("/config/storage").and_then(Value::as_str) == Some("memory"),
+        bytes: u64_at(stream, "/state/bytes"),
+        // The server reports -1 if nothing is reserved, which becomes 0 here.
+        max_bytes: u64_at(stream, "/config/max_bytes"),
+    }
+}
+
+fn stream_name(stream: &Value) -> String {
+    stream.pointer("/config/name").and_then(Value::as_str).unwrap_or_default().to_owned()
+}
+
+fn u64_at(value: &Value, pointer: &str) -> u64 {
+    value.pointer(pointer).and_then(Value::as_u64).unwrap_or_default()
+}
+
+fn message_range(state: Option<&Value>) -> MessageRange {
+    state.and_then(|state| serde_json::from_value(state.clone()).ok()).unwrap_or_default()
+}
+
+/// Returns the positions of a stream's durable consumers, sorted by name.
+pub async fn consumer_positions(
+    nats: &NatsClient,
+    stream: &str,
+) -> Result<Vec<ConsumerPosition>, RequestError> {
+    let consumers = nats.fetch_all_pages(&format!("CONSUMER.LIST.{stream}"), "consumers").await?;
+    let mut positions: Vec<_> = consumers.iter().filter_map(parse_position).collect();
+    positions.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(positions)
+}
+
+fn parse_position(consumer: &Value) -> Option<ConsumerPosition> {
+    let durable = consumer.pointer("/config/durable_name").and_then(Value::as_str)?;
+    Some(ConsumerPosition {
+        name: durable.to_owned(),
+        ack_floor: u64_at(consumer, "/ack_floor/stream_seq"),
+        delivered: u64_at(consumer, "/delivered/stream_seq"),
+    })
+}
+
+/// Writes a snapshot of a stream and its consumers to `dir/file`. It is durable when this returns.
+///
+/// # Errors
+/// Fails with `engine_store` if the server refuses or times out, and with `data_dir` if the file cannot be written.
+pub async fn snapshot_stream(
+    nats: &NatsClient,
+    stream: &Value,
+    dir: &Path,
+    file: &str,
+) -> Result<ImportedStream, Fault> {
+    let name = stream_name(stream);
+    let snapshot_fault =
+        |cause: String| Fault::new(Reason::EngineStore, format!("failed to snapshot stream {name}: {cause}"));
+    let consumers = consumer_positions(nats, &name).await.map_err(|err| snapshot_fault(err.to_string()))?;
+    let client = nats.client();
+    let inbox = client.new_inbox();
+    let mut chunks = client.subscribe(inbox.clone()).await.map_err(|err| snapshot_fault(err.to_string()))?;
+    let request =
+        json!({"deliver_subject": inbox, "no_consumers": false, "chunk_size": CHUNK_BYTES, "jsck": true});
+    let reply = nats
+        .jetstream_request(&format!("STREAM.SNAPSHOT.{name}"), &request)
+        .await
+        .map_err(|err| snapshot_fault(err.to_string()))?;
+    let path = dir.join(file);
+    let write_fault = |err: std::io::Error| {
+        Fault::new(Reason::DataDir, format!("failed to write {}: {err}", path.display()))
+    };
+    let mut out = tokio::fs::File::create(&path).await.map_err(write_fault)?;
+    loop {
+        let chunk = timeout(CHUNK_TIMEOUT, chunks.next()).await;
+        let chunk = chunk
+            .map_err(|_| snapshot_fault(format!("no data received for {} s", CHUNK_TIMEOUT.as_secs())))?;
+        let chunk = chunk.ok_or_else(|| snapshot_fault("the connection closed".to_owned()))?;
+        if chunk.payload.is_empty() {
+            // Newer servers report the result in the status of the final message.
+            match (chunk.status.map(|status| status.as_u16()), chunk.description) {
+                (None | Some(204), _) => break,
+                (Some(code), cause) => {
+                    return Err(snapshot_fault(format!("{code} {}", cause.unwrap_or_default())));
+                }
+            }
+        }
+        out.write_all(&chunk.payload).await.map_err(write_fault)?;
+        if let Some(reply) = chunk.reply {
+            client.publish(reply, Bytes::new()).await.map_err(|err| snapshot_fault(err.to_string()))?;
+        }
+    }
+    out.sync_all().await.map_err(write_fault)?;
+    let field = |key: &str| reply.get(key).or_else(|| stream.get(key)).cloned().unwrap_or_default();
+    let (config, state) = (field("config"), field("state"));
+    let range = message_range(Some(&state));
+    let progress = RestoreProgress::Pending;
+    Ok(ImportedStream { name, snapshot: file.to_owned(), config, state, range, consumers, progress })
+}
+
+/// Restores a stream from its snapshot in `dir` and returns the message range that the server reports.
+///
+/// # Errors
+/// Fails with `store_import_failed` and the server's message, or with `data_dir` if the snapshot cannot be read.
+pub async fn restore_stream(
+    nats: &NatsClient,
+    stream: &ImportedStream,
+    dir: &Path,
+) -> Result<MessageRange, Fault> {
+    let restore_fault = |err: RequestError| {
+        let fault =
+            Fault::new(Reason::StoreImportFailed, format!("failed to restore stream {}: {err}", stream.name));
+        // Older servers cannot read snapshots from 2.15, and an older server may be the leader.
+        match fault.message.contains("invalid tar header") {
+            true => fault.with_remedy(
+                "run morpheus upgrade, because another server in the forest is older than this node's; then \
+                 run forest-agent import-store again (the old store is kept)",
+            ),
+            false => fault,
+        }
+    };
+    let request = json!({"config": stream.config, "state": stream.state});
+    let reply = nats
+        .jetstream_request(&format!("STREAM.RESTORE.{}", stream.name), &request)
+        .await
+        .map_err(restore_fault)?;
+    let subject = reply.get("deliver_subject").and_then(Value::as_str).unwrap_or_default().to_owned();
+    let path = dir.join(&stream.snapshot);
+    let read_fault = |err: std::io::Error| {
+        Fault::new(Reason::DataDir, format!("failed to read {}: {err}", path.display()))
+    };
+    let mut file = tokio::fs::File::open(&path).await.map_err(read_fault)?;
+    loop {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        (&mut file).take(CHUNK_BYTES as u64).read_to_end(&mut chunk).await.map_err(read_fault)?;
+        let is_last = chunk.is_empty();
+        let request_timeout = if is_last { RESTORE_COMPLETION_TIMEOUT } else { CHUNK_TIMEOUT };
+        let reply = nats
+            .request_retrying_no_responders(&subject, chunk.into(), request_timeout)
+            .await
+            .map_err(restore_fault)?;
+        if is_last {
+            return Ok(message_range(reply.get("state")));
+        }
+    }
+}
+
+/// Returns the state of each stream in `names` that exists in the forest.
+pub async fn observe_streams(
+    nats: &NatsClient,
+    names: &BTreeSet<String>,
+) -> Result<BTreeMap<String, ObservedStream>, RequestError> {
+    let mut observed = BTreeMap::new();
+    for name in nats.stream_names().await?.into_iter().filter(|name| names.contains(name)) {
+        let subject = format!("$JS.API.STREAM.INFO.{name}");
+        let info = nats.request_allowing_api_error(&subject, Bytes::new(), REQUEST_TIMEOUT).await?;
+        let stream = if u64_at(&info, "/error/code") == STREAM_NOT_FOUND_CODE {
+            ObservedStream::NameOnly
+        } else if info.get("error").is_some_and(|error| !error.is_null()) {
+            let cause =
+                info.pointer("/error/description").and_then(Value::as_str).unwrap_or("request rejected");
+            return Err(RequestError { request: subject, cause: cause.to_owned() });
+        } else {
+            let consumers = consumer_positions(nats, &name).await?;
+            let consumers = consumers.into_iter().map(|position| position.name).collect();
+            ObservedStream::Present { range: message_range(info.get("state")), consumers }
+        };
+        observed.insert(name, stream);
+    }
+    Ok(observed)
+}
+
+/// Deletes a stream.
+pub async fn delete_stream(nats: &NatsClient, name: &str) -> Result<(), RequestError> {
+    nats.jetstream_request(&format!("STREAM.DELETE.{name}"), &Value::Null).await.map(drop)
+}

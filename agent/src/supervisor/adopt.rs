@@ -1,0 +1,181 @@
+//! Adopts a child that a previous agent left running, and kills the processes that a dead child left behind.
+//!
+//! If the child's record is from this boot and its pid has the recorded start time, that process is the child. If that
+//! process is gone, the child has exited, and any process that carries its environment token is a leftover. All other
+//! cases are resolved by searching `/proc/*/environ` for the token. These include a damaged or lost file, and a record
+//! without a pid because the agent died during the spawn. A process that neither matches the record nor carries the
+//! token is never touched, whatever its pid.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::time::{Duration, Instant};
+
+use forest_core::proc::{ProcessStat, boot_id, stat};
+
+use super::env_marker;
+use super::pid_records::{PidRecord, ProcessId};
+use super::process;
+
+/// Maximum wait for killed leftover processes to exit. After it, the next child is started regardless.
+const LEFTOVER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum number of 1 ms waits for a process to finish its exec. An exec takes a few milliseconds unless the machine
+/// is under load.
+const MAX_EXEC_POLLS: u32 = 500;
+
+/// A child that was already running when the supervisor started.
+#[derive(Debug)]
+pub(super) struct AdoptedProcess {
+    pub(super) id: ProcessId,
+    pub(super) fd: OwnedFd,
+    pub(super) token: String,
+    /// Digest of the child's command, or `None` if no record has it.
+    pub(super) command: Option<String>,
+}
+
+/// A process that has one of this agent's tokens in its environment.
+struct MarkedProcess {
+    id: ProcessId,
+    fd: OwnedFd,
+    stat: ProcessStat,
+    token: String,
+}
+
+/// Returns the running child whose token has `prefix`, if there is one, and kills the processes left from its other
+/// runs. Blocks, usually for a few milliseconds.
+pub(super) fn adopt(record: Option<&PidRecord>, prefix: &str) -> Option<AdoptedProcess> {
+    let adopted = match record.map_or(RecordedProcessState::Unknown, check_record) {
+        RecordedProcessState::Running(adopted) => Some(adopted),
+        RecordedProcessState::Exited(exited_token) => {
+            find_by_token(None, prefix, |token| token != exited_token)
+        }
+        RecordedProcessState::Unknown => find_by_token(record, prefix, |_| true),
+    };
+    let token = adopted.as_ref().map(|adopted| adopted.token.as_str());
+    kill_matching(prefix, |candidate| Some(candidate) != token);
+    adopted
+}
+
+/// Kills every process that still carries `token`, that is, the leftovers of a child that has exited.
+pub(super) fn kill_leftovers(token: &str) {
+    let prefix = token.split('.').next().unwrap_or_default();
+    kill_matching(prefix, |candidate| candidate == token);
+}
+
+/// The state of a child according to its record.
+enum RecordedProcessState<'a> {
+    Running(AdoptedProcess),
+    /// The process has exited. Any process that still carries this token is a leftover.
+    Exited(&'a str),
+    /// The record is inconclusive, for example because it is from another boot or has no pid yet.
+    Unknown,
+}
+
+fn check_record(record: &PidRecord) -> RecordedProcessState<'_> {
+    let Some(id) = record.process.filter(|_| boot_id().is_ok_and(|boot| boot == record.boot_id)) else {
+        return RecordedProcessState::Unknown;
+    };
+    // Open the pidfd before reading the start time. The pidfd then refers either to the process whose start time is
+    // read or to one that has exited.
+    let fd = process::open_pidfd(id.pid);
+    let stat = match stat(id.pid.unsigned_abs()) {
+        Ok(stat) => stat,
+        Err(err) if err.kind() == io::ErrorKind::NotFound => {
+            return RecordedProcessState::Exited(&record.token);
+        }
+        Err(_) => return RecordedProcessState::Unknown,
+    };
+    let is_own_child = stat.parent == std::process::id().cast_signed();
+    if stat.start_time != id.start_time || (stat.state == 'Z' && !is_own_child) {
+        return RecordedProcessState::Exited(&record.token);
+    }
+    fd.map_or(RecordedProcessState::Unknown, |fd| {
+        RecordedProcessState::Running(AdoptedProcess {
+            id,
+            fd,
+            token: record.token.clone(),
+            command: Some(record.command.clone()),
+        })
+    })
+}
+
+/// Finds the child among the processes with an accepted token. Only process group leaders qualify, because the
+/// child's descendants inherit the token. If there are several, the oldest is chosen.
+fn find_by_token(
+    record: Option<&PidRecord>,
+    prefix: &str,
+    accepts: impl Fn(&str) -> bool,
+) -> Option<AdoptedProcess> {
+    let leaders = marked_processes(prefix)
+        .into_iter()
+        .filter(|candidate| candidate.stat.group == candidate.id.pid && accepts(&candidate.token));
+    let leader = leaders.min_by_key(|candidate| candidate.stat.start_time)?;
+    let record = record.filter(|record| record.token == leader.token);
+    Some(AdoptedProcess {
+        id: leader.id,
+        fd: leader.fd,
+        token: leader.token,
+        command: record.map(|record| record.command.clone()),
+    })
+}
+
+/// Kills the processes with an unwanted token. Repeats until none is left, because a dying parent may just have forked.
+fn kill_matching(prefix: &str, should_kill: impl Fn(&str) -> bool) {
+    let deadline = Instant::now() + LEFTOVER_EXIT_TIMEOUT;
+    loop {
+        let mut leftovers = marked_processes(prefix);
+        leftovers.retain(|candidate| should_kill(&candidate.token));
+        if leftovers.is_empty() || Instant::now() >= deadline {
+            return;
+        }
+        for candidate in &leftovers {
+            tracing::warn!(pid = candidate.id.pid, "killing leftover process of an exited child");
+            if let Err(err) = process::kill(&candidate.fd) {
+                tracing::warn!(pid = candidate.id.pid, %err, "failed to kill leftover process");
+            }
+        }
+        for candidate in &leftovers {
+            process::has_exited_within(&candidate.fd, deadline.saturating_duration_since(Instant::now()));
+        }
+    }
+}
+
+fn marked_processes(prefix: &str) -> Vec<MarkedProcess> {
+    let Ok(entries) = std::fs::read_dir("/proc") else {
+        return Vec::new();
+    };
+    let names = entries.flatten().filter_map(|entry| entry.file_name().into_string().ok());
+    let pids = names.filter_map(|name| name.parse::<i32>().ok());
+    pids.filter_map(|pid| marked_process(pid, prefix)).collect()
+}
+
+/// Returns process `pid` if it carries a token with `prefix`. Errors are ignored, because they mean that the process
+/// exited while `/proc` was being read or that the agent may not inspect it.
+fn marked_process(pid: i32, prefix: &str) -> Option<MarkedProcess> {
+    env_marker::find(&read_environ(pid)?, prefix)?;
+    let fd = process::open_pidfd(pid).ok()?;
+    let stat = stat(pid.unsigned_abs()).ok()?;
+    // Read the token again now that the pidfd is open, because the pid may have been reused.
+    let token = env_marker::find(&read_environ(pid)?, prefix)?;
+    let start_time = stat.start_time;
+    let id = ProcessId { pid, start_time };
+    Some(MarkedProcess { id, fd, stat, token })
+}
+
+/// Reads the environment of a process. Retries an empty result, because the environment is empty during an exec.
+fn read_environ(pid: i32) -> Option<Vec<u8>> {
+    let mut empty_reads = 0;
+    for _ in 0..MAX_EXEC_POLLS {
+        let environ = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
+        // The arguments are also empty during an exec. Kernel threads and zombies have neither, but they have no
+        // executable either.
+        std::fs::read_link(format!("/proc/{pid}/exe")).ok()?;
+        let in_exec = std::fs::read(format!("/proc/{pid}/cmdline")).ok()?.is_empty();
+        empty_reads += u32::from(!in_exec);
+        if !environ.is_empty() || empty_reads > 2 {
+            return Some(environ);
+        }
+        process::has_exited_within(process::open_pidfd(pid).ok()?, Duration::from_millis(1));
+    }
+    None
+}

@@ -1,0 +1,119 @@
+//! The handle of one child's supervisor.
+//!
+//! The child outlives its supervisor unless [`SupervisorHandle::shutdown`] is called. If the agent is killed, the child
+//! keeps running and the next agent adopts it.
+
+use forest_core::reason::Reason;
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::command::ChildCommand;
+use super::limits::SupervisorLimits;
+use super::status::ChildStatus;
+use super::task::{SupervisorDeps, SupervisorTask};
+use crate::fault::Fault;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DesiredRun {
+    /// Keep the child running with this command. A running child is not restarted when the command changes.
+    Run(ChildCommand),
+    Stop {
+        /// Human-readable reason.
+        reason: String,
+    },
+    /// Restart this process: SIGTERM, SIGKILL after the grace period, then a start with the normal backoff.
+    Replace {
+        /// Process to replace. The request is ignored if a different process is running by now.
+        pid: u32,
+    },
+    /// Announces that the caller is about to stop this process for a planned restart. The replacement starts
+    /// immediately.
+    ExpectExit {
+        /// Process that will be stopped. The request is ignored if a different process is running by now.
+        pid: u32,
+    },
+    /// Run a different command once, without restarting it. However it exits, the regular command starts again
+    /// immediately.
+    RunOnce {
+        /// Process to stop for the one-off run. With `None`, the run starts only if the child is idle or stopped.
+        replace_pid: Option<u32>,
+        command: ChildCommand,
+        /// Human-readable reason.
+        reason: String,
+    },
+}
+
+pub(super) enum SupervisorMessage {
+    SetDesired(DesiredRun),
+    Healthy(bool),
+    Retry,
+    Shutdown(oneshot::Sender<()>),
+    Detach(oneshot::Sender<()>),
+}
+
+/// Handle of one child's supervisor. Dropping it ends supervision and leaves the child running.
+#[derive(Debug)]
+pub struct SupervisorHandle {
+    inbox: mpsc::UnboundedSender<SupervisorMessage>,
+    status: watch::Receiver<ChildStatus>,
+    limits: SupervisorLimits,
+}
+
+impl SupervisorHandle {
+    /// Starts the supervisor task, which first adopts the child if it is running. Must be called within a tokio
+    /// runtime.
+    pub(super) fn start(deps: SupervisorDeps) -> Self {
+        let (inbox, messages) = mpsc::unbounded_channel();
+        let (sender, status) = watch::channel(ChildStatus::default());
+        let limits = deps.limits.clone();
+        tokio::spawn(SupervisorTask::new(deps, sender).run(messages));
+        Self { inbox, status, limits }
+    }
+
+    /// Sets the desired state. The latest request wins, and repeating a request changes nothing.
+    pub fn set_desired(&self, desired: DesiredRun) {
+        // The send cannot fail, because only methods that consume the handle stop the task.
+        let _ = self.inbox.send(SupervisorMessage::SetDesired(desired));
+    }
+
+    /// Reports the result of a health probe. A long healthy run resets the child's failure history.
+    pub fn report_health(&self, healthy: bool) {
+        let _ = self.inbox.send(SupervisorMessage::Healthy(healthy));
+    }
+
+    /// Ends the current backoff, because the cause of the failure is gone.
+    pub fn retry_now(&self) {
+        let _ = self.inbox.send(SupervisorMessage::Retry);
+    }
+
+    /// Returns a receiver that is notified of every status change.
+    pub fn status(&self) -> watch::Receiver<ChildStatus> {
+        self.status.clone()
+    }
+
+    /// Stops the child with SIGTERM, and kills its process group after the grace period. Then reaps it and removes its
+    /// record.
+    ///
+    /// # Errors
+    /// Fails with `engine_ignores_term` if the child is still alive several seconds after SIGKILL, which means that it
+    /// is stuck in the kernel. It stays recorded, and the next agent adopts it.
+    pub async fn shutdown(self) -> Result<(), Fault> {
+        let (done_tx, done_rx) = oneshot::channel();
+        let _ = self.inbox.send(SupervisorMessage::Shutdown(done_tx));
+        let timeout = self.limits.stop_grace_period + self.limits.kill_timeout;
+        let result = tokio::time::timeout(timeout, done_rx).await;
+        result.map(drop).map_err(|_| {
+            let phase = &self.status.borrow().phase;
+            let message = format!("child process did not exit within {timeout:?} (phase: {phase:?})");
+            Fault::new(Reason::EngineIgnoresTerm, message)
+        })
+    }
+
+    /// Ends supervision and leaves the child running, for an agent that is about to exec its successor. Waits until no
+    /// spawn is pending and the record and log position are saved.
+    pub async fn detach(self) {
+        let (done_tx, done_rx) = oneshot::channel();
+        let _ = self.inbox.send(SupervisorMessage::Detach(done_tx));
+        // A timeout is needed because a spawn hangs if the binary's file system does.
+        let _ = tokio::time::timeout(self.limits.kill_timeout, done_rx).await;
+    }
+}

@@ -1,0 +1,62 @@
+//! Log filter: redacts a child's log lines and selects those that stay relevant for the whole run.
+
+use forest_core::redact::Redactor;
+
+/// Maximum number of lines retained per run.
+const MAX_RETAINED_LINES: usize = 20;
+
+/// Classification of a log line.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogLineClass {
+    /// The line starts a new run. The lines retained from the previous run are discarded.
+    RunStart,
+    /// The line is significant and is retained for the rest of the run.
+    Significant,
+    Ordinary,
+}
+
+/// Redaction and classification rules for log lines.
+#[derive(Debug, Clone)]
+pub struct LogFilter {
+    pub redactor: Redactor,
+    /// Classifies a line.
+    pub classify: fn(&str) -> LogLineClass,
+}
+
+impl Default for LogFilter {
+    fn default() -> Self {
+        Self { redactor: Redactor::default(), classify: |_| LogLineClass::Ordinary }
+    }
+}
+
+impl LogFilter {
+    /// Appends `line` to the run's retained lines if it is significant. A line that starts a run replaces them.
+    pub(super) fn retain_if_significant(&self, retained: &mut Vec<String>, line: &str) {
+        match (self.classify)(line) {
+            LogLineClass::RunStart => retained.clear(),
+            LogLineClass::Significant if retained.len() < MAX_RETAINED_LINES => {}
+            _ => return,
+        }
+        retained.push(line.to_owned());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn filter_retains_the_first_significant_lines_of_the_latest_run() {
+        let classify = |line: &str| match line {
+            "start" => LogLineClass::RunStart,
+            "chat" => LogLineClass::Ordinary,
+            _ => LogLineClass::Significant,
+        };
+        let (filter, mut retained) = (LogFilter { classify, ..LogFilter::default() }, Vec::new());
+        ["old", "start", "chat"]
+            .into_iter()
+            .for_each(|line| filter.retain_if_significant(&mut retained, line));
+        (0..100).for_each(|n| filter.retain_if_significant(&mut retained, &n.to_string()));
+        assert_eq!((retained.len(), &*retained[0], &*retained[1]), (MAX_RETAINED_LINES, "start", "0"));
+    }
+}

@@ -1,0 +1,108 @@
+//! Captures a child's output in `<state_dir>/log/<name>.log`. The file is bounded in size, its lines are forwarded to
+//! the agent's log, and its tail is kept for `/health`. One thread does this for all children.
+//!
+//! Output goes to a file because a pipe breaks when its reader exits. A Go program then dies or hangs at its next
+//! write.
+
+mod file;
+mod filter;
+mod lines;
+mod rate_limit;
+mod tailer;
+#[cfg(test)]
+mod tests;
+mod thread;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+
+use tokio::sync::{oneshot, watch};
+
+pub(super) use self::file::open_or_create;
+pub use self::filter::{LogFilter, LogLineClass};
+pub(super) use self::thread::LogThread;
+pub use forest_core::redact::Redactor;
+
+use self::thread::{LogCommand, LogRequest};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct LogState {
+    /// The last lines, oldest first.
+    pub(super) tail: Vec<String>,
+    /// Significant lines of the current or most recent run, beginning with its start line.
+    pub(super) significant_lines: Vec<String>,
+    /// Whether the child's output exceeds the flood threshold.
+    pub(super) is_flooding: bool,
+}
+
+/// Callback that receives each forwarded line.
+pub(super) type LineSink = Box<dyn FnMut(&str) + Send>;
+
+/// Returns a sink that writes lines to the agent's log.
+pub(super) fn tracing_sink(child: &str) -> LineSink {
+    let child = child.to_owned();
+    Box::new(move |line| tracing::info!(target: "engine", child, "{line}"))
+}
+
+pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
+    state_dir.join("log").join(format!("{name}.log"))
+}
+
+/// Creates the log directory for its owner only, because a child's output may contain secrets.
+pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
+    use std::os::unix::fs::DirBuilderExt;
+
+    let mut builder = std::fs::DirBuilder::new();
+    builder.recursive(true).mode(0o700).create(state_dir.join("log"))
+}
+
+/// Handle of a tailed log. Dropping it polls the file once more, saves the position and stops tailing.
+pub(super) struct LogHandle {
+    id: u64,
+    state: watch::Receiver<LogState>,
+    commands: mpsc::Sender<LogCommand>,
+}
+
+impl LogHandle {
+    /// Returns a receiver for the log's state, which changes as the child writes.
+    pub(super) fn state(&self) -> watch::Receiver<LogState> {
+        self.state.clone()
+    }
+
+    /// Waits until the file is being tailed or has failed to open. No output of a child started afterwards is missed.
+    pub(super) async fn sync(&self) {
+        self.request(LogRequest::Sync).await;
+    }
+
+    /// Restores the normal poll interval, because a child is about to write.
+    pub(super) fn expect_output(&self) {
+        // The response is not needed.
+        let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Sync, oneshot::channel().0));
+    }
+
+    /// Waits until all output of a child that has exited is in the state, including an unterminated last line.
+    pub(super) async fn drain_after_exit(&self) {
+        self.request(LogRequest::ChildExited).await;
+    }
+
+    /// Stops tailing and waits until the position is saved.
+    pub(super) async fn close(self) {
+        self.request(LogRequest::Close).await;
+    }
+
+    async fn request(&self, request: LogRequest) {
+        let (done_tx, done_rx) = oneshot::channel();
+        if self.commands.send(LogCommand::Request(self.id, request, done_tx)).is_ok() {
+            // There is no response if the log cannot be opened. That error has already been logged.
+            let _ = done_rx.await;
+        }
+    }
+}
+
+impl Drop for LogHandle {
+    fn drop(&mut self) {
+        // This does nothing if the log is already closed.
+        let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Close, oneshot::channel().0));
+    }
+}

@@ -1,0 +1,280 @@
+//! Tails one log file. The log thread calls [`Follower::poll`] at each poll. All blocking work on a log happens here,
+//! and memory use is bounded however much the child writes.
+
+use std::collections::VecDeque;
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+
+use super::file::{LogFile, LogPosition};
+use super::lines::{LineSplitter, sanitize_line};
+use super::rate_limit::{FloodDetector, LineRateLimiter, SuppressedOutput};
+use super::{LineSink, LogFilter, LogState};
+use crate::supervisor::limits::LogLimits;
+
+/// Size of one read in bytes, and the amount that is read from the end of a flood.
+pub(super) const READ_CHUNK_BYTES: usize = 64 << 10;
+
+/// Maximum attempts per rotation to copy a file that keeps growing during the copy.
+const MAX_COPY_ATTEMPTS: u32 = 3;
+
+/// Maximum attempts to read to the end of a growing file before it is truncated regardless.
+const MAX_CATCH_UP_ATTEMPTS: u32 = 8;
+
+/// Interval at which the position is saved. If the agent is killed, the next one forwards the lines since the last save
+/// again.
+const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct LogTailer {
+    limits: LogLimits,
+    file: LogFile,
+    splitter: LineSplitter,
+    outputs: LineOutputs,
+    flood_detector: FloodDetector,
+    /// File length at the last poll. The next field counts the bytes added since.
+    last_len: u64,
+    new_bytes: u64,
+    last_save: (Option<LogPosition>, Instant),
+    buffer: Vec<u8>,
+    state: watch::Sender<LogState>,
+}
+
+/// Destinations of the lines: the rate-limited sink, the tail and the retained lines.
+struct LineOutputs {
+    rate_limiter: LineRateLimiter,
+    sink: LineSink,
+    filter: LogFilter,
+    significant_lines: Vec<String>,
+    tail: VecDeque<String>,
+    tail_lines: usize,
+    tail_chars: usize,
+    changed: bool,
+}
+
+impl LineOutputs {
+    fn forward(&mut self, line: &[u8]) {
+        let redacted = self.filter.redactor.redact(line);
+        let line = redacted.as_ref().map_or(line, String::as_bytes);
+        self.retain(line);
+        if self.rate_limiter.try_pass() {
+            (self.sink)(&sanitize_line(line));
+        }
+    }
+
+    fn retain_redacted(&mut self, line: &[u8]) {
+        let redacted = self.filter.redactor.redact(line);
+        self.retain(redacted.as_ref().map_or(line, String::as_bytes));
+    }
+
+    fn retain(&mut self, line: &[u8]) {
+        // A character has at most four bytes. Decode no more than needed, to keep floods cheap.
+        let start = &line[..line.len().min(4 * self.tail_chars)];
+        let text: String = sanitize_line(start).chars().take(self.tail_chars).collect();
+        self.filter.retain_if_significant(&mut self.significant_lines, &text);
+        self.tail.push_back(text);
+        while self.tail.len() > self.tail_lines {
+            self.tail.pop_front();
+        }
+        self.changed = true;
+    }
+
+    fn report_suppressed(&mut self, now: Instant, path: &Path) {
+        let Some(SuppressedOutput { lines, bytes }) = self.rate_limiter.advance_window(now) else {
+            return;
+        };
+        let unread = match bytes {
+            0 => String::new(),
+            bytes => format!(" and {bytes} unread bytes"),
+        };
+        (self.sink)(&format!("log rate limit: suppressed {lines} lines{unread}; see {}", path.display()));
+    }
+}
+
+impl LogTailer {
+    /// Creates a tailer for `file`. Lines before the file's current offset are not forwarded again.
+    pub(super) fn new(
+        file: LogFile,
+        limits: LogLimits,
+        filter: LogFilter,
+        sink: LineSink,
+        state: watch::Sender<LogState>,
+    ) -> Self {
+        let now = Instant::now();
+        let outputs = LineOutputs {
+            rate_limiter: LineRateLimiter::new(limits.lines_per_second, now),
+            sink,
+            filter,
+            significant_lines: Vec::new(),
+            tail: VecDeque::new(),
+            tail_lines: limits.tail_lines,
+            tail_chars: limits.tail_chars,
+            changed: true,
+        };
+        Self {
+            splitter: LineSplitter::new(limits.max_line_bytes),
+            outputs,
+            flood_detector: FloodDetector::new(limits.flood_bytes_per_second, limits.flood_hold_time, now),
+            last_len: file.offset(),
+            new_bytes: 0,
+            last_save: (None, now),
+            buffer: vec![0; READ_CHUNK_BYTES],
+            limits,
+            file,
+            state,
+        }
+    }
+
+    /// Fills the tail from the lines before the current offset, without forwarding them.
+    pub(super) fn refill_tail(&mut self) -> io::Result<()> {
+        let end = self.file.offset();
+        let start = end.saturating_sub(READ_CHUNK_BYTES as u64);
+        self.file.set_offset(start);
+        if start > 0 {
+            self.splitter.skip();
+        }
+        let mut earlier_bytes = vec![0; usize::try_from(end - start).unwrap_or(READ_CHUNK_BYTES)];
+        let read = self.file.read(&mut earlier_bytes)?;
+        self.splitter.feed(&earlier_bytes[..read], |line| self.outputs.retain_redacted(line));
+        self.splitter.finish(|line| self.outputs.retain_redacted(line));
+        self.file.set_offset(end);
+        Ok(())
+    }
+
+    /// Reads and forwards new output, and rotates the file if it is full. Returns the number of new bytes.
+    pub(super) fn poll(&mut self) -> io::Result<u64> {
+        let len = self.file.len()?;
+        self.rewind_if_truncated(len);
+        self.record_growth(len);
+        self.skip_if_behind(len);
+        self.read_new_output()?;
+        if self.file.len()? > self.limits.max_file_bytes {
+            self.rotate()?;
+        } else if self.file.reopen_if_replaced()? {
+            self.splitter.finish(|line| self.outputs.forward(line));
+            self.last_len = 0;
+        }
+        let new_bytes = std::mem::take(&mut self.new_bytes);
+        self.publish(new_bytes)?;
+        Ok(new_bytes)
+    }
+
+    /// Reads the remaining output of a child that has exited, including an unterminated last line.
+    pub(super) fn drain_after_exit(&mut self) -> io::Result<()> {
+        self.poll()?;
+        self.splitter.finish(|line| self.outputs.forward(line));
+        self.publish(0)
+    }
+
+    /// Saves the position now, regardless of the save interval.
+    pub(super) fn save_position(&mut self) -> io::Result<()> {
+        let position = self.file.position(self.splitter.pending_bytes())?;
+        if self.last_save.0 != Some(position) {
+            position.save(self.file.path()).map_err(io::Error::other)?;
+        }
+        self.last_save = (Some(position), Instant::now());
+        Ok(())
+    }
+
+    fn rewind_if_truncated(&mut self, len: u64) {
+        if len < self.file.offset() {
+            // Another process truncated the file, so all of its contents are new.
+            self.file.set_offset(0);
+            self.splitter.finish(|line| self.outputs.forward(line));
+            self.last_len = 0;
+        }
+    }
+
+    fn record_growth(&mut self, len: u64) {
+        self.new_bytes += len.saturating_sub(self.last_len);
+        self.last_len = len;
+    }
+
+    fn skip_if_behind(&mut self, len: u64) {
+        if len.saturating_sub(self.file.offset()) > self.limits.max_backlog_bytes {
+            self.skip_to(len - READ_CHUNK_BYTES as u64);
+        }
+    }
+
+    fn skip_to(&mut self, offset: u64) {
+        let skipped = offset.saturating_sub(self.file.offset());
+        if skipped > 0 {
+            self.outputs.rate_limiter.record_skipped(skipped);
+            self.splitter.skip();
+            self.file.set_offset(offset);
+        }
+    }
+
+    /// Reads to the end of the file, up to the backlog limit. The next poll reads the rest.
+    fn read_new_output(&mut self) -> io::Result<()> {
+        let limit = self.file.offset() + self.limits.max_backlog_bytes;
+        while self.file.offset() < limit {
+            let read = self.file.read(&mut self.buffer)?;
+            if read == 0 {
+                break;
+            }
+            self.splitter.feed(&self.buffer[..read], |line| self.outputs.forward(line));
+        }
+        Ok(())
+    }
+
+    /// Rotates a full file. While the child writes faster than the file can be read and copied, the file may grow to
+    /// twice its limit, so that nothing is lost if the child pauses.
+    fn rotate(&mut self) -> io::Result<()> {
+        let mut copied = Ok(0);
+        for _ in 0..MAX_COPY_ATTEMPTS {
+            copied = self.file.copy_for_rotation(self.limits.max_file_bytes);
+            self.catch_up()?;
+            if !copied.as_ref().is_ok_and(|end| *end < self.file.offset()) {
+                break;
+            }
+        }
+        let is_copy_incomplete = copied.as_ref().is_ok_and(|end| *end < self.file.offset());
+        if is_copy_incomplete && self.file.len()? < 2 * self.limits.max_file_bytes {
+            return Ok(());
+        }
+        let result = copied.and_then(|_| self.file.shift_rotated_files(self.limits.max_files));
+        self.catch_up()?;
+        let len = self.file.len()?;
+        self.skip_to(len);
+        // Truncate even if the copy failed, so that the log stops growing on a full disk.
+        self.file.truncate()?;
+        self.record_growth(len);
+        self.last_len = 0;
+        self.save_position()?;
+        result
+    }
+
+    /// Reads to the end of the file, with a limited number of attempts.
+    fn catch_up(&mut self) -> io::Result<()> {
+        for _ in 0..MAX_CATCH_UP_ATTEMPTS {
+            let len = self.file.len()?;
+            if len == self.file.offset() {
+                break;
+            }
+            self.skip_if_behind(len);
+            self.read_new_output()?;
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, new_bytes: u64) -> io::Result<()> {
+        let now = Instant::now();
+        self.outputs.report_suppressed(now, self.file.path());
+        let flood = self.flood_detector.record(new_bytes, now);
+        let changed = std::mem::take(&mut self.outputs.changed);
+        self.state.send_if_modified(|state| {
+            if changed {
+                state.tail = self.outputs.tail.iter().cloned().collect();
+                state.significant_lines.clone_from(&self.outputs.significant_lines);
+            }
+            let was_flooding = std::mem::replace(&mut state.is_flooding, flood);
+            changed || was_flooding != flood
+        });
+        if now.duration_since(self.last_save.1) >= POSITION_SAVE_INTERVAL {
+            self.save_position()?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,221 @@
+//! Tests of the log tailer on real files, mostly polled manually.
+
+use std::fs::OpenOptions;
+use std::io::Write;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use super::file::LogFile;
+use super::tailer::LogTailer;
+use super::*;
+use crate::supervisor::limits::LogLimits;
+
+/// Fixture: a log in a temporary directory, and the lines forwarded from it.
+struct LogFixture {
+    dir: tempfile::TempDir,
+    limits: LogLimits,
+    forwarded: Arc<Mutex<Vec<String>>>,
+}
+
+impl LogFixture {
+    fn new(change: impl FnOnce(&mut LogLimits)) -> Self {
+        let mut limits = LogLimits::default();
+        change(&mut limits);
+        Self { dir: tempfile::tempdir().unwrap(), limits, forwarded: Arc::default() }
+    }
+
+    fn path(&self) -> PathBuf {
+        self.dir.path().join("engine.log")
+    }
+
+    fn tailer(&self) -> (LogTailer, watch::Receiver<LogState>) {
+        let (sender, state) = watch::channel(LogState::default());
+        let forwarded = Arc::clone(&self.forwarded);
+        let sink: LineSink = Box::new(move |line| forwarded.lock().unwrap().push(line.to_owned()));
+        let file = LogFile::open(&self.path()).unwrap();
+        let mut tailer = LogTailer::new(file, self.limits.clone(), LogFilter::default(), sink, sender);
+        tailer.refill_tail().unwrap();
+        (tailer, state)
+    }
+
+    fn open_as_child(&self) -> std::fs::File {
+        OpenOptions::new().append(true).create(true).open(self.path()).unwrap()
+    }
+
+    fn forwarded(&self) -> Vec<String> {
+        std::mem::take(&mut self.forwarded.lock().unwrap())
+    }
+
+    fn bytes_on_disk(&self) -> u64 {
+        let entries = std::fs::read_dir(self.dir.path()).unwrap();
+        entries.map(|entry| entry.unwrap().metadata().unwrap().len()).sum()
+    }
+}
+
+#[test]
+fn new_tailer_resumes_at_the_saved_position() {
+    let fixture = LogFixture::new(|limits| limits.tail_lines = 2);
+    let (mut tailer, state) = fixture.tailer();
+    let mut child = fixture.open_as_child();
+    write!(child, "one\ntwo\nthr").unwrap();
+    tailer.poll().unwrap();
+    assert_eq!(fixture.forwarded(), ["one", "two"]);
+    assert_eq!(state.borrow().tail, ["one", "two"]);
+    tailer.save_position().unwrap();
+    drop(tailer);
+
+    write!(child, "ee\nfour\n").unwrap();
+    let (mut tailer, state) = fixture.tailer();
+    tailer.poll().unwrap();
+    assert_eq!(fixture.forwarded(), ["three", "four"]);
+    assert_eq!(state.borrow().tail, ["three", "four"]);
+    tailer.save_position().unwrap();
+
+    let (mut tailer, state) = fixture.tailer();
+    tailer.poll().unwrap();
+    assert_eq!(fixture.forwarded(), [""; 0]);
+    assert_eq!(state.borrow().tail, ["three", "four"], "the tail is refilled from the file");
+}
+
+#[test]
+fn tailer_starts_at_the_end_without_a_saved_position() {
+    let fixture = LogFixture::new(|_| ());
+    writeln!(fixture.open_as_child(), "old").unwrap();
+    let (mut tailer, state) = fixture.tailer();
+    tailer.poll().unwrap();
+    assert_eq!(fixture.forwarded(), [""; 0]);
+    assert_eq!(state.borrow().tail, ["old"]);
+}
+
+#[test]
+fn unterminated_last_line_is_emitted_when_the_child_exits() {
+    let fixture = LogFixture::new(|_| ());
+    let (mut tailer, state) = fixture.tailer();
+    write!(fixture.open_as_child(), "panic: \x1b[1mbad\x1b[0m").unwrap();
+    tailer.poll().unwrap();
+    assert_eq!(state.borrow().tail, [""; 0]);
+    tailer.drain_after_exit().unwrap();
+    assert_eq!(state.borrow().tail, ["panic: \\u{1b}[1mbad\\u{1b}[0m"]);
+}
+
+#[test]
+fn rotation_loses_no_lines_while_the_child_holds_the_file_open() {
+    let fixture = LogFixture::new(|limits| {
+        limits.max_file_bytes = 1000;
+        limits.lines_per_second = 10_000;
+    });
+    let (mut tailer, _state) = fixture.tailer();
+    let mut child = fixture.open_as_child();
+    for n in 0..1000 {
+        writeln!(child, "line {n:04}").unwrap();
+        if n % 7 == 0 {
+            tailer.poll().unwrap();
+        }
+    }
+    tailer.poll().unwrap();
+    let expected: Vec<_> = (0..1000).map(|n| format!("line {n:04}")).collect();
+    assert_eq!(fixture.forwarded(), expected);
+    assert!(fixture.bytes_on_disk() < 4 * 1250, "{}", fixture.bytes_on_disk());
+    let old = std::fs::read_to_string(fixture.dir.path().join("engine.log.2")).unwrap();
+    assert!(old.starts_with("line ") && old.ends_with('\n'), "{old}");
+}
+
+#[test]
+fn flood_is_reported_rate_limited_and_bounded_on_disk() {
+    let fixture = LogFixture::new(|limits| {
+        limits.max_file_bytes = 100_000;
+        limits.max_backlog_bytes = 200_000;
+        limits.flood_bytes_per_second = 100_000;
+    });
+    let (mut tailer, state) = fixture.tailer();
+    let mut child = fixture.open_as_child();
+    let chunk = b"y\n".repeat(500_000);
+    for _ in 0..20 {
+        child.write_all(&chunk).unwrap();
+        assert!(tailer.poll().unwrap() > 0);
+        assert!(fixture.bytes_on_disk() <= 4 * 125_000, "{}", fixture.bytes_on_disk());
+    }
+    assert!(state.borrow().is_flooding);
+    assert_eq!(state.borrow().tail.len(), 20);
+    let forwarded = fixture.forwarded();
+    assert!(forwarded.iter().filter(|line| *line == "y").count() < 20 * 500_000 / 100);
+}
+
+#[test]
+fn overlong_line_is_truncated() {
+    let fixture = LogFixture::new(|_| ());
+    let (mut tailer, state) = fixture.tailer();
+    let mut child = fixture.open_as_child();
+    child.write_all(&[b'x'; 1 << 20]).unwrap();
+    tailer.poll().unwrap();
+    writeln!(child, "\nnext").unwrap();
+    tailer.poll().unwrap();
+    let lengths: Vec<_> = fixture.forwarded().iter().map(String::len).collect();
+    assert_eq!(lengths, [4096, 4]);
+    assert_eq!(state.borrow().tail[0].len(), 400);
+}
+
+#[test]
+fn tailer_continues_after_the_file_is_truncated_deleted_or_replaced() {
+    let fixture = LogFixture::new(|_| ());
+    let (mut tailer, _state) = fixture.tailer();
+    let mut child = fixture.open_as_child();
+    writeln!(child, "a long first line").unwrap();
+    tailer.poll().unwrap();
+    child.set_len(0).unwrap();
+    writeln!(child, "cut").unwrap();
+    tailer.poll().unwrap();
+    std::fs::remove_file(fixture.path()).unwrap();
+    writeln!(child, "still the deleted file").unwrap();
+    tailer.poll().unwrap();
+    writeln!(fixture.open_as_child(), "another").unwrap();
+    tailer.poll().unwrap();
+    tailer.poll().unwrap();
+    let expected = ["a long first line", "cut", "still the deleted file", "another"];
+    assert_eq!(fixture.forwarded(), expected);
+}
+
+#[tokio::test]
+async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
+    let fixture = LogFixture::new(|limits| limits.poll_interval = Duration::from_millis(5));
+    let dir = fixture.dir.path().join("later");
+    std::fs::write(&dir, "in the way").unwrap();
+    let (limits, sink) = (fixture.limits.clone(), tracing_sink("engine"));
+    let log = LogThread::start().unwrap().tail(dir.join("engine.log"), limits, LogFilter::default(), sink);
+    log.drain_after_exit().await;
+    std::fs::remove_file(&dir).unwrap();
+    log.sync().await;
+    // The log thread also creates the directory.
+    let try_open = || OpenOptions::new().append(true).open(dir.join("engine.log")).ok();
+    let mut child = loop {
+        if let Some(child) = try_open() {
+            break child;
+        }
+        log.sync().await;
+    };
+    log.sync().await;
+    let mut state = log.state();
+    writeln!(child, "here").unwrap();
+    let wait = state.wait_for(|state| state.tail == ["here"]);
+    tokio::time::timeout(Duration::from_secs(60), wait).await.unwrap().unwrap();
+    log.close().await;
+    assert!(dir.join("engine.position").exists());
+}
+
+#[tokio::test]
+async fn panic_in_one_log_does_not_affect_the_others() {
+    let fixture = LogFixture::new(|_| ());
+    let log_thread = LogThread::start().unwrap();
+    let follow = |name: &str, sink: LineSink| {
+        log_thread.tail(fixture.dir.path().join(name), fixture.limits.clone(), LogFilter::default(), sink)
+    };
+    let bad = follow("bad.log", Box::new(|line| panic!("{line}")));
+    let good = follow("good.log", tracing_sink("good"));
+    for (log, name) in [(&bad, "bad.log"), (&good, "good.log")] {
+        log.sync().await;
+        let mut child = OpenOptions::new().append(true).open(fixture.dir.path().join(name)).unwrap();
+        writeln!(child, "here").unwrap();
+        log.sync().await;
+    }
+    assert_eq!(good.state().borrow().tail, ["here"]);
+}

@@ -1,0 +1,205 @@
+//! Supervision of children that fail, hang, flood their log or leave processes behind.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+
+use forest_agent::testing::supervisor::{ChildPhase, ChildStatus, DesiredRun, LaunchOptions, SpawnErrorKind};
+
+use super::kit::{
+    ChildFixture, LONG_RUNNING_SCRIPT, eventually, is_alive, wait_for, wait_until_running, write_executable,
+};
+
+fn stop_request() -> DesiredRun {
+    DesiredRun::Stop { reason: "a test".to_owned() }
+}
+
+fn has_logged(status: &ChildStatus, line: &str) -> bool {
+    status.log_tail.iter().any(|logged| logged == line)
+}
+
+#[tokio::test]
+async fn child_that_exits_immediately_is_in_a_crash_loop_until_fixed_and_healthy() {
+    let fixture = ChildFixture::new("echo boom >&2; exit 3");
+    let handle = fixture.supervise();
+    handle.set_desired(DesiredRun::Run(fixture.command()));
+    let status = wait_for(&handle, "the crash loop", |status| status.crash_loop).await;
+    assert!(status.restarts >= 4, "{status:?}");
+    let exit = status.last_exit.clone().unwrap();
+    assert_eq!((exit.code, exit.signal), (Some(3), None));
+    assert!(has_logged(&status, "boom"), "{status:?}");
+
+    fixture.write_script(LONG_RUNNING_SCRIPT);
+    let is_up = |status: &ChildStatus| has_logged(status, "up") && status.pid().is_some();
+    let status = wait_for(&handle, "the fixed script to run", is_up).await;
+    assert!(status.crash_loop, "the flag stays set until the child is healthy");
+    handle.report_health(true);
+    wait_for(&handle, "the crash loop flag to clear", |status| !status.crash_loop).await;
+    handle.shutdown().await.unwrap();
+    fixture.wait_until_all_exited().await;
+}
+
+/// Each case has a way to break the program, the expected error kind and part of the expected message.
+#[tokio::test]
+async fn spawn_failure_reports_its_cause_and_the_child_starts_once_fixed() {
+    type BreakBinary = fn(&Path);
+    let cases: [(BreakBinary, SpawnErrorKind, &str); 6] = [
+        (|path| drop(std::fs::remove_file(path)), SpawnErrorKind::Missing, "does not exist"),
+        (make_directory, SpawnErrorKind::NotAFile, "is not a file"),
+        (
+            |path| std::fs::set_permissions(path, PermissionsExt::from_mode(0o644)).unwrap(),
+            SpawnErrorKind::NotExecutable,
+            "chmod +x",
+        ),
+        (
+            |path| write_executable(path, "\x7fELF, but not really"),
+            SpawnErrorKind::WrongFormat,
+            "not a valid executable for this machine",
+        ),
+        (
+            |path| write_executable(path, "echo no interpreter named"),
+            SpawnErrorKind::WrongFormat,
+            "not a valid executable for this machine",
+        ),
+        (
+            |path| write_executable(path, "#!/nonexistent/sh\n"),
+            SpawnErrorKind::InterpreterMissing,
+            "interpreter",
+        ),
+    ];
+    for (break_binary, kind, expected_text) in cases {
+        let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+        break_binary(&fixture.script_path());
+        let handle = fixture.supervise();
+        handle.set_desired(DesiredRun::Run(fixture.command()));
+        let status = wait_for(&handle, expected_text, |status| status.spawn_error.is_some()).await;
+        let err = status.spawn_error.unwrap();
+        assert_eq!(err.kind, kind, "{err}");
+        assert!(err.message.contains(expected_text), "{err}");
+        assert!(err.message.contains(fixture.script_path().to_str().unwrap()), "{err}");
+
+        let _ = std::fs::remove_dir(fixture.script_path());
+        fixture.write_script(LONG_RUNNING_SCRIPT);
+        wait_until_running(&handle).await;
+        assert_eq!(handle.status().borrow().spawn_error, None);
+        handle.shutdown().await.unwrap();
+    }
+}
+
+fn make_directory(path: &Path) {
+    std::fs::remove_file(path).expect("the script should exist");
+    std::fs::create_dir(path).expect("creating the directory should succeed");
+}
+
+#[tokio::test]
+async fn missing_working_directory_is_distinguished_from_a_missing_program() {
+    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let handle = fixture.supervise();
+    handle.set_desired(DesiredRun::Run(fixture.command().cwd("/nonexistent")));
+    let status = wait_for(&handle, "the spawn error", |status| status.spawn_error.is_some()).await;
+    assert_eq!(status.spawn_error.unwrap().kind, SpawnErrorKind::WorkingDirectory);
+}
+
+#[tokio::test]
+async fn child_that_ignores_sigterm_is_flagged_then_killed_with_its_group() {
+    let fixture = ChildFixture::new("trap '' TERM; sleep 1000 & echo up; while :; do sleep 1000; done");
+    let handle = fixture.supervise();
+    handle.set_desired(DesiredRun::Run(fixture.command()));
+    wait_for(&handle, "the first log line", |status| has_logged(status, "up")).await;
+    eventually("the child and two grandchildren", || fixture.pids().len() == 3).await;
+    handle.set_desired(stop_request());
+    let status = wait_for(&handle, "the ignored SIGTERM flag", |status| status.ignores_sigterm).await;
+    assert!(matches!(status.phase, ChildPhase::Stopping { .. }), "reported before SIGKILL: {status:?}");
+
+    let stopped = |status: &ChildStatus| matches!(status.phase, ChildPhase::Stopped { .. });
+    let status = wait_for(&handle, "the child to stop", stopped).await;
+    assert_eq!(status.last_exit.unwrap().signal, Some(9));
+    assert!(status.ignores_sigterm);
+    fixture.wait_until_all_exited().await;
+
+    fixture.write_script(LONG_RUNNING_SCRIPT);
+    handle.set_desired(DesiredRun::Run(fixture.command()));
+    wait_until_running(&handle).await;
+    assert!(!handle.status().borrow().ignores_sigterm);
+    handle.shutdown().await.unwrap();
+    fixture.wait_until_all_exited().await;
+}
+
+#[tokio::test]
+async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
+    let fixture = ChildFixture::new("sleep 1000 & setsid sleep 1000 & echo up; exec sleep 1000");
+    let handle = fixture.supervise();
+    handle.set_desired(DesiredRun::Run(fixture.command()));
+    let leader = wait_until_running(&handle).await;
+    eventually("the child and two grandchildren", || fixture.sleep_pids().len() == 3).await;
+    let first = fixture.pids();
+    super::kit::send_signal(leader, rustix::process::Signal::KILL);
+    wait_for(&handle, "the restart", |status| status.restarts == 1).await;
+    assert!(first.iter().all(|pid| !is_alive(*pid)), "{first:?}");
+    handle.shutdown().await.unwrap();
+    fixture.wait_until_all_exited().await;
+}
+
+#[tokio::test]
+async fn stop_terminates_the_child_and_reports_the_reason() {
+    let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
+    let handle = fixture.supervise();
+    handle.set_desired(DesiredRun::Run(fixture.command()));
+    let pid = wait_until_running(&handle).await;
+    handle.set_desired(stop_request());
+    let stopped =
+        |status: &ChildStatus| matches!(&status.phase, ChildPhase::Stopped { reason } if reason == "a test");
+    let status = wait_for(&handle, "the child to stop", stopped).await;
+    assert_eq!(status.last_exit.unwrap().signal, Some(15));
+    assert!(!is_alive(pid));
+    let records = std::fs::read_to_string(fixture.records_path()).unwrap();
+    assert!(!records.contains("engine"), "{records}");
+}
+
+#[tokio::test]
+async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
+    let fixture = ChildFixture::new("yes floooooood | head -c 104857600; echo; echo over; exec sleep 1000");
+    let handle = fixture.supervise();
+    handle.set_desired(DesiredRun::Run(fixture.command()));
+    wait_for(&handle, "the flood", |status| status.log_flood).await;
+    let status = wait_for(&handle, "the end of the flood", |status| has_logged(status, "over")).await;
+    assert!(status.log_tail.len() <= 20);
+    let logs = fixture.dir.path().join("log");
+    let bytes_on_disk = || {
+        let entries = std::fs::read_dir(&logs).unwrap().flatten();
+        entries.map(|entry| entry.metadata().map_or(0, |file| file.len())).sum::<u64>()
+    };
+    eventually("the logs to be rotated", || bytes_on_disk() < 40 << 20).await;
+    assert!(bytes_on_disk() > 0);
+    handle.shutdown().await.unwrap();
+    fixture.wait_until_all_exited().await;
+}
+
+#[tokio::test]
+async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
+    let fixture = ChildFixture::new("echo \"given: $KEY\"; exec sleep 1000");
+    let handle = fixture.supervise();
+    let command_with_key = |value: &str| {
+        let env = vec![("KEY".to_owned(), value.into())];
+        fixture.command().with_launch_options(LaunchOptions { env, file_digests: Vec::new() })
+    };
+    let run_once = |replace_pid, value| DesiredRun::RunOnce {
+        replace_pid,
+        command: command_with_key(value),
+        reason: String::new(),
+    };
+    handle.set_desired(run_once(None, "first-canary"));
+    let first = wait_until_running(&handle).await.cast_unsigned();
+    let has_line_count = |count| {
+        move |status: &ChildStatus| {
+            status.log_tail.iter().filter(|line| line.starts_with("given")).count() == count
+        }
+    };
+    wait_for(&handle, "the first run's output", has_line_count(1)).await;
+    handle.set_desired(run_once(Some(first), "second-canary"));
+    wait_for(&handle, "the second run's output", has_line_count(2)).await;
+    handle.set_desired(DesiredRun::Run(command_with_key("third-canary")));
+    handle.set_desired(DesiredRun::Replace { pid: wait_until_running(&handle).await.cast_unsigned() });
+    let status = wait_for(&handle, "the third run's output", has_line_count(3)).await;
+    assert!(status.log_tail.iter().all(|line| !line.contains("canary")), "{:?}", status.log_tail);
+    handle.shutdown().await.unwrap();
+}

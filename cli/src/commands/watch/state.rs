@@ -1,0 +1,370 @@
+//! The state of the dashboard. It is updated by probe results, events and key presses, and does no I/O.
+
+use std::cmp::Reverse;
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use crossterm::event::KeyCode;
+use forest_core::health::{CheckName, HealthReport, HealthStatus};
+use forest_core::id::NodeId;
+
+use super::WatchedNodes;
+use super::feed::{self, EventHistory, FeedUpdate};
+use crate::commands::events::sort_and_filter_events;
+use crate::forest::probe::{NodeEvent, NodeProbe};
+use crate::forest::report::AbsentNode;
+
+/// Number of samples kept per node, at one sample per second.
+const MAX_SAMPLES: usize = 300;
+/// Number of log lines kept.
+const MAX_LOG_LINES: usize = 1000;
+
+/// The measurements of one probe. A field is `None` if the node did not report it.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(super) struct LoadSample {
+    /// CPU load, in percent of one core.
+    pub(super) cpu_percent: Option<f64>,
+    /// Memory use, in MB.
+    pub(super) memory_mb: Option<f64>,
+    /// Messages received by the server per second.
+    pub(super) messages_per_sec: Option<f64>,
+    /// Round-trip time from the agent to its NATS server, in milliseconds.
+    pub(super) round_trip_ms: Option<f64>,
+}
+
+#[derive(Debug)]
+pub(super) struct WatchedNode {
+    pub(super) probe: NodeProbe,
+    /// Recent samples, oldest first.
+    pub(super) samples: VecDeque<LoadSample>,
+    /// The time and value of the last reading of the server's message counter.
+    last_message_count: Option<(Instant, u64)>,
+}
+
+/// The sort order of the node table.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum SortColumn {
+    #[default]
+    Node,
+    Health,
+    Cpu,
+    Memory,
+    Messages,
+    Clients,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum DashboardPage {
+    /// The table of all nodes, and the recent events.
+    #[default]
+    Forest,
+    /// The checks and load charts of one node.
+    Node,
+    /// The log of one node.
+    Log,
+}
+
+/// An action that a key press requests from the caller.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum KeyAction {
+    Quit,
+    /// Start following the log of this node.
+    FollowLog(NodeId),
+    StopFollowingLog,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct DashboardState {
+    pub(super) forest: String,
+    pub(super) sort: SortColumn,
+    pub(super) page: DashboardPage,
+    pub(super) log: VecDeque<String>,
+    /// Nodes without a known address.
+    pub(super) absent: Vec<AbsentNode>,
+    nodes: Vec<WatchedNode>,
+    history: EventHistory,
+    /// The selected node.
+    selected: Option<NodeId>,
+}
+
+impl DashboardState {
+    pub(super) fn new(forest: &str, absent: Vec<AbsentNode>) -> Self {
+        Self { forest: forest.to_owned(), absent, ..Self::default() }
+    }
+
+    pub(super) fn apply_update(&mut self, update: FeedUpdate) {
+        match update {
+            FeedUpdate::Probes(probes) => self.record_probes(probes, Instant::now()),
+            FeedUpdate::History(node, events) => _ = self.history.record(&node, events),
+            FeedUpdate::Event(node, event) => _ = self.history.record(&node, vec![event]),
+        }
+    }
+
+    fn record_probes(&mut self, probes: Vec<NodeProbe>, now: Instant) {
+        for probe in probes {
+            let existing = self.nodes.iter_mut().find(|node| node.probe.target.node == probe.target.node);
+            match existing {
+                Some(node) => node.record_probe(probe, now),
+                None => {
+                    let mut node = WatchedNode {
+                        probe: probe.clone(),
+                        samples: VecDeque::new(),
+                        last_message_count: None,
+                    };
+                    node.record_probe(probe, now);
+                    self.nodes.push(node);
+                }
+            }
+        }
+    }
+
+    /// Removes the nodes that are not in the given set.
+    pub(super) fn retain_nodes(&mut self, nodes: &WatchedNodes) {
+        self.nodes.retain(|node| nodes.targets.iter().any(|target| target.node == node.probe.target.node));
+        self.absent.clone_from(&nodes.absent);
+    }
+
+    /// Returns whether the nodes report a different set of peers than the one being watched.
+    pub(super) fn has_membership_changed(&self) -> bool {
+        feed::has_membership_changed(self.nodes.iter().map(|node| &node.probe), &self.absent)
+    }
+
+    /// Appends a line to the followed log. Late lines from a previously selected node are dropped.
+    pub(super) fn append_log_line(&mut self, node: &NodeId, line: String) {
+        if self.page != DashboardPage::Log || self.selected.as_ref() != Some(node) {
+            return;
+        }
+        self.log.push_back(line);
+        while self.log.len() > MAX_LOG_LINES {
+            self.log.pop_front();
+        }
+    }
+
+    /// Returns all nodes in the selected sort order.
+    pub(super) fn nodes(&self) -> Vec<&WatchedNode> {
+        let mut nodes: Vec<_> = self.nodes.iter().collect();
+        // Nodes without a measurement sort last.
+        let descending_by = |metric: fn(&LoadSample) -> Option<f64>| {
+            let value = move |node: &&WatchedNode| metric(&node.latest_sample()).unwrap_or(-1.0);
+            move |a: &&WatchedNode, b: &&WatchedNode| value(b).total_cmp(&value(a))
+        };
+        match self.sort {
+            SortColumn::Node => {}
+            SortColumn::Health => {
+                nodes.sort_by_key(|node| {
+                    Reverse(node.report().map_or(HealthStatus::Fail, |report| report.status))
+                });
+            }
+            SortColumn::Cpu => nodes.sort_by(descending_by(|sample| sample.cpu_percent)),
+            SortColumn::Memory => nodes.sort_by(descending_by(|sample| sample.memory_mb)),
+            SortColumn::Messages => nodes.sort_by(descending_by(|sample| sample.messages_per_sec)),
+            SortColumn::Clients => nodes.sort_by_key(|node| Reverse(node.probe.load().connections)),
+        }
+        nodes
+    }
+
+    /// Returns the index of the selected node in [`Self::nodes`].
+    pub(super) fn selected(&self) -> usize {
+        let is_selected = |node: &&WatchedNode| Some(&node.probe.target.node) == self.selected.as_ref();
+        self.nodes().iter().position(is_selected).unwrap_or_default()
+    }
+
+    /// Returns the latest `limit` events of all nodes, newest first.
+    pub(super) fn events(&self, limit: usize) -> Vec<(&str, NodeEvent)> {
+        let latest = self.history.latest(limit).map(|(node, event)| (node, event.clone())).collect();
+        let mut latest = sort_and_filter_events(latest, None);
+        latest.reverse();
+        latest.truncate(limit);
+        latest
+    }
+
+    pub(super) fn handle_key(&mut self, key: KeyCode) -> Option<KeyAction> {
+        match key {
+            KeyCode::Char('q') => return Some(KeyAction::Quit),
+            KeyCode::Down | KeyCode::Char('j') => return self.move_selection(1),
+            KeyCode::Up | KeyCode::Char('k') => return self.move_selection(-1),
+            KeyCode::Char('s') => self.sort = self.sort.next(),
+            KeyCode::Enter | KeyCode::Right if self.page == DashboardPage::Forest => {
+                self.pin_selection()?;
+                self.page = DashboardPage::Node;
+            }
+            KeyCode::Char('l') => return self.open_log_page(),
+            KeyCode::Esc | KeyCode::Left | KeyCode::Backspace => {
+                let previous_page = std::mem::take(&mut self.page);
+                return (previous_page == DashboardPage::Log).then_some(KeyAction::StopFollowingLog);
+            }
+            _ => {}
+        }
+        None
+    }
+
+    fn move_selection(&mut self, offset: isize) -> Option<KeyAction> {
+        let last = self.nodes.len().checked_sub(1)?;
+        let next = self.selected().saturating_add_signed(offset).min(last);
+        let node = self.nodes().get(next)?.probe.target.node.clone();
+        if self.selected.replace(node.clone()) == Some(node) || self.page != DashboardPage::Log {
+            return None;
+        }
+        self.open_log_page()
+    }
+
+    /// Pins the selection to the highlighted node, so that it follows that node when the order changes.
+    fn pin_selection(&mut self) -> Option<NodeId> {
+        let node = self.nodes().get(self.selected())?.probe.target.node.clone();
+        self.selected = Some(node.clone());
+        Some(node)
+    }
+
+    fn open_log_page(&mut self) -> Option<KeyAction> {
+        let node = self.pin_selection()?;
+        self.page = DashboardPage::Log;
+        self.log.clear();
+        Some(KeyAction::FollowLog(node))
+    }
+}
+
+impl SortColumn {
+    /// Returns the header of the column that the table is sorted by.
+    pub(super) fn column(self) -> &'static str {
+        match self {
+            Self::Node => "node",
+            Self::Health => "health",
+            Self::Cpu => "cpu %",
+            Self::Memory => "MB",
+            Self::Messages => "msg/s",
+            Self::Clients => "clients",
+        }
+    }
+
+    fn next(self) -> Self {
+        match self {
+            Self::Node => Self::Health,
+            Self::Health => Self::Cpu,
+            Self::Cpu => Self::Memory,
+            Self::Memory => Self::Messages,
+            Self::Messages => Self::Clients,
+            Self::Clients => Self::Node,
+        }
+    }
+}
+
+impl WatchedNode {
+    pub(super) fn report(&self) -> Option<&HealthReport> {
+        self.probe.health.as_ref().ok().map(|health| &health.report)
+    }
+
+    pub(super) fn latest_sample(&self) -> LoadSample {
+        self.samples.back().copied().unwrap_or_default()
+    }
+
+    fn record_probe(&mut self, probe: NodeProbe, now: Instant) {
+        let load = probe.load();
+        let message_count = probe.varz.as_ref().ok().map(|varz| (now, varz.in_msgs));
+        let rate = |((previous_time, previous_count), (now, count)): ((Instant, u64), (Instant, u64))| {
+            let seconds = now.duration_since(previous_time).as_secs_f64();
+            // A server restart resets the counter, so a decrease yields no rate.
+            Some(f64::from(u32::try_from(count.checked_sub(previous_count)?).ok()?) / seconds.max(0.001))
+        };
+        let round_trip_ms = probe
+            .health
+            .as_ref()
+            .ok()
+            .and_then(|health| health.report.checks[CheckName::NatsServer].observed_value.as_f64());
+        let sample = LoadSample {
+            cpu_percent: load.cpu_percent,
+            memory_mb: load.mem_mb,
+            messages_per_sec: self.last_message_count.zip(message_count).and_then(rate),
+            round_trip_ms,
+        };
+        self.samples.push_back(sample);
+        while self.samples.len() > MAX_SAMPLES {
+            self.samples.pop_front();
+        }
+        (self.probe, self.last_message_count) = (probe, message_count);
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::forest::probe::{ProbeTarget, VarzResponse};
+
+    fn fake_probe(n: u64, cpu: Option<f64>, in_msgs: u64) -> NodeProbe {
+        let node: NodeId = format!("grove-node-{n}").parse().unwrap();
+        let ip = format!("127.0.0.{n}").parse().unwrap();
+        let error = "request to http://127.0.0.1:8223/health failed".to_owned();
+        let varz = cpu.map(|cpu| VarzResponse { cpu, in_msgs, connections: n, ..VarzResponse::default() });
+        NodeProbe {
+            target: ProbeTarget::with_default_ports(node, ip),
+            health: Err(error.clone()),
+            varz: varz.ok_or(error),
+        }
+    }
+
+    /// Returns a dashboard with two samples of three nodes, the third of which is down.
+    pub(in crate::commands::watch) fn sample_dashboard() -> DashboardState {
+        let (mut dashboard, now) = (DashboardState::new("grove", Vec::new()), Instant::now());
+        for (seconds, messages) in [(0, 100), (2, 300)] {
+            let probes = vec![
+                fake_probe(1, Some(3.0), messages),
+                fake_probe(2, Some(40.0), 5),
+                fake_probe(3, None, 0),
+            ];
+            dashboard.record_probes(probes, now + Duration::from_secs(seconds));
+        }
+        let event = NodeEvent {
+            time: "2026-11-22T20:16:55Z".to_owned(),
+            step: "engine".to_owned(),
+            ..NodeEvent::default()
+        };
+        dashboard.apply_update(FeedUpdate::Event("grove-node-2".parse().unwrap(), event));
+        dashboard
+    }
+
+    #[test]
+    fn message_rate_is_per_second_and_absent_for_an_unreachable_node() {
+        let dashboard = sample_dashboard();
+        let last: Vec<_> =
+            dashboard.nodes().iter().map(|node| node.latest_sample().messages_per_sec).collect();
+        assert_eq!(last, [Some(100.0), Some(0.0), None]);
+        assert_eq!(dashboard.nodes()[2].samples, [LoadSample::default(); 2]);
+    }
+
+    #[test]
+    fn selection_follows_its_node_when_the_sort_order_changes() {
+        let mut dashboard = sample_dashboard();
+        assert_eq!(dashboard.selected(), 0);
+        assert_eq!(dashboard.handle_key(KeyCode::Down), None);
+        assert_eq!(dashboard.selected(), 1);
+        dashboard.handle_key(KeyCode::Char('s'));
+        dashboard.handle_key(KeyCode::Char('s'));
+        assert_eq!((dashboard.sort, dashboard.selected()), (SortColumn::Cpu, 0));
+        let (first, second): (NodeId, NodeId) =
+            ("grove-node-1".parse().unwrap(), "grove-node-2".parse().unwrap());
+        assert_eq!(dashboard.handle_key(KeyCode::Char('l')), Some(KeyAction::FollowLog(second.clone())));
+        dashboard.append_log_line(&second, "a line".to_owned());
+        dashboard.append_log_line(&first, "too late".to_owned());
+        assert_eq!(dashboard.log, ["a line"]);
+        assert_eq!(
+            dashboard.handle_key(KeyCode::Down),
+            Some(KeyAction::FollowLog(first)),
+            "the log follows the selection"
+        );
+        assert!(dashboard.log.is_empty());
+        assert_eq!(dashboard.handle_key(KeyCode::Esc), Some(KeyAction::StopFollowingLog));
+        assert_eq!((dashboard.page, dashboard.handle_key(KeyCode::Esc)), (DashboardPage::Forest, None));
+        assert_eq!(dashboard.handle_key(KeyCode::Char('q')), Some(KeyAction::Quit));
+    }
+
+    #[test]
+    fn nodes_that_have_left_are_removed() {
+        let mut dashboard = sample_dashboard();
+        dashboard.handle_key(KeyCode::Down);
+        let remaining = dashboard.nodes()[0].probe.target.clone();
+        dashboard.retain_nodes(&WatchedNodes { targets: vec![remaining], absent: Vec::new() });
+        assert_eq!((dashboard.nodes().len(), dashboard.selected()), (1, 0));
+        assert!(!dashboard.has_membership_changed(), "no node reports other peers");
+    }
+}

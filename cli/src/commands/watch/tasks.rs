@@ -1,0 +1,146 @@
+//! Connects the dashboard to its background work.
+//!
+//! The screen runs in its own task, so that it always responds to keys. Slow operations, such as reading a remote
+//! registry, run outside that task.
+
+use std::future::{Future, pending};
+use std::pin::{Pin, pin};
+use std::time::Duration;
+
+use forest_core::id::NodeId;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
+
+use super::feed::LiveFeed;
+use super::state::{DashboardState, KeyAction};
+use super::{WatchSource, WatchedNodes, view};
+use crate::error::CliError;
+use crate::forest::probe::ProbeClient;
+use crate::ui::screen::{FullScreen, KeyStream};
+
+/// Minimum interval between registry reads that look for added or removed nodes.
+const MIN_LOCATE_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum number of log lines taken in per redraw.
+const MAX_LINES_PER_REDRAW: usize = 200;
+
+/// A request from the screen task for background work.
+enum BackgroundRequest {
+    LocateNodes,
+    FollowLog(NodeId),
+    StopFollowingLog,
+}
+
+/// A result of background work.
+pub(super) enum BackgroundResult {
+    Nodes(WatchedNodes),
+    /// A log line of a node.
+    LogLine(NodeId, String),
+}
+
+pub(super) async fn run(
+    source: &impl WatchSource,
+    forest: &str,
+    nodes: WatchedNodes,
+    terminal: (FullScreen, KeyStream),
+    interrupted: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), CliError> {
+    let (request_tx, mut request_rx) = mpsc::unbounded_channel();
+    let (result_tx, result_rx) = mpsc::unbounded_channel();
+    let http = source.http().clone();
+    let dashboard = DashboardState::new(forest, nodes.absent.clone());
+    let screen_task = ScreenTask {
+        dashboard,
+        feed: LiveFeed::spawn(&http, &nodes.targets),
+        http,
+        nodes,
+        request_tx,
+        result_rx,
+    };
+    let mut screen_task = tokio::spawn(screen_task.run(terminal, interrupted));
+    // The future that forwards a node's log while the log page is open.
+    let mut log_follower: Pin<Box<dyn Future<Output = BackgroundResult> + '_>> = Box::pin(pending());
+    loop {
+        tokio::select! {
+            exit = &mut screen_task => return exit.unwrap_or_else(|_| Err(CliError::panicked())),
+            Some(request) = request_rx.recv() => match request {
+                BackgroundRequest::LocateNodes => {
+                    if let Some(nodes) = source.nodes().await {
+                        // The screen task may have exited.
+                        let _ = result_tx.send(BackgroundResult::Nodes(nodes));
+                    }
+                }
+                BackgroundRequest::FollowLog(node) => {
+                    let lines = source.follow_logs(node.clone(), result_tx.clone());
+                    log_follower = Box::pin(async move {
+                        let last_line = lines.await.map_or_else(|error| error.message, |()| "end of log".to_owned());
+                        BackgroundResult::LogLine(node, last_line)
+                    });
+                }
+                BackgroundRequest::StopFollowingLog => log_follower = Box::pin(pending()),
+            },
+            last_line = &mut log_follower => {
+                let _ = result_tx.send(last_line);
+                log_follower = Box::pin(pending());
+            }
+        }
+    }
+}
+
+struct ScreenTask {
+    dashboard: DashboardState,
+    feed: LiveFeed,
+    http: ProbeClient,
+    nodes: WatchedNodes,
+    request_tx: mpsc::UnboundedSender<BackgroundRequest>,
+    result_rx: mpsc::UnboundedReceiver<BackgroundResult>,
+}
+
+impl ScreenTask {
+    /// Draws the dashboard and handles input until the operator quits.
+    async fn run(
+        mut self,
+        (mut screen, mut keys): (FullScreen, KeyStream),
+        interrupted: impl Future<Output = ()>,
+    ) -> Result<(), CliError> {
+        let (mut interrupted, mut last_located) = (pin!(interrupted), Instant::now());
+        let mut result = Vec::new();
+        loop {
+            screen.draw(|frame| view::draw(&self.dashboard, frame))?;
+            tokio::select! {
+                () = &mut interrupted => return Ok(()),
+                key = keys.next() => match key.map(|key| self.dashboard.handle_key(key)) {
+                    // `None` means that the terminal was closed.
+                    None | Some(Some(KeyAction::Quit)) => return Ok(()),
+                    Some(Some(KeyAction::FollowLog(node))) => self.send_request(BackgroundRequest::FollowLog(node)),
+                    Some(Some(KeyAction::StopFollowingLog)) => self.send_request(BackgroundRequest::StopFollowingLog),
+                    Some(None) => {}
+                },
+                Some(update) = self.feed.next() => self.dashboard.apply_update(update),
+                1.. = self.result_rx.recv_many(&mut result, MAX_LINES_PER_REDRAW) => {
+                    result.drain(..).for_each(|result| self.handle_result(result));
+                }
+            }
+            if self.dashboard.has_membership_changed() && last_located.elapsed() >= MIN_LOCATE_INTERVAL {
+                last_located = Instant::now();
+                self.send_request(BackgroundRequest::LocateNodes);
+            }
+        }
+    }
+
+    fn send_request(&self, request: BackgroundRequest) {
+        // The receiver outlives the screen task.
+        let _ = self.request_tx.send(request);
+    }
+
+    fn handle_result(&mut self, result: BackgroundResult) {
+        match result {
+            BackgroundResult::LogLine(node, line) => self.dashboard.append_log_line(&node, line),
+            BackgroundResult::Nodes(nodes) if nodes != self.nodes => {
+                self.dashboard.retain_nodes(&nodes);
+                self.feed = LiveFeed::spawn(&self.http, &nodes.targets);
+                self.nodes = nodes;
+            }
+            BackgroundResult::Nodes(_) => {}
+        }
+    }
+}

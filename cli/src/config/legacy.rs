@@ -1,0 +1,198 @@
+//! Reads a `config.yaml` written for the legacy tool of the same name. Settings that both tools have are mapped to the
+//! current keys. The remaining legacy sections are ignored, and reported once.
+
+use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
+use forest_core::yaml::{ConfigProblem, FilePosition};
+
+/// Top-level sections that only the legacy tool uses.
+const LEGACY_SECTIONS: [&str; 6] =
+    ["infrastructure", "integration", "provisioning", "guard", "dns", "storage"];
+
+/// (legacy key, current key) pairs, in order of precedence.
+const LEGACY_KEY_MAPPING: [(&str, &str); 14] = [
+    ("infrastructure.provider", "machine.provider"),
+    ("infrastructure.ssh.key_name", "machine.ssh.key_name"),
+    ("infrastructure.ssh.key_path", "machine.ssh.key_path"),
+    ("infrastructure.enable_ipv4_fallback", "machine.ipv4.enabled"),
+    ("infrastructure.defaults.server_type", "machine.hetzner.server_type"),
+    ("infrastructure.defaults.image", "machine.hetzner.image"),
+    ("infrastructure.defaults.ssh_key", "machine.ssh.key_name"),
+    ("infrastructure.defaults.ssh_key_path", "machine.ssh.key_path"),
+    ("infrastructure.locations", "machine.hetzner.location"),
+    ("storage.provider", "registry.type"),
+    ("storage.storagebox.host", "registry.storagebox_host"),
+    ("storage.storagebox.username", "registry.username"),
+    ("storage.storagebox.password", "registry.password"),
+    ("storage.local.path", "registry.path"),
+];
+
+/// Parses a configuration in the current or the legacy format.
+///
+/// # Errors
+/// Returns a [`ConfigProblem`] in the same cases as [`raw::parse`].
+pub fn parse_config(text: &str) -> Result<YamlNode, ConfigProblem> {
+    raw::parse(text).map(|node| migrate(node).0)
+}
+
+/// Returns the names of the legacy sections that contain ignored values.
+pub fn ignored_sections(text: &str) -> Vec<String> {
+    raw::parse(text).map(|node| migrate(node).1).unwrap_or_default()
+}
+
+fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
+    remove_placeholders(&mut root);
+    let YamlValue::Map(entries) = &mut root.kind else { return (root, Vec::new()) };
+    let (legacy, current): (Vec<_>, Vec<_>) = std::mem::take(entries)
+        .into_iter()
+        .partition(|(key, _)| LEGACY_SECTIONS.contains(&key.name.as_str()));
+    *entries = current;
+    let mut legacy = YamlNode { position: root.position, kind: YamlValue::Map(legacy) };
+    for (from, to) in LEGACY_KEY_MAPPING {
+        if let Some(value) = remove_path(&mut legacy, from) {
+            insert_if_absent(&mut root, to, first_list_item(value));
+        }
+    }
+    fill_in_registry_url(&mut root);
+    let YamlValue::Map(remaining) = legacy.kind else { return (root, Vec::new()) };
+    (root, remaining.into_iter().filter(|(_, node)| has_value(node)).map(|(key, _)| key.name).collect())
+}
+
+/// Removes placeholders. The legacy templates use `key: ""` for unset values and `none` for disabled providers.
+fn remove_placeholders(node: &mut YamlNode) {
+    if let YamlValue::Map(entries) = &mut node.kind {
+        entries.iter_mut().for_each(|(_, value)| remove_placeholders(value));
+        let is_choice = |key: &YamlKey| matches!(key.name.as_str(), "provider" | "type");
+        entries.retain(|(key, value)| match &value.kind {
+            YamlValue::Text(text) => !(text.is_empty() || is_choice(key) && text == "none"),
+            _ => true,
+        });
+    }
+}
+
+/// Returns whether the node contains a value at any depth.
+fn has_value(node: &YamlNode) -> bool {
+    match &node.kind {
+        YamlValue::Map(entries) => entries.iter().any(|(_, value)| has_value(value)),
+        YamlValue::List(items) => !items.is_empty(),
+        YamlValue::Empty => false,
+        YamlValue::Text(_) | YamlValue::RejectedScalar => true,
+    }
+}
+
+/// Reduces a list to its first item, because only the first of several legacy locations is used.
+fn first_list_item(value: YamlNode) -> YamlNode {
+    match value.kind {
+        YamlValue::List(items) if !items.is_empty() => {
+            items.into_iter().next().unwrap_or(YamlNode { position: value.position, kind: YamlValue::Empty })
+        }
+        kind => YamlNode { position: value.position, kind },
+    }
+}
+
+fn remove_path(node: &mut YamlNode, path: &str) -> Option<YamlNode> {
+    let YamlValue::Map(entries) = &mut node.kind else { return None };
+    match path.split_once('.') {
+        Some((section, rest)) => {
+            remove_path(&mut entries.iter_mut().find(|(key, _)| key.name == section)?.1, rest)
+        }
+        None => {
+            let index = entries.iter().position(|(key, _)| key.name == path)?;
+            Some(entries.remove(index).1)
+        }
+    }
+}
+
+/// Inserts the value at the dotted `path` unless a value is already there.
+fn insert_if_absent(node: &mut YamlNode, path: &str, value: YamlNode) {
+    let source_position = value.position;
+    if matches!(node.kind, YamlValue::Empty) {
+        node.kind = YamlValue::Map(Vec::new());
+    }
+    let YamlValue::Map(entries) = &mut node.kind else { return };
+    let (name, rest) = path.split_once('.').map_or((path, None), |(name, rest)| (name, Some(rest)));
+    let position = entries.iter().position(|(key, _)| key.name == name);
+    match (position, rest) {
+        (Some(index), Some(rest)) => insert_if_absent(&mut entries[index].1, rest, value),
+        (Some(_), None) => {}
+        (None, None) => entries.push((YamlKey { position: source_position, name: name.to_owned() }, value)),
+        (None, Some(rest)) => {
+            let mut section = YamlNode { position: source_position, kind: YamlValue::Map(Vec::new()) };
+            insert_if_absent(&mut section, rest, value);
+            entries.push((YamlKey { position: source_position, name: name.to_owned() }, section));
+        }
+    }
+}
+
+/// Fills in `registry.url` for a Storage Box that has none. The legacy tool always stores the registry at the same
+/// path.
+fn fill_in_registry_url(root: &mut YamlNode) {
+    let text = |root: &YamlNode, path: &str| -> Option<(FilePosition, String)> {
+        let mut node = root;
+        for part in path.split('.') {
+            let YamlValue::Map(entries) = &node.kind else { return None };
+            node = &entries.iter().find(|(key, _)| key.name == part)?.1;
+        }
+        match &node.kind {
+            YamlValue::Text(text) => Some((node.position, text.clone())),
+            _ => None,
+        }
+    };
+    let is_storage_box = text(root, "registry.type").is_some_and(|(_, kind)| kind == "storagebox");
+    if let Some((source_position, host)) = text(root, "registry.storagebox_host").filter(|_| is_storage_box) {
+        let url = format!("https://{host}/morpheus/registry.json");
+        insert_if_absent(
+            root,
+            "registry.url",
+            YamlNode { position: source_position, kind: YamlValue::Text(url) },
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::display_value;
+    use super::*;
+
+    const LEGACY_V2_CONFIG: &str = "machine:\n  provider: hetzner\n  hetzner: { server_type: cx22, server_type_fallback: [cpx11], image: ubuntu-24.04 }\n  \
+                         ssh: { key_name: workstation, key_path: \"\" }\n  ipv4: { enabled: false }\n\
+                         dns: { provider: none, domain: example.org, ttl: 300 }\n\
+                         storage:\n  provider: storagebox\n  storagebox: { host: u1.example.org, username: u1, password: \"${STORAGEBOX_PASSWORD}\" }\n\
+                         provisioning: { readiness_timeout: 5m, ssh_port: 22 }\nsecrets: { hetzner_api_token: \"\" }\n";
+    const LEGACY_V1_CONFIG: &str = "infrastructure:\n  provider: hetzner\n  defaults: { server_type: cx23, image: ubuntu-24.04, ssh_key: main, ssh_key_path: \"\" }\n  \
+                         locations: [nbg1, hel1]\nintegration: { nimsforest_url: \"\" }\nsecrets:\n  hetzner_api_token: t0\n";
+
+    fn values_of(text: &str, names: &[&str]) -> Vec<String> {
+        let root = parse_config(text).unwrap();
+        names
+            .iter()
+            .map(|name| display_value(&root, name).map_or(String::new(), |shown| shown.text))
+            .collect()
+    }
+
+    #[test]
+    fn both_legacy_formats_are_mapped_to_current_keys() {
+        let names = [
+            "machine.provider",
+            "machine.hetzner.server_type",
+            "machine.hetzner.location",
+            "machine.ssh.key_name",
+            "registry.url",
+        ];
+        assert_eq!(
+            values_of(LEGACY_V2_CONFIG, &names),
+            ["hetzner", "cx22", "", "workstation", "https://u1.example.org/morpheus/registry.json"]
+        );
+        assert_eq!(values_of(LEGACY_V1_CONFIG, &names), ["hetzner", "cx23", "nbg1", "main", ""]);
+        assert_eq!(ignored_sections(LEGACY_V2_CONFIG), ["dns", "provisioning"]);
+        assert_eq!(ignored_sections(LEGACY_V1_CONFIG), [""; 0], "every legacy value must be mapped");
+    }
+
+    #[test]
+    fn current_keys_override_legacy_keys_and_misspelled_keys_are_preserved() {
+        let both = format!("{LEGACY_V2_CONFIG}infrastructure: {{ provider: local }}\n");
+        assert_eq!(values_of(&both, &["machine.provider"]), ["hetzner"]);
+        assert_eq!(ignored_sections(super::super::TEMPLATE), [""; 0]);
+        let root = parse_config("machin: { provider: local }\n").unwrap();
+        assert!(matches!(&root.kind, YamlValue::Map(entries) if entries[0].0.name == "machin"));
+    }
+}

@@ -1,0 +1,112 @@
+//! The error type of commands: a stable reason code and a message. The reason determines the exit code.
+
+use std::io;
+use std::path::Path;
+
+use forest_core::reason::Reason;
+use forest_core::version::UnsupportedVersion;
+use forest_core::yaml::ConfigError;
+use serde_json::{Value, json};
+
+use crate::sanitize;
+
+/// Formats an error and its sources on one line, because they may contain text from a server or a lease file.
+pub fn format_error_chain(err: &dyn std::error::Error) -> String {
+    sanitize::line(&forest_core::error::format_chain(err))
+}
+
+/// The exit code of the process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExitKind {
+    /// The command succeeded, or the forest is healthy.
+    Success = 0,
+    Failed = 1,
+    /// The command line is invalid.
+    Usage = 2,
+    /// The forest, node or user does not exist.
+    NotFound = 3,
+    /// The command ran, but the forest is not healthy.
+    Unhealthy = 4,
+    /// The configuration is invalid or unreadable.
+    Config = 78,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct CliError {
+    pub reason: Reason,
+    /// The message for the operator, including what to do next. It never contains a secret.
+    pub message: String,
+}
+
+impl From<UnsupportedVersion> for CliError {
+    fn from(error: UnsupportedVersion) -> Self {
+        let reason = Reason::EngineUnsupported;
+        Self::new(reason, format!("{error}; {}", reason.remedy()))
+    }
+}
+
+impl CliError {
+    pub fn new(reason: Reason, message: impl Into<String>) -> Self {
+        Self { reason, message: message.into() }
+    }
+
+    /// Reports an I/O error on a local file. `operation` is the verb for what failed on `path`.
+    pub fn local_io(operation: &str, path: &Path, err: &io::Error) -> Self {
+        Self::new(Reason::LocalState, format!("failed to {operation} {}: {err}", path.display()))
+    }
+
+    /// Reports that `name` is not among the `known` forests, nodes or users, depending on `reason`.
+    pub fn not_found(reason: Reason, name: &str, known: &[String]) -> Self {
+        let kind = match reason {
+            Reason::NodeUnknown => "node",
+            Reason::UserUnknown => "user",
+            _ => "forest",
+        };
+        let suggestion = forest_core::suggest::closest_match(name, known.iter().map(String::as_str));
+        let suggestion = suggestion
+            .map(|suggestion| format!(" (did you mean `{}`?)", sanitize::line(suggestion)))
+            .unwrap_or_default();
+        let known = match known.is_empty() {
+            true => format!("there are no {kind}s"),
+            false => format!("known {kind}s: {}", sanitize::line(&known.join(", "))),
+        };
+        Self::new(reason, format!("{kind} `{}` not found{suggestion}; {known}", name.escape_default()))
+    }
+
+    /// Reports that the operating system could not provide a thread or a file descriptor.
+    #[expect(clippy::needless_pass_by_value, reason = "allows passing the function directly to map_err")]
+    pub fn runtime_setup(err: io::Error) -> Self {
+        Self::new(Reason::LocalState, format!("failed to start the async runtime: {err}"))
+    }
+
+    /// Reports that the command panicked. The panic message has already been printed.
+    pub(crate) fn panicked() -> Self {
+        Self::new(
+            Reason::LocalState,
+            "internal error in morpheus; please report it as a bug, with the panic message above",
+        )
+    }
+
+    /// Returns the exit code that corresponds to the reason.
+    pub fn exit_kind(&self) -> ExitKind {
+        match self.reason {
+            Reason::Usage | Reason::ConfirmationNeeded => ExitKind::Usage,
+            Reason::ForestUnknown | Reason::NodeUnknown | Reason::UserUnknown => ExitKind::NotFound,
+            Reason::NotHealthy | Reason::RotationUnfinished => ExitKind::Unhealthy,
+            Reason::ConfigInvalid | Reason::ConfigUnreadable => ExitKind::Config,
+            _ => ExitKind::Failed,
+        }
+    }
+
+    /// Returns the error as a JSON object with the keys `reason` and `message`.
+    pub fn to_json(&self) -> Value {
+        json!({"reason": self.reason.code(), "message": self.message})
+    }
+}
+
+impl From<ConfigError> for CliError {
+    fn from(err: ConfigError) -> Self {
+        Self::new(err.reason(), err.to_string())
+    }
+}

@@ -1,0 +1,124 @@
+//! The binaries and other artifacts that nodes fetch from the share, as listed in forest records.
+
+use forest_core::binary::{DownloadSource, ParseSha256Error, Sha256};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use serde::{Deserialize, Serialize};
+use url::Url;
+
+use super::record::{self, ForestRecord};
+use crate::config::EngineKind;
+use crate::error::CliError;
+
+/// The binaries on the share that a forest's nodes run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Binaries {
+    /// The CPU architecture as a compiler names it, such as `x86_64`.
+    pub architecture: String,
+    /// The forest-agent binary.
+    pub agent: Artifact,
+    /// The kind of engine.
+    pub engine_kind: EngineKind,
+    /// The engine binary.
+    pub engine: Artifact,
+    /// The nats-server binary for the witness, if the engine is not nats-server itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub witness: Option<Artifact>,
+}
+
+/// An artifact on the share.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Artifact {
+    /// The file name in `bin/`.
+    pub file: String,
+    /// The SHA-256 digest, as 64 hexadecimal digits.
+    pub sha256: String,
+}
+
+impl Binaries {
+    /// Returns the agent, engine and witness binaries.
+    pub fn all(&self) -> impl Iterator<Item = &Artifact> {
+        [&self.agent, &self.engine].into_iter().chain(&self.witness)
+    }
+}
+
+/// `None` means that no binaries are recorded.
+impl record::RecordedBinaries for Option<Binaries> {
+    fn merge_on_resume(self, requested: &Self) -> Self {
+        Self::or(self, requested.clone())
+    }
+
+    fn sanitize(self) -> Self {
+        self.filter(|binaries| binaries.all().all(Artifact::is_valid))
+    }
+
+    fn artifacts(&self) -> Vec<Artifact> {
+        self.iter().flat_map(Binaries::all).cloned().collect()
+    }
+
+    fn engine_kind(&self) -> Option<EngineKind> {
+        self.as_ref().map(|binaries| binaries.engine_kind)
+    }
+}
+
+impl Artifact {
+    /// Returns the `file://` URL and the digest with which an agent fetches the artifact from `dir` on its machine.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the recorded name or digest is invalid.
+    pub fn to_download(&self, dir: &str) -> Result<DownloadSource, CliError> {
+        let invalid = |cause: String| {
+            CliError::new(Reason::LocalState, format!("invalid artifact record for {}: {cause}", self.file))
+        };
+        let url =
+            Url::parse(&format!("file://{dir}/{}", self.file)).map_err(|err| invalid(err.to_string()))?;
+        let sha256 =
+            self.sha256.parse().map_err(|err: ParseSha256Error| invalid(format!("its digest {err}")))?;
+        Ok(DownloadSource { url, sha256 })
+    }
+
+    /// Returns whether the file name is safe and the digest is well-formed.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        is_safe_file_name(&self.file) && self.sha256.parse::<Sha256>().is_ok()
+    }
+}
+
+/// Returns whether `text` is a safe file name, which cannot escape its directory or be interpreted as an option or as
+/// shell syntax.
+#[must_use]
+pub fn is_safe_file_name(text: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
+    text.bytes().all(is_plain) && text.starts_with(|c: char| c.is_ascii_alphanumeric())
+}
+
+/// Returns those of `files` that no forest in the registry uses.
+#[must_use]
+pub fn unused_artifacts(registry: &Registry, files: &[Artifact]) -> Vec<Artifact> {
+    let used: Vec<Artifact> =
+        ForestRecord::<Option<Binaries>>::all(registry).flat_map(|record| record.artifacts()).collect();
+    files.iter().filter(|file| !used.iter().any(|used| used.file == file.file)).cloned().collect()
+}
+
+/// Returns the total number of nodes in all forests that use the share. Each holds one connection to it.
+#[must_use]
+pub fn share_connection_count(registry: &Registry) -> usize {
+    ForestRecord::<Option<Binaries>>::all(registry).map(|record| record.members.len()).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_names_with_paths_options_or_shell_syntax_are_rejected() {
+        for name in ["forest-agent-x86_64-0a", "a", "nats-server.1"] {
+            assert!(is_safe_file_name(name), "{name}");
+        }
+        for name in
+            ["", ".", "..", "../x", "a/b", "a b", "a;reboot", "$(id)", "a\n", "a'b", "ä", ".hidden", "-rf"]
+        {
+            assert!(!is_safe_file_name(name), "{name}");
+        }
+    }
+}

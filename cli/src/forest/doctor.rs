@@ -1,0 +1,332 @@
+//! The analysis behind `morpheus doctor`. It turns the responses of the nodes and the provider into findings, and
+//! reports root causes instead of their consequences. This module does no I/O.
+
+use forest_core::health::{CheckName, HealthCheck, HealthReport, HealthStatus};
+use forest_core::reason::{Reason, ReasonCode};
+use jiff::Timestamp;
+use serde::Serialize;
+
+use super::probe::NodeProbe;
+use super::report::{AbsentNode, OrphanedResource};
+use crate::error::CliError;
+use crate::sanitize;
+
+/// Tolerated clock skew in seconds. More lag than lead is tolerated, because checks run every few seconds and their
+/// timestamps are always slightly old.
+const MAX_CLOCK_AHEAD_SECS: i64 = 10;
+const MAX_CLOCK_BEHIND_SECS: i64 = 60;
+/// The order in which checks are examined: causes come before their consequences.
+const CHECK_ORDER: [CheckName; 7] = [
+    CheckName::ShareMounted,
+    CheckName::RegistryEntry,
+    CheckName::FirewallRules,
+    CheckName::EngineProcess,
+    CheckName::NatsServer,
+    CheckName::NatsJetstream,
+    CheckName::PeersReachable,
+];
+
+/// The observed state of a forest.
+#[derive(Debug, Clone, Copy)]
+pub struct ForestSnapshot<'a> {
+    /// The name of the forest.
+    pub forest: &'a str,
+    /// The probe results of its nodes.
+    pub probes: &'a [NodeProbe],
+    /// Nodes without a known address.
+    pub absent: &'a [AbsentNode],
+    /// Leftover resources that belong to no node.
+    pub orphans: &'a [OrphanedResource],
+    /// The error, if the provider failed to list the forest's machines.
+    pub provider_error: Option<&'a CliError>,
+    /// The current time on the operator's machine.
+    pub now: Timestamp,
+}
+
+/// A problem and its remedy.
+#[derive(Debug, Clone, PartialEq, Serialize)]
+pub struct DoctorFinding {
+    /// The severity: `fail` if something is broken, `warn` if it still works but is at risk.
+    pub status: HealthStatus,
+    /// The affected nodes. It is empty if the finding concerns the whole forest.
+    pub nodes: Vec<String>,
+    pub reason: Option<ReasonCode>,
+    /// The description of the problem.
+    pub message: String,
+    /// The suggested remedy.
+    pub next: String,
+}
+
+impl ForestSnapshot<'_> {
+    /// Returns all findings, the most urgent first.
+    #[must_use]
+    pub fn findings(&self) -> Vec<DoctorFinding> {
+        let mut findings: Vec<_> =
+            self.provider_error.map(|err| self.provider_finding(err)).into_iter().collect();
+        findings.extend(self.unreachable_node_findings());
+        findings.extend(self.failing_check_findings());
+        findings.extend(self.leaderless_stream_finding());
+        findings.extend(self.clock_skew_finding());
+        findings.extend(self.version_skew_findings());
+        findings.extend(self.orphans.iter().map(|orphan| DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: Vec::new(),
+            reason: None,
+            message: format!("orphaned {} {} belongs to no node", orphan.kind, sanitize::line(&orphan.id)),
+            next: format!("run `morpheus repair {}`", self.forest),
+        }));
+        // The sort is stable, so causes stay ahead of their consequences.
+        findings.sort_by_key(|finding| std::cmp::Reverse(finding.status));
+        findings
+    }
+
+    fn provider_finding(&self, err: &CliError) -> DoctorFinding {
+        DoctorFinding {
+            status: HealthStatus::Fail,
+            nodes: Vec::new(),
+            reason: Some(err.reason.into()),
+            message: format!("failed to list the forest's machines: {}", err.message),
+            next: self.remedy(err.reason),
+        }
+    }
+
+    /// Returns the remedy for `reason` with this forest's name filled in.
+    fn remedy(&self, reason: Reason) -> String {
+        reason.remedy().replace("FOREST", self.forest)
+    }
+
+    fn reports(&self) -> impl Iterator<Item = &HealthReport> {
+        self.probes.iter().filter_map(|probe| probe.health.as_ref().ok()).map(|health| &health.report)
+    }
+
+    fn is_agent_unreachable(&self, node: &str) -> bool {
+        self.absent.iter().any(|absent| absent.node_id == node)
+            || self.probes.iter().any(|probe| probe.health.is_err() && probe.target.node.as_str() == node)
+    }
+
+    /// Returns whether the node is unreachable or its server is down. Both have their own finding.
+    fn is_node_down(&self, node: &str) -> bool {
+        self.is_agent_unreachable(node)
+            || self.reports().any(|report| report.node_id == node && !is_server_up(report))
+    }
+
+    /// Returns whether the node's firewall check reports a problem, which has its own finding.
+    fn has_firewall_problem(&self, node: &str) -> bool {
+        let has_problem =
+            |report: &HealthReport| report.checks[CheckName::FirewallRules].status != HealthStatus::Pass;
+        self.reports().any(|report| report.node_id == node && has_problem(report))
+    }
+
+    /// Reports leaderless streams, but only if all nodes are up and the meta group has a leader. Otherwise the streams
+    /// are a consequence of those problems.
+    fn leaderless_stream_finding(&self) -> Option<DoctorFinding> {
+        let all_reachable = self.probes.iter().all(|probe| probe.health.is_ok()) && self.absent.is_empty();
+        let has_meta_leader = self.reports().all(|report| report.leader.is_some() && is_server_up(report));
+        let affected = || {
+            self.reports()
+                .filter(|report| report.jetstream.as_ref().is_some_and(|jetstream| jetstream.leaderless > 0))
+        };
+        let leaderless_count = affected()
+            .filter_map(|report| report.jetstream.as_ref())
+            .map(|jetstream| jetstream.leaderless)
+            .max()?;
+        (all_reachable && has_meta_leader).then(|| DoctorFinding {
+            status: HealthStatus::Warn,
+            nodes: affected().map(|report| report.node_id.clone()).collect(),
+            reason: None,
+            message: match leaderless_count {
+                1 => "1 stream has no leader and rejects writes".to_owned(),
+                _ => format!("{leaderless_count} streams have no leader and reject writes"),
+            },
+            next:
+                "wait a minute; if the problem persists, run `forest-agent restart` on these nodes, one at \
+                 a time"
+                    .to_owned(),
+        })
+    }
+
+    /// Reports the nodes whose agents are unreachable.
+    fn unreachable_node_findings(&self) -> Vec<DoctorFinding> {
+        let (mut dead, mut agent_only) = (Vec::new(), Vec::new());
+        for probe in self.probes {
+            let Err(cause) = &probe.health else { continue };
+            let group = if probe.varz.is_ok() { &mut agent_only } else { &mut dead };
+            group.push((probe.target.node.to_string(), cause.clone()));
+        }
+        dead.extend(self.absent.iter().map(|absent| (absent.node_id.clone(), absent.error.clone())));
+        let (total, forest) = (self.probes.len() + self.absent.len(), self.forest);
+        let finding = |group: Vec<(String, String)>, prefix: &str, next: String| {
+            let (_, cause) = group.first()?;
+            let message = sanitize::line(&format!("{prefix}{cause}"));
+            let nodes = group.into_iter().map(|(node, _)| node).collect();
+            let reason = Some(Reason::AgentUnreachable.into());
+            Some(DoctorFinding { status: HealthStatus::Fail, nodes, reason, message, next })
+        };
+        let prefix = match dead.len() {
+            count if count * 2 >= total && total > 1 => {
+                format!("{count} of {total} nodes are unreachable, so JetStream cannot elect a meta leader: ")
+            }
+            _ => String::new(),
+        };
+        let first_dead = dead.first().map_or_else(String::new, |(node, _)| node.clone());
+        let next = match total {
+            1 => format!("run `morpheus repair {forest}`"),
+            _ => format!(
+                "run `morpheus repair {forest}`; if the machine is permanently lost, run `morpheus shrink \
+                 {forest} {first_dead} --force`"
+            ),
+        };
+        let repair = format!("run `morpheus repair {forest}`");
+        let agent_only =
+            finding(agent_only, "the agent is unreachable, but the NATS server is still running: ", repair);
+        finding(dead, &prefix, next).into_iter().chain(agent_only).collect()
+    }
+
+    /// Reports the failing checks of responding nodes, with one finding for all nodes that share a reason code.
+    fn failing_check_findings(&self) -> Vec<DoctorFinding> {
+        let mut findings: Vec<DoctorFinding> = Vec::new();
+        for name in CHECK_ORDER {
+            for report in self.reports() {
+                let check = &report.checks[name];
+                if check.status == HealthStatus::Pass || self.is_consequence(report, name, check) {
+                    continue;
+                }
+                let is_severe = name.is_fatal() || is_waiting_for_registry(report);
+                let status = match is_severe {
+                    true if needs_restart(report) => report.status,
+                    true => check.status,
+                    false => HealthStatus::Warn,
+                };
+                let existing = findings
+                    .iter_mut()
+                    .find(|existing| check.reason.is_some() && existing.reason == check.reason);
+                if let Some(existing) = existing {
+                    existing.nodes.push(report.node_id.clone());
+                    existing.status = existing.status.max(status);
+                    continue;
+                }
+                let reason = check.reason.as_ref().and_then(ReasonCode::known);
+                let remedy = reason.map_or("", Reason::remedy);
+                let description = check.output.strip_suffix(remedy).unwrap_or(&check.output);
+                let description = description.trim_end_matches([' ', ';']);
+                findings.push(DoctorFinding {
+                    status,
+                    nodes: vec![report.node_id.clone()],
+                    reason: check.reason.clone(),
+                    message: sanitize::line(if description.is_empty() { name.as_str() } else { description }),
+                    next: match reason {
+                        Some(reason) => self.remedy(reason),
+                        None => format!("run `morpheus logs {} {}`", self.forest, report.node_id),
+                    },
+                });
+            }
+        }
+        findings
+    }
+
+    /// Returns whether this check's problem is a consequence of another one that is already reported.
+    fn is_consequence(&self, report: &HealthReport, name: CheckName, check: &HealthCheck) -> bool {
+        let fails = |name: CheckName| report.checks[name].status == HealthStatus::Fail;
+        let is_degraded = |name: CheckName| report.checks[name].status != HealthStatus::Pass;
+        let lost_quorum = || {
+            let total = self.probes.len() + self.absent.len();
+            self.reports().filter(|report| is_server_up(report)).count() * 2 <= total && total > 1
+        };
+        match name {
+            CheckName::RegistryEntry => is_degraded(CheckName::ShareMounted),
+            CheckName::EngineProcess => {
+                is_waiting_for_registry(report)
+                    && (is_degraded(CheckName::ShareMounted) || is_degraded(CheckName::RegistryEntry))
+            }
+            // An engine that needs a restart may still listen at its old address, which is no longer probed.
+            CheckName::NatsServer => fails(CheckName::EngineProcess) || needs_restart(report),
+            CheckName::NatsJetstream => {
+                let affected = &check.not_current;
+                fails(CheckName::EngineProcess)
+                    || fails(CheckName::NatsServer)
+                    || (!affected.is_empty() && affected.iter().all(|node| self.is_node_down(node)))
+                    || lost_quorum()
+            }
+            CheckName::PeersReachable => {
+                let peers = check.peers.as_deref().unwrap_or_default();
+                let mut affected = peers.iter().filter(|peer| !peer.tcp || !peer.route).peekable();
+                let is_reported = |node: &str| self.is_node_down(node) || self.has_firewall_problem(node);
+                fails(CheckName::EngineProcess)
+                    || fails(CheckName::NatsServer)
+                    || (affected.peek().is_some() && affected.all(|peer| is_reported(&peer.node_id)))
+            }
+            _ => false,
+        }
+    }
+
+    fn clock_skew_finding(&self) -> Option<DoctorFinding> {
+        let skews = |report: &HealthReport| {
+            let checks = report.checks.iter();
+            let latest = checks.iter().filter_map(|(_, check)| check.time.parse::<Timestamp>().ok()).max()?;
+            let seconds = latest.duration_since(self.now).as_secs();
+            (!(-MAX_CLOCK_BEHIND_SECS..=MAX_CLOCK_AHEAD_SECS).contains(&seconds))
+                .then(|| (report.node_id.clone(), seconds))
+        };
+        let skews: Vec<_> = self.reports().filter_map(skews).collect();
+        let (_, seconds) = skews.first()?;
+        let direction = if *seconds > 0 { "ahead of" } else { "behind" };
+        Some(DoctorFinding {
+            status: HealthStatus::Warn,
+            message: format!("the clock is {} s {direction} this machine's", seconds.abs()),
+            nodes: skews.into_iter().map(|(node, _)| node).collect(),
+            reason: None,
+            next:
+                "run `timedatectl set-ntp true` on each machine whose clock is wrong, which may be this one"
+                    .to_owned(),
+        })
+    }
+
+    /// Reports mixed agent or engine versions, which indicate an unfinished upgrade.
+    fn version_skew_findings(&self) -> Vec<DoctorFinding> {
+        let agents = |report: &HealthReport| Some(report.release_id.clone());
+        let engines = |report: &HealthReport| report.engine.version.clone();
+        let skew_finding =
+            |component: &str, flag: &str, version: &dyn Fn(&HealthReport) -> Option<String>| {
+                let mut versions: Vec<String> = self.reports().filter_map(version).collect();
+                versions.sort();
+                versions.dedup();
+                (versions.len() > 1).then(|| DoctorFinding {
+                    status: HealthStatus::Warn,
+                    nodes: Vec::new(),
+                    reason: None,
+                    message: format!(
+                        "the nodes run different versions of {component}: {}",
+                        sanitize::line(&versions.join(", "))
+                    ),
+                    next: format!("run `morpheus upgrade {} {flag} FILE`", self.forest),
+                })
+            };
+        [
+            skew_finding("forest-agent", "--agent-binary", &agents),
+            skew_finding("nats-server", "--engine-binary", &engines),
+        ]
+        .into_iter()
+        .flatten()
+        .collect()
+    }
+}
+
+/// Returns whether the node's server is running and responding.
+fn is_server_up(report: &HealthReport) -> bool {
+    let servers = [CheckName::EngineProcess, CheckName::NatsServer];
+    servers.into_iter().all(|name| report.checks[name].status != HealthStatus::Fail)
+}
+
+/// Returns whether the engine is waiting for the registry. Whatever blocks the registry is then as severe as a dead
+/// engine.
+fn is_waiting_for_registry(report: &HealthReport) -> bool {
+    report.checks[CheckName::EngineProcess].has_reason(Reason::EngineWaitsForRegistry)
+}
+
+/// Returns whether the engine runs with outdated settings and needs a restart.
+fn needs_restart(report: &HealthReport) -> bool {
+    report.checks[CheckName::EngineProcess].has_reason(Reason::EngineRestartNeeded)
+}
+
+#[cfg(test)]
+mod tests;

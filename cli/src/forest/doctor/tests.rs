@@ -1,0 +1,318 @@
+use forest_core::health::JetStreamReport;
+use forest_core::id::NodeId;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::forest::probe::{HealthResponse, ProbeTarget, VarzResponse};
+
+use CheckName::{EngineProcess, FirewallRules, NatsJetstream, NatsServer, RegistryEntry, ShareMounted};
+use HealthStatus::{Fail, Warn};
+
+const NOW: &str = "2026-11-22T20:16:55Z";
+
+fn node(n: u8) -> NodeId {
+    format!("grove-node-{n}").parse().unwrap()
+}
+
+/// Returns the probe result of a healthy node in a forest of three.
+fn healthy_probe(n: u8) -> NodeProbe {
+    let check = |name: CheckName| {
+        let check = json!({"status": "pass", "time": NOW, "observedValue": 3, "observedUnit": name.unit(), "output": "ok"});
+        (name.as_str().to_owned(), json!([check]))
+    };
+    let checks: serde_json::Map<_, _> = CheckName::ALL.into_iter().map(check).collect();
+    let body = json!({
+        "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node(n), "forest_id": "grove",
+        "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
+        "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
+        "node_id": node(n), "address": null, "uptime_seconds": 1, "step": "ready",
+        "engine": {"kind": "nats-server", "version": "2.15.1", "pid": null, "restarts": 0, "last_exit": null, "log_tail": []},
+        "checks": checks,
+    });
+    let report = serde_json::from_value(body.clone()).unwrap();
+    let target = ProbeTarget::with_default_ports(node(n), [127, 1, 1, n].into());
+    NodeProbe { target, health: Ok(HealthResponse { report, body }), varz: Ok(VarzResponse::default()) }
+}
+
+fn report_mut(probe: &mut NodeProbe) -> &mut HealthReport {
+    &mut probe.health.as_mut().unwrap().report
+}
+
+fn set_check(probe: &mut NodeProbe, name: CheckName, status: HealthStatus, reason: Reason) {
+    let check = &mut report_mut(probe).checks[name];
+    (check.status, check.reason) = (status, Some(reason.into()));
+    check.output = format!("something is wrong; {}", reason.remedy());
+}
+
+/// Simulates the loss of a node's machine, which its peers notice.
+fn kill_node(probes: &mut [NodeProbe], n: usize) {
+    probes[n].health = Err("refused".to_owned());
+    probes[n].varz = Err("refused".to_owned());
+    mark_unreachable_on_peers(probes, n);
+}
+
+/// Simulates an engine that is down for `reason`, which its peers notice.
+fn fail_engine(probes: &mut [NodeProbe], n: usize, reason: Reason) {
+    set_check(&mut probes[n], EngineProcess, Fail, reason);
+    set_check(&mut probes[n], NatsServer, Fail, Reason::NatsUnreachable);
+    set_check(&mut probes[n], NatsJetstream, Warn, Reason::JetstreamApiUnreachable);
+    mark_unreachable_on_peers(probes, n);
+}
+
+fn mark_unreachable_on_peers(probes: &mut [NodeProbe], n: usize) {
+    let down_node = probes[n].target.node.to_string();
+    let others = probes.iter_mut().filter(|probe| probe.target.node.as_str() != down_node);
+    for probe in others.filter(|probe| probe.health.is_ok()) {
+        set_check(probe, CheckName::PeersReachable, Warn, Reason::PeerUnreachable);
+        let peer =
+            json!({"node_id": down_node, "address": null, "tcp": false, "route": false, "error": "refused"});
+        report_mut(probe).checks[CheckName::PeersReachable].peers =
+            serde_json::from_value(json!([peer])).unwrap();
+        set_check(probe, NatsJetstream, Warn, Reason::MemberNotCurrent);
+        report_mut(probe).checks[NatsJetstream].not_current = vec![down_node.clone()];
+    }
+}
+
+fn findings(probes: &[NodeProbe]) -> Vec<DoctorFinding> {
+    let now = NOW.parse().unwrap();
+    ForestSnapshot { forest: "grove", probes, absent: &[], orphans: &[], provider_error: None, now }
+        .findings()
+}
+
+type FaultInjector = fn(&mut [NodeProbe]);
+
+/// Test cases: a description, the fault, the expected number of findings, and the reason code of the first (empty for
+/// none).
+const FAULTS: &[(&str, FaultInjector, usize, &str)] = &[
+    ("a machine is down", |nodes| kill_node(nodes, 1), 1, "agent_unreachable"),
+    (
+        "two machines are down",
+        |nodes| {
+            kill_node(nodes, 1);
+            kill_node(nodes, 2);
+            set_check(&mut nodes[0], NatsJetstream, Warn, Reason::JetstreamNoLeader);
+        },
+        1,
+        "agent_unreachable",
+    ),
+    ("an agent is down", |nodes| nodes[0].health = Err("refused".to_owned()), 1, "agent_unreachable"),
+    (
+        "the share hangs on all nodes",
+        |nodes| {
+            for probe in nodes {
+                set_check(probe, ShareMounted, Warn, Reason::ShareHung);
+                set_check(probe, RegistryEntry, Warn, Reason::RegistryHung);
+            }
+        },
+        1,
+        "share_hung",
+    ),
+    (
+        "an engine is in a crash loop",
+        |nodes| fail_engine(nodes, 2, Reason::EngineCrashLoop),
+        1,
+        "engine_crash_loop",
+    ),
+    (
+        "two engines crash, and the third node has no leader",
+        |nodes| {
+            fail_engine(nodes, 0, Reason::EngineCrashLoop);
+            fail_engine(nodes, 1, Reason::EngineCrashLoop);
+            set_check(&mut nodes[2], NatsJetstream, Warn, Reason::QuorumLost);
+        },
+        1,
+        "engine_crash_loop",
+    ),
+    ("a volume is not mounted", |nodes| fail_engine(nodes, 0, Reason::StoreMissing), 1, "store_missing"),
+    (
+        "another program holds the port",
+        |nodes| {
+            fail_engine(nodes, 0, Reason::EnginePortTaken);
+            set_check(&mut nodes[0], NatsServer, Fail, Reason::NatsWrongServer);
+        },
+        1,
+        "engine_port_taken",
+    ),
+    (
+        "a machine booted while the share was unreachable",
+        |nodes| {
+            fail_engine(nodes, 1, Reason::EngineWaitsForRegistry);
+            for probe in nodes {
+                set_check(probe, ShareMounted, Fail, Reason::ShareUnreachable);
+                set_check(probe, RegistryEntry, Warn, Reason::ShareUnreachable);
+            }
+        },
+        1,
+        "share_unreachable",
+    ),
+    (
+        "one node's password for the share is wrong",
+        |nodes| {
+            set_check(&mut nodes[0], ShareMounted, Warn, Reason::ShareWrongPassword);
+            set_check(&mut nodes[0], RegistryEntry, Warn, Reason::ShareWrongPassword);
+        },
+        1,
+        "share_wrong_password",
+    ),
+    (
+        "another firewall blocks the peers",
+        |nodes| {
+            set_check(&mut nodes[0], FirewallRules, Warn, Reason::FirewallBlockedByOther);
+            mark_unreachable_on_peers(nodes, 0);
+            report_mut(&mut nodes[1]).checks[NatsJetstream].status = HealthStatus::Pass;
+            report_mut(&mut nodes[2]).checks[NatsJetstream].status = HealthStatus::Pass;
+        },
+        1,
+        "firewall_blocked_by_other",
+    ),
+    (
+        "two machines have the same node ID",
+        |nodes| set_check(&mut nodes[1], RegistryEntry, Warn, Reason::IdConflict),
+        1,
+        "id_conflict",
+    ),
+    (
+        "a certificate is not renewed",
+        |nodes| set_check(&mut nodes[1], EngineProcess, Warn, Reason::CertificateExpiring),
+        1,
+        "certificate_expiring",
+    ),
+    (
+        "a clock is an hour off",
+        |nodes| {
+            for name in CheckName::ALL {
+                report_mut(&mut nodes[0]).checks[name].time = "2026-11-22T19:16:55Z".to_owned();
+            }
+        },
+        1,
+        "",
+    ),
+    (
+        "an upgrade was not finished",
+        |nodes| report_mut(&mut nodes[2]).engine.version = Some("2.12.8".to_owned()),
+        1,
+        "",
+    ),
+    (
+        "a server hangs",
+        |nodes| {
+            set_check(&mut nodes[2], NatsServer, Fail, Reason::NatsNoRoundTrip);
+            set_check(&mut nodes[2], NatsJetstream, Warn, Reason::JetstreamApiUnreachable);
+        },
+        1,
+        "nats_no_round_trip",
+    ),
+    (
+        "the registry is corrupt",
+        |nodes| set_check(&mut nodes[0], RegistryEntry, Warn, Reason::RegistryCorrupt),
+        1,
+        "registry_corrupt",
+    ),
+    (
+        "nft is missing",
+        |nodes| set_check(&mut nodes[0], FirewallRules, Warn, Reason::NftMissing),
+        1,
+        "nft_missing",
+    ),
+    (
+        "JetStream is off",
+        |nodes| set_check(&mut nodes[0], NatsJetstream, Warn, Reason::JetstreamDisabled),
+        1,
+        "jetstream_disabled",
+    ),
+    (
+        "a failed engine is reported before a share warning",
+        |nodes| {
+            set_check(&mut nodes[0], ShareMounted, Warn, Reason::ShareHung);
+            set_check(&mut nodes[1], EngineProcess, Fail, Reason::EngineExited);
+        },
+        2,
+        "engine_exited",
+    ),
+];
+
+#[test]
+fn each_fault_reports_its_cause_first_and_omits_its_consequences() {
+    for (description, fault, count, reason) in FAULTS {
+        let mut probes = [1, 2, 3].map(healthy_probe);
+        fault(&mut probes);
+        let actual = findings(&probes);
+        assert_eq!(actual.len(), *count, "{description}: {actual:#?}");
+        assert_eq!(actual[0].reason.as_ref().map_or("", ReasonCode::as_str), *reason, "{description}");
+        assert!(
+            !actual[0].message.contains(actual[0].next.as_str()),
+            "{description}: the message repeats the remedy"
+        );
+    }
+}
+
+#[test]
+fn leaderless_stream_is_reported_only_if_nothing_else_explains_it() {
+    let mut probes = vec![healthy_probe(1), healthy_probe(2), healthy_probe(3)];
+    for probe in &mut probes {
+        report_mut(probe).leader = Some("grove-node-1".to_owned());
+    }
+    let jetstream = JetStreamReport { leaderless: 1, ..JetStreamReport::default() };
+    report_mut(&mut probes[1]).jetstream = Some(jetstream);
+    let actual = findings(&probes);
+    assert!(actual[0].message.starts_with("1 stream has no leader"), "{actual:?}");
+    assert_eq!(actual[0].nodes, ["grove-node-2"]);
+    kill_node(&mut probes, 2);
+    assert!(
+        findings(&probes).iter().all(|finding| !finding.message.contains("stream")),
+        "the unreachable node explains the leaderless stream"
+    );
+}
+
+#[test]
+fn nodes_with_the_same_problem_share_one_finding() {
+    let mut probes = [1, 2, 3].map(healthy_probe);
+    probes.iter_mut().for_each(|probe| set_check(probe, ShareMounted, Warn, Reason::ShareHung));
+    let actual = findings(&probes);
+    assert_eq!(
+        (actual.len(), actual[0].nodes.len(), actual[0].message.as_str()),
+        (1, 3, "something is wrong")
+    );
+}
+
+#[test]
+fn clock_skew_and_mixed_versions_are_reported() {
+    assert_eq!(findings(&[1, 2, 3].map(healthy_probe)), []);
+    let mut probes = [1, 2].map(healthy_probe);
+    report_mut(&mut probes[1]).release_id = "0.2.0".to_owned();
+    for name in CheckName::ALL {
+        report_mut(&mut probes[0]).checks[name].time = "2026-11-22T21:16:55Z".to_owned();
+    }
+    let actual: Vec<_> = findings(&probes).into_iter().map(|finding| finding.message).collect();
+    assert_eq!(
+        actual,
+        [
+            "the clock is 3600 s ahead of this machine's",
+            "the nodes run different versions of forest-agent: 0.1.0, 0.2.0"
+        ]
+    );
+    let value: Value = serde_json::to_value(&findings(&probes)[0]).unwrap();
+    assert_eq!(value["reason"], Value::Null);
+}
+
+#[test]
+fn normal_startup_states_get_short_progress_messages() {
+    let message_for = |step: &str, failing: Option<(CheckName, Reason)>| {
+        let mut node = healthy_probe(1);
+        if let Some((check, reason)) = failing {
+            set_check(&mut node, check, Warn, reason);
+        }
+        report_mut(&mut node).step = step.to_owned();
+        crate::forest::readiness::startup_progress_message(report_mut(&mut node))
+    };
+    let registering = Some("adding itself to the registry");
+    assert_eq!(message_for("registry", Some((RegistryEntry, Reason::EntryMissing))), registering);
+    assert_eq!(message_for("secrets", Some((RegistryEntry, Reason::SecretsMissing))), registering);
+    assert_eq!(
+        message_for("engine", Some((NatsServer, Reason::NatsUnreachable))),
+        Some("the NATS server is starting")
+    );
+    assert_eq!(message_for("witness", None), Some("finishing startup"));
+    assert_eq!(message_for("registry", Some((RegistryEntry, Reason::RegistryHung))), None);
+    assert_eq!(message_for("ready", None), None);
+}

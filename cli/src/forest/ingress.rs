@@ -1,0 +1,128 @@
+//! Finds the ingress addresses of a forest, and keeps the client contexts on the operator's machine up to date.
+
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+use forest_core::cluster_record::{ClusterRecord, ExternalUser};
+use forest_core::health::HealthReport;
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use futures::future::join_all;
+
+use super::keyring::Keyring;
+use super::probe::ProbeTarget;
+use super::provider::{LocatedForest, Provider};
+use super::readiness::describe_worst_check;
+use super::record::ForestRecord;
+use crate::environment::Environment;
+use crate::error::CliError;
+use crate::ui::Ui;
+
+/// Maximum wait for any node to report an ingress server. A busy machine can respond late.
+const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between health probes.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+impl<P: Provider> LocatedForest<'_, P> {
+    /// Returns the health report of each node, in the order of the targets.
+    pub(crate) async fn health_reports(&self) -> Vec<Result<HealthReport, String>> {
+        let responses = self.nodes.targets.iter().map(|target| self.provider.http().health(target));
+        join_all(responses).await.into_iter().map(|response| response.map(|health| health.report)).collect()
+    }
+
+    /// Writes the CA certificate, and a `nats` context with the current server addresses for each user whose seed is on
+    /// this machine.
+    ///
+    /// Returns the comma-separated server URLs and the context names. Both are empty if there is no such user.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if no node accepts external clients, the forest's secrets cannot be read, or a file cannot
+    /// be written. Contexts that were not rewritten keep their previous servers.
+    pub(crate) async fn write_client_contexts(
+        &self,
+        keyring: &Keyring,
+    ) -> Result<(String, Vec<String>), CliError> {
+        let secrets = self.provider.registry_client().read_secrets(&self.record.id)?;
+        let (all_users, local_users) = (secrets.clients().users, keyring.users());
+        let users: Vec<&ExternalUser> =
+            all_users.iter().filter(|user| local_users.contains(&user.name)).collect();
+        if users.is_empty() {
+            return Ok(Default::default());
+        }
+        // Update the CA even if no node responds, because the old certificate may no longer be valid.
+        let ca_pem = secrets.record().and_then(ClusterRecord::trusted_cas).map(|trust| trust.certificates());
+        keyring.write_ca(&ca_pem.unwrap_or_default())?;
+        let urls = self.wait_for_ingress_urls().await?;
+        let results =
+            users.iter().map(|user| keyring.write_user_context(&user.name, user.inbox().as_str(), &urls));
+        let contexts = results.collect::<Result<Vec<_>, _>>()?;
+        Ok((urls, contexts.into_iter().flatten().collect()))
+    }
+
+    async fn wait_for_ingress_urls(&self) -> Result<String, CliError> {
+        let started_at = Instant::now();
+        loop {
+            let reports = self.health_reports().await;
+            if let Some(urls) = ingress_urls(&self.nodes.targets, &reports) {
+                return Ok(urls);
+            }
+            if started_at.elapsed() > INGRESS_TIMEOUT {
+                return Err(no_ingress_error(self.record.id.as_str(), &reports));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+/// Refreshes the client contexts after the nodes have changed. That change has already succeeded, so a failure here is
+/// only printed as a note.
+pub(crate) async fn refresh_client_contexts<P: Provider>(
+    provider: &P,
+    id: &ForestId,
+    env: &Environment,
+    ui: &Ui,
+) {
+    let keyring = Keyring::for_forest(id, env).ok().filter(|keyring| !keyring.users().is_empty());
+    let Some(keyring) = keyring else { return };
+    let refresh = async {
+        let registry = provider.read()?;
+        let record = ForestRecord::require_live(&registry, id)?;
+        LocatedForest::locate(provider, &registry, record).await.write_client_contexts(&keyring).await
+    };
+    if let Err(error) = refresh.await {
+        ui.print_info(&format!("note: failed to update the nats contexts: {}", error.message));
+    }
+}
+
+/// Builds the error for a forest in which no node accepts external clients.
+fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, String>]) -> CliError {
+    let advice = format!("when a node is ready, run `morpheus connect {forest} --context`");
+    match reports.iter().find_map(|report| report.as_ref().ok()) {
+        Some(report) => {
+            let message = format!(
+                "no node of forest {forest} accepts external clients yet: {}; {advice}",
+                describe_worst_check(report)
+            );
+            CliError::new(Reason::NotHealthy, message)
+        }
+        None => {
+            let cause = reports.iter().find_map(|report| report.as_ref().err());
+            let cause = cause.map_or("the forest has no nodes", String::as_str);
+            CliError::new(
+                Reason::AgentUnreachable,
+                format!("no agent of forest {forest} is reachable: {cause}; {advice}"),
+            )
+        }
+    }
+}
+
+/// Returns the comma-separated URLs of the ingress servers, or `None` if no node reports one. An unreachable node is
+/// listed with the port of the others, because it may come back.
+fn ingress_urls(targets: &[ProbeTarget], reports: &[Result<HealthReport, String>]) -> Option<String> {
+    let port = |report: &Result<HealthReport, String>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
+    let default_port = reports.iter().find_map(port)?;
+    let urls = targets.iter().zip(reports).map(|(target, report)| {
+        format!("tls://{}", SocketAddr::new(target.ip, port(report).unwrap_or(default_port)))
+    });
+    Some(urls.collect::<Vec<_>>().join(","))
+}

@@ -1,0 +1,258 @@
+//! The launch options of a forest's engines: environment variables and files.
+//!
+//! Variable values are stored in the forest's secrets, and files are stored next to its binaries. The forest record and
+//! the user data of new nodes contain only names and digests.
+
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use forest_core::agent_yaml;
+use forest_core::binary::{DownloadSource, Sha256};
+use forest_core::env_var;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use serde::{Deserialize, Serialize};
+
+use super::artifacts::Artifact;
+use crate::args;
+use crate::environment::Environment;
+use crate::error::CliError;
+
+/// The main configuration file of NimsForest. It refers to all other files.
+const FOREST_YAML: &str = "forest.yaml";
+/// Maximum size of an input file, in bytes.
+const MAX_FILE_BYTES: usize = 4 << 20;
+
+/// The launch options as stored in the forest record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LaunchOptions {
+    /// The names of the environment variables.
+    pub secrets: Vec<String>,
+    /// The configuration files of NimsForest.
+    pub files: Vec<EngineFile>,
+}
+
+/// A file that is delivered to the engines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EngineFile {
+    /// The destination path, relative to the directory of `forest.yaml`.
+    pub path: String,
+    /// The name and digest of the stored artifact.
+    #[serde(flatten)]
+    pub artifact: Artifact,
+}
+
+impl LaunchOptions {
+    /// Returns whether there are no variables and no files.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Returns the `agent.yaml` entries for the files, given the directory on the node that holds the artifacts.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if a recorded name or digest is invalid.
+    pub fn agent_yaml_files(&self, dir: &str) -> Result<Vec<agent_yaml::EngineFileEntry>, CliError> {
+        let file = |engine_file: &EngineFile| {
+            let DownloadSource { sha256, .. } = engine_file.artifact.to_download(dir)?;
+            let source = format!("{dir}/{}", engine_file.artifact.file).into();
+            Ok(agent_yaml::EngineFileEntry { path: engine_file.path.clone().into(), source, sha256 })
+        };
+        self.files.iter().map(file).collect()
+    }
+}
+
+/// Returns instructions for making remote engines use these variables.
+#[must_use]
+pub fn restart_instructions(launch_options: &LaunchOptions, values: &[(String, Secret)]) -> String {
+    let unknown = values.iter().filter(|(name, _)| !launch_options.secrets.contains(name));
+    let unknown: Vec<&str> = unknown.map(|(name, _)| name.as_str()).collect();
+    let advice =
+        "the new values take effect when an engine restarts; run `forest-agent restart` on each node";
+    if unknown.is_empty() {
+        return advice.to_owned();
+    }
+    format!(
+        "{advice}\nthe nodes are not configured to pass on {0}: on each node, first add {0} to \
+         engine.secrets in /etc/morpheus/agent.yaml and run `systemctl reload forest-agent`",
+        unknown.join(", ")
+    )
+}
+
+/// An artifact and its contents.
+pub type ArtifactContents = (Artifact, Arc<Vec<u8>>);
+
+/// The launch options that a command read from its arguments, including values and file contents.
+#[derive(Debug, Clone, Default)]
+pub struct LaunchInputs {
+    /// The names and digests to record.
+    pub launch_options: LaunchOptions,
+    /// The names and values of the variables.
+    pub values: Vec<(String, Secret)>,
+    /// The contents of the files.
+    pub contents: Vec<ArtifactContents>,
+}
+
+impl LaunchInputs {
+    /// Reads the variables and files that the command line names.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the missing or invalid input.
+    pub fn read(args: &args::LaunchOptionArgs, env: &Environment) -> Result<Self, CliError> {
+        let values = read_variables(&args.env, args.env_file.as_deref(), env)?;
+        let secrets = values.iter().map(|(name, _)| name.clone()).collect();
+        let (files, contents) = read_engine_files(&args.files)?.into_iter().unzip();
+        Ok(Self { launch_options: LaunchOptions { secrets, files }, values, contents })
+    }
+}
+
+/// Reads variables from a private env file and from the caller's environment. The environment overrides the file.
+///
+/// # Errors
+/// Returns a [`CliError`] if a variable is invalid or unset, or if the file is invalid or accessible to other users. The
+/// message never contains a value.
+pub fn read_variables(
+    names: &[String],
+    file: Option<&Path>,
+    env: &Environment,
+) -> Result<Vec<(String, Secret)>, CliError> {
+    let usage = |message: String| CliError::new(Reason::Usage, message);
+    let mut variables: Vec<(String, Secret)> = Vec::new();
+    let mut set = |name: &str, value: Secret| {
+        variables.retain(|(existing, _)| existing != name);
+        variables.push((name.to_owned(), value));
+    };
+    if let Some(path) = file {
+        let text = read_private_file(path)?;
+        let line_error = |(line, cause)| usage(format!("{}: line {line}: {cause}", path.display()));
+        for (name, value) in env_var::parse_env_file(text.expose()).map_err(line_error)? {
+            set(name, value.into());
+        }
+    }
+    for name in names {
+        match env_var::name_error(name) {
+            Some(cause) if env_var::is_valid_name(name) => return Err(usage(format!("{name} {cause}"))),
+            Some(_) => {
+                let message = "pass only the name of a variable and export its value in the environment, because \
+                     other users on this machine can read command-line arguments";
+                return Err(usage(message.to_owned()));
+            }
+            None => {}
+        }
+        let value = env.get(name).ok_or_else(|| {
+            usage(format!("environment variable {name} is not set; run `export {name}=…` first"))
+        })?;
+        set(name, value.into());
+    }
+    Ok(variables)
+}
+
+fn read_private_file(path: &Path) -> Result<Secret, CliError> {
+    let read_error = |err: std::io::Error| CliError::local_io("read", path, &err);
+    let file = File::open(path).map_err(read_error)?;
+    let mode = file.metadata().map_err(read_error)?.permissions().mode() & 0o777;
+    if mode & 0o077 != 0 {
+        let path = path.display();
+        let message =
+            format!("{path} is accessible to other users (mode {mode:04o}); run `chmod 600 {path}`");
+        return Err(CliError::new(Reason::Usage, message));
+    }
+    Secret::read(file, MAX_FILE_BYTES).map_err(read_error)
+}
+
+/// Reads the files and records each path relative to `forest.yaml`, which is how NimsForest resolves it.
+fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(EngineFile, ArtifactContents)>, CliError> {
+    let usage = |message: String| CliError::new(Reason::Usage, message);
+    let mut resolved = Vec::new();
+    for path in paths {
+        resolved.push(path.canonicalize().map_err(|err| CliError::local_io("resolve", path, &err))?);
+    }
+    let forest_yaml = resolved.iter().find(|path| path.ends_with(FOREST_YAML));
+    let Some(base) = forest_yaml.and_then(|path| path.parent()) else {
+        return match resolved.is_empty() {
+            true => Ok(Vec::new()),
+            false => Err(usage(
+                "one --file must be forest.yaml, because NimsForest locates all other files relative to it"
+                    .to_owned(),
+            )),
+        };
+    };
+    let read_one = |path: &PathBuf| {
+        let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str).ok_or_else(|| {
+            let (path, base) = (path.display(), base.display());
+            usage(format!(
+                "{path} is outside {base}, the directory of forest.yaml; NimsForest locates its files \
+                 relative to that directory"
+            ))
+        })?;
+        let mut bytes = Vec::new();
+        let result =
+            File::open(path).and_then(|file| file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut bytes));
+        result.map_err(|err| CliError::local_io("read", path, &err))?;
+        if bytes.len() > MAX_FILE_BYTES {
+            return Err(usage(format!("{} is larger than 4 MiB", path.display())));
+        }
+        let sha256 = Sha256::digest(&bytes);
+        let artifact =
+            Artifact { file: format!("engine-file-{}", sha256.hex_prefix(8)), sha256: sha256.to_string() };
+        Ok((
+            EngineFile { path: relative_path.to_owned(), artifact: artifact.clone() },
+            (artifact, Arc::new(bytes)),
+        ))
+    };
+    resolved.iter().map(read_one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn variables_come_from_the_environment_and_errors_hide_values() {
+        let env = Environment::from([("KEY", "s3cret"), ("EMPTY", "")]);
+        let read = |names: &[&str]| {
+            let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
+            read_variables(&names, None, &env)
+        };
+        assert_eq!(read(&["KEY", "KEY"]).unwrap(), [("KEY".to_owned(), "s3cret".into())]);
+        for invalid in ["EMPTY", "OTHER", "KEY=s3cret", "HOME"] {
+            let err = read(&[invalid]).unwrap_err();
+            assert!(err.reason == Reason::Usage && !err.message.contains("s3cret"), "{err}");
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("env");
+        std::fs::write(&path, "KEY=other\ns3cret").unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        assert!(read_variables(&[], Some(&path), &env).unwrap_err().message.contains("chmod 600"));
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
+        assert!(
+            read_variables(&[], Some(&path), &env)
+                .unwrap_err()
+                .message
+                .ends_with("line 2: is not NAME=value")
+        );
+    }
+
+    #[test]
+    fn file_paths_are_relative_to_forest_yaml() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("conf/scripts")).unwrap();
+        let path_of = |name: &str| dir.path().join(name);
+        for name in ["conf/forest.yaml", "conf/scripts/a.lua", "other"] {
+            std::fs::write(path_of(name), name).unwrap();
+        }
+        let (yaml, script) = (path_of("conf/forest.yaml"), path_of("conf/scripts/a.lua"));
+        let resolved = read_engine_files(&[script.clone(), yaml.clone()]).unwrap();
+        let paths: Vec<_> = resolved.iter().map(|(engine_file, _)| engine_file.path.as_str()).collect();
+        assert_eq!(paths, ["scripts/a.lua", "forest.yaml"]);
+        assert!(resolved.iter().all(|(engine_file, _)| engine_file.artifact.is_valid()));
+        assert!(read_engine_files(&[script]).unwrap_err().message.contains("forest.yaml"));
+        assert!(read_engine_files(&[yaml, path_of("other")]).unwrap_err().message.contains("is outside"));
+        assert!(read_engine_files(&[]).unwrap().is_empty());
+    }
+}

@@ -1,0 +1,155 @@
+//! Provisions nodes that have been recorded, and waits until they are healthy.
+//!
+//! Predictable failures are caught earlier, in [`Provider::prepare`]. Nothing is rolled back once the nodes are
+//! recorded: the operator can inspect what exists, and running the same command again resumes the work.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use jiff::Timestamp;
+
+use super::launch_options::LaunchInputs;
+use super::probe::{ProbeTarget, has_ipv6};
+use super::provider::Provider;
+use super::readiness::ReadinessCriteria;
+use super::record::{self, ForestRecord};
+use super::wait::{HealthWaiter, WaitOutcome};
+use crate::error::CliError;
+use crate::ui::pluralize;
+use crate::ui::progress::ProgressReporter;
+
+/// The result of provisioning, overall and for each node.
+pub(crate) struct ProvisionOutcome {
+    forest: ForestId,
+    /// The nodes that were to be provisioned.
+    pub(crate) nodes: Vec<NodeId>,
+    /// The addresses of those nodes, where known.
+    pub(crate) addresses: BTreeMap<NodeId, IpAddr>,
+    /// The result of waiting for each node. It is empty if provisioning failed before the wait.
+    pub(crate) wait_outcomes: BTreeMap<NodeId, WaitOutcome>,
+    /// The error that aborted provisioning.
+    pub(crate) error: Option<CliError>,
+}
+
+/// The inputs for provisioning nodes.
+pub(crate) struct NodeProvisioner<'a, P: Provider> {
+    pub(crate) provider: &'a P,
+    /// The result of the provider's preflight checks.
+    pub(crate) prepared: &'a P::Preflight,
+    /// The launch options for the engines of a new forest.
+    pub(crate) launch_inputs: &'a LaunchInputs,
+    /// Maximum wait for the nodes to become healthy.
+    pub(crate) timeout: Duration,
+}
+
+impl<P: Provider> NodeProvisioner<'_, P> {
+    /// Provisions the recorded nodes and waits for them to become healthy.
+    pub(crate) async fn run(
+        &self,
+        (mut record, nodes): (ForestRecord<P::Binaries>, Vec<NodeId>),
+        progress: &mut ProgressReporter,
+    ) -> ProvisionOutcome {
+        let local_addresses =
+            nodes.iter().filter_map(|node| Some((node.clone(), record.address(node)?.into())));
+        let (forest, addresses) = (record.id.clone(), local_addresses.collect());
+        let mut outcome =
+            ProvisionOutcome { forest, nodes, addresses, wait_outcomes: BTreeMap::new(), error: None };
+        if !outcome.nodes.is_empty() {
+            outcome.error = self.provision_and_wait(&mut record, &mut outcome, progress).await.err();
+        }
+        outcome
+    }
+
+    async fn provision_and_wait(
+        &self,
+        record: &mut ForestRecord<P::Binaries>,
+        outcome: &mut ProvisionOutcome,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let Self { provider, prepared, launch_inputs, timeout } = *self;
+        let created = provider.provision(record, &outcome.nodes, prepared, launch_inputs, progress).await?;
+        outcome.addresses =
+            created.iter().map(|awaited| (awaited.target.node.clone(), awaited.target.ip)).collect();
+        let peers = expected_member_count(record, &outcome.nodes).saturating_sub(1);
+        let unreachable_peers = self.unreachable_peers(&record.id, &outcome.nodes).await?;
+        let criteria = ReadinessCriteria { peers, unreachable_peers };
+        let waiter = HealthWaiter { http: provider.http(), timeout, unreachable_hint: P::unreachable_hint };
+        outcome.wait_outcomes = waiter.wait_until_ready(created, &criteria, progress).await;
+        let is_ready = |(node, wait_outcome): (&NodeId, &WaitOutcome)| {
+            (*wait_outcome == WaitOutcome::Ready).then(|| node.clone())
+        };
+        let healthy: Vec<NodeId> = outcome.wait_outcomes.iter().filter_map(is_ready).collect();
+        provider.update(&mut |registry| {
+            Ok(record::mark_ready::<P::Binaries>(registry, &record.id, &healthy, Timestamp::now()))
+        })
+    }
+
+    /// Returns the existing nodes that are unreachable. The new nodes are not expected to reach them either.
+    async fn unreachable_peers(
+        &self,
+        forest: &ForestId,
+        new_nodes: &[NodeId],
+    ) -> Result<Vec<NodeId>, CliError> {
+        let entries = self.provider.read()?.entries(forest);
+        // Without local IPv6 connectivity, a failed probe of an IPv6 node does not mean that it is down.
+        let should_probe =
+            |other: &ProbeTarget| !new_nodes.contains(&other.node) && (other.ip.is_ipv4() || has_ipv6());
+        let others = entries.iter().filter_map(ProbeTarget::from_entry).filter(should_probe).collect();
+        let unreachable = self.provider.http().filter_unreachable(others).await;
+        Ok(unreachable.into_iter().map(|other| other.node).collect())
+    }
+}
+
+/// Returns how many nodes each of `nodes` must know, including itself. Nodes that another command is still creating do
+/// not count.
+fn expected_member_count<P>(record: &ForestRecord<P>, nodes: &[NodeId]) -> usize {
+    let is_created_elsewhere =
+        |node: &&NodeId| !nodes.contains(node) && record.pending.iter().any(|pending| pending.id() == *node);
+    record.members.len() - record.members.iter().filter(is_created_elsewhere).count()
+}
+
+impl ProvisionOutcome {
+    /// Returns the nodes that became healthy.
+    pub(crate) fn ready_nodes(&self) -> impl Iterator<Item = &NodeId> {
+        self.wait_outcomes
+            .iter()
+            .filter(|(_, wait_outcome)| **wait_outcome == WaitOutcome::Ready)
+            .map(|(node, _)| node)
+    }
+
+    /// Returns the error, if any, with the next steps. `resume` is the command that continues the work.
+    pub(crate) fn to_error(&self, resume: &str) -> Option<CliError> {
+        let forest = &self.forest;
+        let advice =
+            format!("resume with `{resume}`, or destroy the forest with `morpheus teardown {forest}`");
+        if let Some(error) = &self.error {
+            if error.reason == Reason::TornDown {
+                return Some(error.clone());
+            }
+            return Some(CliError::new(error.reason, format!("{}\nnext: {advice}", error.message)));
+        }
+        let describe = |(id, wait_outcome): (&NodeId, &WaitOutcome)| {
+            Some(format!("\n  {id}: {}", wait_outcome.failure_message()?))
+        };
+        let unhealthy: Vec<String> = self.wait_outcomes.iter().filter_map(describe).collect();
+        if unhealthy.is_empty() {
+            return None;
+        }
+        // Logs cannot be fetched from a node that never responded.
+        let has_logs = |wait_outcome: &WaitOutcome| {
+            !matches!(wait_outcome, WaitOutcome::Ready | WaitOutcome::TimedOut(None, _))
+        };
+        let logs_hint = self.wait_outcomes.iter().find(|(_, wait_outcome)| has_logs(wait_outcome));
+        let logs_hint = logs_hint.map(|(node, _)| format!("check `morpheus logs {forest} {node}`; "));
+        let (count, logs_hint) = (pluralize(self.wait_outcomes.len(), "node"), logs_hint.unwrap_or_default());
+        let message = format!(
+            "{} of {count} did not become healthy in time:{}\nnext: {logs_hint}{advice}",
+            unhealthy.len(),
+            unhealthy.concat()
+        );
+        Some(CliError::new(Reason::NotHealthy, message))
+    }
+}

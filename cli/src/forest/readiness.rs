@@ -1,0 +1,182 @@
+//! Decides from a health report whether a node is ready, and explains why if it is not. This module does no I/O.
+
+use forest_core::health::{CheckName, HealthCheck, HealthReport, HealthStatus, PeerReport};
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+
+use crate::sanitize;
+
+/// The conditions under which a node counts as ready.
+#[derive(Debug, Clone, Default)]
+pub struct ReadinessCriteria {
+    /// Number of other nodes that it must know.
+    pub peers: usize,
+    /// Peers that were already unreachable before the node was added. Failing to reach them does not count against it.
+    pub unreachable_peers: Vec<NodeId>,
+}
+
+impl ReadinessCriteria {
+    pub(super) fn is_met(&self, report: &HealthReport) -> bool {
+        // At step `engine`, the server may not have loaded its current configuration yet.
+        let is_healthy = report.is_settled() && report.step != "engine" && !self.has_unneeded_witness(report);
+        undiscovered_peer_count(report, self.peers) == 0
+            && (is_healthy || self.warns_only_about_unreachable_peers(report))
+    }
+
+    /// Returns whether the node still counts a witness in a meta group that no longer needs one.
+    ///
+    /// While the witness is a member, losing its node removes two of four voters and therefore the quorum. The witness
+    /// is removed within seconds. Every node has to learn of that, because nodes that still count it could not elect a
+    /// new leader.
+    fn has_unneeded_witness(&self, report: &HealthReport) -> bool {
+        let meta_group_size = report.checks[CheckName::NatsJetstream].observed_value.as_u64();
+        // There may be more peers than were planted, because other machines can register themselves.
+        let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
+        let peers = known_peers.map_or(0, Vec::len).max(self.peers);
+        peers >= 2 && meta_group_size == u64::try_from(peers).ok().map(|peers| peers + 2)
+    }
+
+    /// Returns whether the node's only warnings concern peers that were already unreachable.
+    fn warns_only_about_unreachable_peers(&self, report: &HealthReport) -> bool {
+        let is_unreachable =
+            |node: &str| self.unreachable_peers.iter().any(|unreachable| unreachable.as_str() == node);
+        let peers = report.checks[CheckName::PeersReachable].peers.as_deref().unwrap_or_default();
+        let is_acceptable = |peer: &PeerReport| (peer.tcp && peer.route) || is_unreachable(&peer.node_id);
+        let mut failing =
+            report.checks.iter().into_iter().filter(|(_, check)| check.status != HealthStatus::Pass);
+        !peers.is_empty()
+            && report.step == "ready"
+            && report.status == HealthStatus::Warn
+            && failing.all(|(name, check)| match name {
+                CheckName::PeersReachable => peers.iter().all(is_acceptable),
+                CheckName::NatsJetstream => {
+                    check.has_reason(Reason::MemberNotCurrent)
+                        && check.not_current.iter().map(String::as_str).all(is_unreachable)
+                }
+                _ => false,
+            })
+    }
+
+    /// Describes the startup stage of a responding node. The text changes only when the node's state does.
+    pub(super) fn describe_stage(&self, report: &HealthReport) -> String {
+        match undiscovered_peer_count(report, self.peers) {
+            _ if self.is_met(report) => "ready".to_owned(),
+            _ if report.step != "ready" && report.is_settled() => {
+                format!("step {}", sanitize::line(&report.step))
+            }
+            _ if report.step != "ready" => {
+                format!("step {}: {}", sanitize::line(&report.step), describe_root_cause(report))
+            }
+            undiscovered if report.is_settled() && undiscovered > 0 => {
+                format!("{undiscovered} of its {} peers not found in the registry yet", self.peers)
+            }
+            _ if report.is_settled() && self.has_unneeded_witness(report) => {
+                "removing the witness from the meta group, which no longer needs it".to_owned()
+            }
+            _ => describe_worst_check(report),
+        }
+    }
+}
+
+/// Returns how many peers the node has not found in the registry yet. Its checks do not cover those peers.
+pub(super) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> usize {
+    let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
+    known_peers.map_or(0, |known_peers| peers.saturating_sub(known_peers.len()))
+}
+
+/// Returns a short progress message if the node is in a normal, transient startup state.
+pub(super) fn startup_progress_message(report: &HealthReport) -> Option<&'static str> {
+    if let Some((_, check)) = failing_check_of_step(report) {
+        // The agent or the forest's founder is about to write these.
+        let transient_reasons = [Reason::EntryMissing, Reason::EntryDrifted, Reason::SecretsMissing];
+        return transient_reasons
+            .iter()
+            .any(|reason| check.has_reason(*reason))
+            .then_some("adding itself to the registry");
+    }
+    let checks = report.checks.iter();
+    [
+        (
+            &[Reason::Starting, Reason::EngineStarting, Reason::NatsUnreachable, Reason::NatsUnhealthy][..],
+            "the NATS server is starting",
+        ),
+        (
+            &[Reason::JetstreamNoLeader, Reason::JetstreamApiUnreachable],
+            "waiting for a JetStream meta leader",
+        ),
+        (&[Reason::PeerUnreachable, Reason::PeerNoRoute], "waiting for the other nodes"),
+        (&[Reason::MemberNotCurrent], "catching up with the meta group"),
+    ]
+    .into_iter()
+    .find(|(reasons, _)| {
+        reasons.iter().any(|reason| checks.iter().any(|(_, check)| check.has_reason(*reason)))
+    })
+    .map(|(_, message)| message)
+    .or_else(|| (report.step != "ready" && report.is_settled()).then_some("finishing startup"))
+}
+
+/// Explains why a node is unhealthy. The check of its current step comes first, because the other failures follow from
+/// it. Otherwise the worst check is used.
+pub fn describe_root_cause(report: &HealthReport) -> String {
+    failing_check_of_step(report)
+        .map_or_else(|| describe_worst_check(report), |(check_name, check)| describe_check(check_name, check))
+}
+
+/// Returns the check that belongs to the node's current step, if that check reports a problem.
+fn failing_check_of_step(report: &HealthReport) -> Option<(CheckName, &HealthCheck)> {
+    let name = match report.step.as_str() {
+        "share" => CheckName::ShareMounted,
+        "registry" | "secrets" => CheckName::RegistryEntry,
+        "firewall" => CheckName::FirewallRules,
+        _ => return None,
+    };
+    let check = &report.checks[name];
+    (check.status != HealthStatus::Pass && !check.has_reason(Reason::Starting)).then_some((name, check))
+}
+
+/// Describes the worst check that does not pass: its name, output and reason code.
+pub fn describe_worst_check(report: &HealthReport) -> String {
+    let checks = report.checks.iter();
+    // Take the first of equally bad checks, because the later ones are its consequences.
+    let failing = checks.iter().rev().filter(|(_, check)| check.status != HealthStatus::Pass);
+    failing.max_by_key(|(_, check)| check.status).map_or_else(
+        || "all checks pass".to_owned(),
+        |(check_name, check)| describe_check(*check_name, check),
+    )
+}
+
+fn describe_check(check_name: CheckName, check: &HealthCheck) -> String {
+    let reason = check.reason.as_ref().map_or_else(String::new, |reason| format!(" ({reason})"));
+    let output = if check.output.is_empty() { "unhealthy" } else { &check.output };
+    sanitize::line(&format!("{check_name}: {output}{reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    /// Returns the report of a node at this step whose checks all pass.
+    fn passing_report(step: &str) -> HealthReport {
+        let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
+        let checks = json!({
+            "engine:process": check, "nats:server": check, "nats:jetstream": check, "peers:reachable": check,
+            "registry:entry": check, "share:mounted": check, "firewall:rules": check,
+        });
+        let engine = json!({"kind": "nats-server", "version": null, "pid": 7, "restarts": 0, "last_exit": null, "log_tail": []});
+        serde_json::from_value(json!({
+            "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": "n1", "forest_id": "grove",
+            "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
+            "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
+            "node_id": "n1", "address": null, "uptime_seconds": 1, "step": step, "engine": engine, "checks": checks,
+        }))
+        .unwrap()
+    }
+
+    #[test]
+    fn node_is_not_ready_before_its_server_is_reloaded() {
+        assert_eq!(ReadinessCriteria::default().describe_stage(&passing_report("engine")), "step engine");
+        assert!(ReadinessCriteria::default().is_met(&passing_report("ready")));
+    }
+}

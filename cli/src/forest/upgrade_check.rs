@@ -1,0 +1,377 @@
+//! Safety checks for changing a forest's nats-server: whether the new version can use the existing stores, and whether
+//! any data was lost afterwards.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::{Duration, Instant};
+
+use forest_core::id::{ForestId, NodeId};
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::version::{NatsVersion, StoreCompatibility, UnsupportedVersion};
+use futures::future::join_all;
+use memchr::memmem;
+use serde_json::{Value, json};
+use tokio::process::Command;
+
+use crate::error::CliError;
+use crate::forest::probe::{ProbeClient, ProbeTarget};
+use crate::forest::stream_stats::StreamInventory;
+
+/// Maximum time for `nats-server --version`.
+const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum wait for nodes to report their server versions, and for newly elected stream leaders to report their
+/// contents.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The line of Go build information that identifies a binary as nats-server itself. It is a prefix for `/v2` builds.
+const NATS_SERVER_MAIN_PACKAGE: &[u8] = b"path\tgithub.com/nats-io/nats-server";
+/// The struct tag of a stream setting that was added in the minimum supported version. It is present in 2.12.8 and
+/// 2.15.1, and absent from 2.9.10. Change it together with [`forest_core::version::MIN_SUPPORTED_VERSION`].
+const MIN_VERSION_MARKER: &[u8] = b"json:\"allow_atomic";
+
+/// Checks the contents of a nats-server or NimsForest binary, which may be for another architecture, without executing it.
+///
+/// `source` is the path or URL that the error names. Many nats-server builds record no version, so those are recognized by
+/// a stream setting. A binary that reveals nothing passes, and the agent checks it again before it starts it.
+///
+/// # Errors
+/// `engine_unsupported` if the binary is, or embeds, a nats-server that is too old.
+pub fn require_supported_contents(source: &str, contents: &[u8]) -> Result<(), CliError> {
+    if let Ok(Some(version)) = NatsVersion::from_go_build_info(contents) {
+        return Ok(version.require_supported(source)?);
+    }
+    let contains = |text| memmem::find(contents, text).is_some();
+    if contains(NATS_SERVER_MAIN_PACKAGE) && !contains(MIN_VERSION_MARKER) {
+        return Err(UnsupportedVersion { binary: source.to_owned(), version: None }.into());
+    }
+    Ok(())
+}
+
+/// Applies [`require_supported_contents`] to the file at `path`.
+///
+/// # Errors
+/// `engine_unsupported` if the binary is too old, and `local_state` if it cannot be read.
+pub fn require_supported_file(path: &Path) -> Result<(), CliError> {
+    let contents = std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))?;
+    require_supported_contents(&path.display().to_string(), &contents)
+}
+
+/// Returns the version of the nats-server at `path`, or `None` if it prints none or cannot run on this machine.
+pub async fn query_binary_version(path: &Path) -> Option<NatsVersion> {
+    let mut command = Command::new(path);
+    command.arg("--version").env_clear().stdin(Stdio::null()).kill_on_drop(true);
+    let output = tokio::time::timeout(VERSION_TIMEOUT, command.output()).await.ok()?.ok()?;
+    NatsVersion::from_version_output(&String::from_utf8_lossy(&output.stdout))
+}
+
+/// Checks that a new node may run this nats-server alongside the existing nodes. An older version could lose replicated
+/// data.
+///
+/// # Errors
+/// Fails with `engine_downgrade`, naming both versions, or with `engine_unsupported` if the server is too old for any
+/// forest.
+pub async fn check_join_version(
+    registry: &Registry,
+    forest: &ForestId,
+    binary: &Path,
+) -> Result<(), CliError> {
+    let Some(new_version) = query_binary_version(binary).await else { return Ok(()) };
+    new_version.require_supported(binary.display())?;
+    let Some(newest) = registry.engine_version(forest) else { return Ok(()) };
+    if newest.compatibility_of(new_version) == StoreCompatibility::SameOrNewer {
+        return Ok(());
+    }
+    let message = format!(
+        "forest {forest} runs nats-server {newest}, but the binary for new nodes, {}, is {new_version} and could \
+         lose replicated data; replace it with {newest} or newer; nothing was changed",
+        binary.display()
+    );
+    Err(CliError::new(Reason::EngineDowngrade, message))
+}
+
+/// The state of a forest before its servers are upgraded.
+#[derive(Debug, Clone)]
+pub struct UpgradeBaseline {
+    /// The server version that runs on each node.
+    running_versions: BTreeMap<NodeId, NatsVersion>,
+    /// The newest version that has written each node's store, or the older version that the operator downgraded to.
+    store_versions: BTreeMap<NodeId, NatsVersion>,
+    /// Nodes for which that version is unknown.
+    unknown_store_nodes: Vec<NodeId>,
+    /// The forest's streams, or the reason that they could not be listed.
+    streams: Result<StreamInventory, String>,
+}
+
+/// The change of server version on one node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct VersionChange {
+    pub node: NodeId,
+    /// The version before the upgrade.
+    pub before: Option<NatsVersion>,
+    /// The version after the upgrade.
+    pub after: Option<NatsVersion>,
+}
+
+/// The comparison of a forest before and after an upgrade.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct UpgradeComparison {
+    /// The version change of every node.
+    pub changes: Vec<VersionChange>,
+    /// One description for each stream that lost messages or consumers.
+    pub stream_losses: Vec<String>,
+    /// The reason that the streams could not be compared.
+    pub comparison_error: Option<String>,
+}
+
+impl VersionChange {
+    /// Returns a JSON object with the keys `node_id`, `before` and `after`.
+    pub fn to_json(&self) -> Value {
+        let Self { node, before, after } = self;
+        json!({"node_id": node.as_str(), "before": before, "after": after})
+    }
+}
+
+impl UpgradeBaseline {
+    /// Reads versions and streams from the nodes and their registry entries. It waits for agents that have just started
+    /// and do not know their server's version yet.
+    pub async fn capture(
+        http: &ProbeClient,
+        targets: &[ProbeTarget],
+        registry: &Registry,
+        forest: &ForestId,
+    ) -> Self {
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        let mut running_versions = fetch_versions(http, targets).await;
+        while running_versions.values().any(Option::is_none) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            running_versions = fetch_versions(http, targets).await;
+        }
+        let running_versions: BTreeMap<NodeId, NatsVersion> =
+            running_versions.into_iter().filter_map(|(node, version)| Some((node, version?))).collect();
+        let streams = fetch_stream_stats(http, targets).await;
+        let mut store_versions = running_versions.clone();
+        for entry in registry.entries(forest) {
+            if let (Ok(node), Some(version)) = (entry.id.parse(), entry.min_engine_version()) {
+                let newest = store_versions.entry(node).or_insert(version);
+                *newest = version.max(*newest);
+            }
+        }
+        let is_unknown = |target: &&ProbeTarget| !store_versions.contains_key(&target.node);
+        let unknown_store_nodes =
+            targets.iter().filter(is_unknown).map(|target| target.node.clone()).collect();
+        Self { running_versions, store_versions, unknown_store_nodes, streams }
+    }
+
+    /// Checks that a server of version `new_version` may be started on every node's store.
+    ///
+    /// # Errors
+    /// Fails with `engine_downgrade`, naming the first affected node and the remedy, or with `agent_unreachable` if a
+    /// store's version is unknown and could be newer.
+    pub fn check_target_version(&self, new_version: NatsVersion, downgrade: bool) -> Result<(), CliError> {
+        // Assume that an unreachable node ran no newer version than the others.
+        let newest = self.store_versions.values().max();
+        if let Some(node) =
+            self.unknown_store_nodes.first().filter(|_| newest.is_none_or(|newest| new_version < *newest))
+        {
+            let message = format!(
+                "cannot determine which nats-server version wrote the store of {node}, and an older \
+                 version could destroy its messages; retry once `morpheus status` shows the node as \
+                 healthy; nothing was changed"
+            );
+            return Err(CliError::new(Reason::AgentUnreachable, message));
+        }
+        for (node, newest) in &self.store_versions {
+            let level = match newest.compatibility_of(new_version) {
+                StoreCompatibility::SameOrNewer => continue,
+                StoreCompatibility::Downgrade(level) => level,
+            };
+            let streams = match &self.streams {
+                _ if !downgrade => {
+                    let cause = "an older server may be unable to read the store; pass --downgrade to check the \
+                         streams and continue if they are compatible";
+                    return Err(downgrade_error(node, *newest, new_version, cause));
+                }
+                Err(cause) => {
+                    let cause = format!("failed to list the streams to check their compatibility: {cause}");
+                    return Err(downgrade_error(node, *newest, new_version, &cause));
+                }
+                Ok(streams) => streams.streams_above_api_level(level),
+            };
+            if !streams.is_empty() {
+                let cause =
+                    format!("these streams use features that it does not support: {}", streams.join(", "));
+                return Err(downgrade_error(node, *newest, new_version, &cause));
+            }
+        }
+        Ok(())
+    }
+
+    /// Compares the current versions and streams with those before the upgrade.
+    pub async fn compare(self, http: &ProbeClient, targets: &[ProbeTarget]) -> UpgradeComparison {
+        let after = fetch_versions(http, targets).await;
+        let change = |target: &ProbeTarget| VersionChange {
+            node: target.node.clone(),
+            before: self.running_versions.get(&target.node).copied(),
+            after: after.get(&target.node).copied().flatten(),
+        };
+        let changes = targets.iter().map(change).collect();
+        let before = match self.streams {
+            Ok(before) => before,
+            Err(cause) => {
+                return UpgradeComparison {
+                    changes,
+                    comparison_error: Some(cause),
+                    ..UpgradeComparison::default()
+                };
+            }
+        };
+        let deadline = Instant::now() + REPORT_TIMEOUT;
+        loop {
+            let result = fetch_stream_stats(http, targets).await.map(|current| before.losses_in(&current));
+            match result {
+                Ok(stream_losses) if stream_losses.is_empty() || Instant::now() >= deadline => {
+                    return UpgradeComparison { changes, stream_losses, comparison_error: None };
+                }
+                Err(cause) if Instant::now() >= deadline => {
+                    return UpgradeComparison {
+                        changes,
+                        comparison_error: Some(cause),
+                        ..UpgradeComparison::default()
+                    };
+                }
+                _ => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+}
+
+fn downgrade_error(node: &NodeId, newest: NatsVersion, new_version: NatsVersion, cause: &str) -> CliError {
+    let message = format!(
+        "refusing to downgrade {node} from nats-server {newest} to {new_version}: {cause}; nothing was changed"
+    );
+    CliError::new(Reason::EngineDowngrade, message)
+}
+
+/// Returns the server version of each responding node, as reported by its agent or its server.
+async fn fetch_versions(
+    http: &ProbeClient,
+    targets: &[ProbeTarget],
+) -> BTreeMap<NodeId, Option<NatsVersion>> {
+    let responses = http.probe_all(targets).await.into_iter().filter_map(|probe| {
+        let varz = probe.varz.ok().map(|varz| varz.version);
+        let reported = match probe.health {
+            Ok(health) => health.report.engine.version.or(varz),
+            Err(_) => Some(varz?),
+        };
+        Some((probe.target.node, reported.and_then(|version| version.parse().ok())))
+    });
+    responses.collect()
+}
+
+async fn fetch_stream_stats(http: &ProbeClient, targets: &[ProbeTarget]) -> Result<StreamInventory, String> {
+    let requests = targets.iter().map(|target| async { Ok((target.node.clone(), http.jsz(target).await?)) });
+    let responses: Result<Vec<_>, String> = join_all(requests).await.into_iter().collect();
+    Ok(StreamInventory::from_responses(&responses?))
+}
+
+impl UpgradeComparison {
+    /// Returns an error if any stream lost data.
+    pub fn data_loss_error(&self) -> Option<CliError> {
+        (!self.stream_losses.is_empty()).then(|| {
+            let message = format!(
+                "streams have less data than before the upgrade: {}; unless clients deleted it in the \
+                 meantime, this data was lost",
+                self.stream_losses.join("; ")
+            );
+            CliError::new(Reason::NotHealthy, message)
+        })
+    }
+
+    /// Formats the version change of a node, such as `2.12.8 → 2.15.1`.
+    pub fn format_version_change(&self, node: &str) -> Option<String> {
+        let change = self.changes.iter().find(|change| change.node.as_str() == node)?;
+        let format_version =
+            |version: Option<NatsVersion>| version.map_or("?".to_owned(), |version| version.to_string());
+        Some(format!("{} → {}", format_version(change.before), format_version(change.after)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use forest_core::registry::SharedDocument as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn new_node_may_not_run_an_older_server_than_the_forest() {
+        let dir = tempfile::tempdir().unwrap();
+        let binary = |version: &str| {
+            let path = dir.path().join(version);
+            std::fs::write(&path, format!("#!/bin/sh\necho 'nats-server: v{version}'\n")).unwrap();
+            std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
+            path
+        };
+        let registry = r#"{"forests": {"grove": {"engine_version": "2.15.1"}, "wood": {}}}"#;
+        let registry = Registry::parse(registry.as_bytes()).unwrap();
+        let (grove, wood) = ("grove".parse().unwrap(), "wood".parse().unwrap());
+        let error = check_join_version(&registry, &grove, &binary("2.12.8")).await.unwrap_err();
+        assert_eq!(error.reason, Reason::EngineDowngrade);
+        assert!(error.message.contains("2.15.1") && error.message.contains("is 2.12.8"), "{error}");
+        assert_eq!(check_join_version(&registry, &grove, &binary("2.15.1")).await, Ok(()));
+        assert_eq!(
+            check_join_version(&registry, &wood, &binary("2.12.8")).await,
+            Ok(()),
+            "no version is recorded"
+        );
+        let error = check_join_version(&registry, &wood, &binary("2.11.11")).await.unwrap_err();
+        assert_eq!(error.reason, Reason::EngineUnsupported);
+    }
+
+    fn baseline(store_versions: &str, streams: Result<StreamInventory, String>) -> UpgradeBaseline {
+        let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_versions.parse().unwrap())]);
+        UpgradeBaseline {
+            running_versions: store_versions.clone(),
+            store_versions,
+            unknown_store_nodes: Vec::new(),
+            streams,
+        }
+    }
+
+    #[test]
+    fn older_server_requires_the_downgrade_flag() {
+        let allows = |store_versions: &str, new_version: &str, downgrade| {
+            baseline(store_versions, Ok(StreamInventory::default()))
+                .check_target_version(new_version.parse().unwrap(), downgrade)
+        };
+        assert_eq!(allows("2.12.8", "2.15.1", false), Ok(()));
+        assert_eq!(allows("2.15.1", "2.14.6", true), Ok(()));
+        for new_version in ["2.14.6", "2.12.8"] {
+            let error = allows("2.15.1", new_version, false).unwrap_err();
+            assert_eq!(error.reason, Reason::EngineDowngrade);
+            assert!(error.message.contains("2.15.1") && error.message.contains(new_version), "{error}");
+        }
+        let unknown_store_nodes = vec!["n-2".parse().unwrap()];
+        let partly_unknown = UpgradeBaseline {
+            unknown_store_nodes: unknown_store_nodes.clone(),
+            ..baseline("2.12.8", Ok(StreamInventory::default()))
+        };
+        assert_eq!(
+            partly_unknown.check_target_version("2.15.1".parse().unwrap(), false),
+            Ok(()),
+            "the other nodes' versions are sufficient"
+        );
+        let unknown =
+            UpgradeBaseline { unknown_store_nodes, store_versions: BTreeMap::new(), ..partly_unknown };
+        assert_eq!(
+            unknown.check_target_version("2.15.1".parse().unwrap(), true).unwrap_err().reason,
+            Reason::AgentUnreachable
+        );
+        let without_streams = baseline("2.15.1", Err("no response".to_owned()));
+        assert!(without_streams.check_target_version("2.14.6".parse().unwrap(), true).is_err());
+    }
+}

@@ -1,0 +1,190 @@
+//! Resolves the API endpoint and token. `HCLOUD_ENDPOINT` and `HCLOUD_TOKEN` work as in Hetzner's `hcloud` CLI. The
+//! token falls back to the configuration and then to `HETZNER_API_TOKEN`.
+
+use std::time::Duration;
+
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use url::{Host, Url};
+
+use super::transport::ApiTiming;
+use crate::environment::Environment;
+use crate::error::CliError;
+
+/// Default endpoint of the Cloud API.
+const CLOUD_API_ENDPOINT: &str = "https://api.hetzner.cloud/v1";
+/// Default endpoint of the Storage Box API, which accepts the same token.
+const STORAGE_API_ENDPOINT: &str = "https://api.hetzner.com/v1";
+
+/// An API endpoint and its token.
+#[derive(Debug, Clone)]
+pub struct ApiCredentials {
+    /// Base URL without a trailing slash.
+    pub(super) endpoint: String,
+    /// Whether the endpoint is a loopback address.
+    pub(super) is_loopback: bool,
+    /// Whether the endpoint uses HTTP without TLS.
+    pub(super) is_plain_http: bool,
+    pub(super) token: Secret,
+}
+
+impl ApiCredentials {
+    /// Resolves the Cloud API's endpoint and token from the environment and `configured`, the token in the
+    /// configuration.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the token is missing or malformed, or if the endpoint is invalid or would receive the
+    /// token unencrypted.
+    pub fn for_cloud_api(env: &Environment, configured: Option<Secret>) -> Result<Self, CliError> {
+        let from_env = |name| env.get(name).map(|token| Secret::from(token.trim()));
+        let token = from_env("HCLOUD_TOKEN").or(configured).or_else(|| from_env("HETZNER_API_TOKEN"));
+        let Some(token) = token else {
+            let message = "no Hetzner Cloud API token found; create one in the Hetzner console (Security, \
+                           API tokens, Read & Write), then export HCLOUD_TOKEN or set \
+                           secrets.hetzner_api_token";
+            return Err(CliError::new(Reason::HetznerNoToken, message));
+        };
+        Self::new(env.get("HCLOUD_ENDPOINT").unwrap_or(CLOUD_API_ENDPOINT), token)
+    }
+
+    /// Resolves the Storage Box API's endpoint and token. `HETZNER_ENDPOINT` overrides the endpoint.
+    pub fn for_storage_api(env: &Environment, configured: Option<Secret>) -> Result<Self, CliError> {
+        let token = Self::for_cloud_api(env, configured)?.token;
+        Self::validate(
+            "HETZNER_ENDPOINT",
+            env.get("HETZNER_ENDPOINT").unwrap_or(STORAGE_API_ENDPOINT),
+            STORAGE_API_ENDPOINT,
+            token,
+        )
+    }
+
+    /// Validates an explicit Cloud API endpoint and token.
+    pub fn new(endpoint: &str, token: Secret) -> Result<Self, CliError> {
+        Self::validate("HCLOUD_ENDPOINT", endpoint, CLOUD_API_ENDPOINT, token)
+    }
+
+    fn validate(
+        variable: &str,
+        endpoint: &str,
+        default_endpoint: &str,
+        token: Secret,
+    ) -> Result<Self, CliError> {
+        let invalid = |problem: &str| {
+            let escaped = endpoint.escape_default();
+            CliError::new(
+                Reason::ConfigInvalid,
+                format!("{variable} {escaped} {problem}; the default is {default_endpoint}"),
+            )
+        };
+        let url = Url::parse(endpoint).map_err(|_| invalid("is not a valid URL"))?;
+        if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
+            // The URL is not displayed because these parts may contain a secret.
+            let message = format!(
+                "{variable} must contain only a scheme, host and path; remove the credentials or query"
+            );
+            return Err(CliError::new(Reason::ConfigInvalid, message));
+        }
+        let is_loopback = match url.host() {
+            Some(Host::Ipv4(ip)) => ip.is_loopback(),
+            Some(Host::Ipv6(ip)) => ip.is_loopback(),
+            Some(Host::Domain(name)) => name == "localhost",
+            None => return Err(invalid("has no host")),
+        };
+        match url.scheme() {
+            "https" => {}
+            "http" if is_loopback => {}
+            _ => return Err(invalid("would send the token unencrypted")),
+        }
+        if !is_valid_token(&token) {
+            let message = "the Hetzner Cloud API token is empty or contains whitespace or invalid characters; copy it \
+                 again";
+            return Err(CliError::new(Reason::HetznerUnauthorized, message));
+        }
+        let is_plain_http = url.scheme() == "http";
+        Ok(Self {
+            endpoint: url.as_str().trim_end_matches('/').to_owned(),
+            is_loopback,
+            is_plain_http,
+            token,
+        })
+    }
+}
+
+/// Returns the client's timing, scaled by `HCLOUD_POLL_INTERVAL`. The format is that of the `hcloud` CLI, such as
+/// `500ms` or `2s`.
+pub fn timing_from_env(env: &Environment) -> Result<ApiTiming, CliError> {
+    let Some(text) = env.get("HCLOUD_POLL_INTERVAL") else {
+        return Ok(ApiTiming::default());
+    };
+    let parsed = match (text.strip_suffix("ms"), text.strip_suffix('s')) {
+        (Some(number), _) => number.parse().ok().map(Duration::from_millis),
+        (None, Some(number)) => number.parse().ok().map(Duration::from_secs),
+        (None, None) => None,
+    };
+    let valid = parsed.filter(|poll| (Duration::from_millis(1)..=Duration::from_secs(60)).contains(poll));
+    valid.map(ApiTiming::from_poll_interval).ok_or_else(|| {
+        let message = format!(
+            "HCLOUD_POLL_INTERVAL {} is not a duration between 1ms and 60s; use a value such as \
+                     500ms",
+            text.escape_default()
+        );
+        CliError::new(Reason::ConfigInvalid, message)
+    })
+}
+
+/// Returns whether the token is valid in an HTTP header.
+fn is_valid_token(token: &Secret) -> bool {
+    let text = token.expose();
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn find(pairs: [(&str, &str); 2], configured: Option<&str>) -> Result<ApiCredentials, CliError> {
+        ApiCredentials::for_cloud_api(&Environment::from(pairs), configured.map(Secret::from))
+    }
+
+    #[test]
+    fn token_precedence_is_hcloud_token_then_config_then_hetzner_api_token() {
+        let both = find([("HCLOUD_TOKEN", "env"), ("X", "")], Some("file")).unwrap();
+        assert_eq!((both.endpoint.as_str(), both.token.expose()), (CLOUD_API_ENDPOINT, "env"));
+        let file = find([("HCLOUD_TOKEN", ""), ("HCLOUD_ENDPOINT", "http://127.0.0.1:9/v1/")], Some("file"));
+        let file = file.unwrap();
+        assert_eq!(
+            (file.endpoint.as_str(), file.token.expose(), file.is_loopback),
+            ("http://127.0.0.1:9/v1", "file", true)
+        );
+        let token_for =
+            |configured| find([("HETZNER_API_TOKEN", "plain"), ("X", "")], configured).unwrap().token;
+        assert_eq!(token_for(None).expose(), "plain", "the variable must work without a configured token");
+        assert_eq!(token_for(Some("file")).expose(), "file");
+        assert_eq!(find([("X", ""), ("Y", "")], None).unwrap_err().reason, Reason::HetznerNoToken);
+    }
+
+    #[test]
+    fn the_poll_interval_scales_every_wait() {
+        let timing_for = |text: &str| timing_from_env(&Environment::from([("HCLOUD_POLL_INTERVAL", text)]));
+        let fast = timing_for("5ms").unwrap();
+        assert_eq!((fast.poll_interval.as_millis(), fast.min_retry_delay.as_millis()), (5, 10));
+        assert_eq!(timing_for("2s").unwrap().poll_interval.as_secs(), 2);
+        for invalid in ["0ms", "5", "soon", "61s", "-1s"] {
+            assert_eq!(timing_for(invalid).unwrap_err().reason, Reason::ConfigInvalid, "{invalid}");
+        }
+    }
+
+    #[test]
+    fn token_is_never_sent_unencrypted_or_displayed() {
+        for endpoint in
+            ["http://api.hetzner.cloud/v1", "ftp://127.0.0.1", "nonsense", "https://me:s3cret@x/v1"]
+        {
+            let err = find([("HCLOUD_TOKEN", "s3cret"), ("HCLOUD_ENDPOINT", endpoint)], None).unwrap_err();
+            assert!(err.reason == Reason::ConfigInvalid && !err.message.contains("s3cret"), "{err}");
+        }
+        let err = find([("HCLOUD_TOKEN", "s3cret\nx"), ("X", "")], None).unwrap_err();
+        assert!(err.reason == Reason::HetznerUnauthorized && !err.message.contains("s3cret"), "{err}");
+        let access = find([("HCLOUD_TOKEN", "s3cret"), ("X", "")], None).unwrap();
+        assert!(!format!("{access:?}").contains("s3cret"));
+    }
+}

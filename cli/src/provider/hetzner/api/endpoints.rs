@@ -1,0 +1,318 @@
+//! The Cloud API's endpoints, one function each. Deleting a resource that is already gone succeeds.
+
+use reqwest::Method;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value, json};
+
+use super::credentials::ApiCredentials;
+use super::error::{ApiError, ApiErrorCode};
+use super::transport::{ApiRequest, ApiTiming, ApiTransport};
+use super::types::{
+    ApiAction, CloudFirewall, CloudServer, DatacenterLocation, FirewallRule, NewServer, OsImage,
+    PlacementGroup, ResourceLabels, ServerType, SshKey,
+};
+use crate::error::CliError;
+
+/// Page size, the maximum that the API allows.
+const PER_PAGE: &str = "50";
+/// Page limit that guards against endless pagination.
+const MAX_PAGES: usize = 400;
+
+pub struct HetznerClient {
+    pub(super) transport: ApiTransport,
+    /// Path from which actions are polled.
+    pub(super) actions_path: &'static str,
+}
+
+/// Response to a request to create a server.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct CreateServerResponse {
+    pub server: CloudServer,
+    action: ApiAction,
+    #[serde(default)]
+    next_actions: Option<Vec<ApiAction>>,
+}
+
+impl CreateServerResponse {
+    /// Returns the actions that must finish before the server is ready.
+    pub fn actions(&self) -> impl Iterator<Item = &ApiAction> {
+        std::iter::once(&self.action).chain(self.next_actions.iter().flatten())
+    }
+}
+
+/// Builds a label selector that requires all of these labels.
+pub fn label_selector(labels: &[(&str, &str)]) -> String {
+    labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
+}
+
+impl HetznerClient {
+    /// Creates a client. The TLS provider must already be installed.
+    pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
+        Ok(Self { transport: ApiTransport::new(credentials, timing)?, actions_path: "actions" })
+    }
+
+    /// Lists the servers that match the label selector. An empty selector matches all servers.
+    pub async fn servers(&self, selector: &str) -> Result<Vec<CloudServer>, ApiError> {
+        match selector {
+            "" => self.list_all_pages("servers", &[]).await,
+            _ => self.list_all_pages("servers", &[("label_selector", selector)]).await,
+        }
+    }
+
+    /// Returns the server with this name, if it exists.
+    pub async fn server_by_name(&self, name: &str) -> Result<Option<CloudServer>, ApiError> {
+        Ok(self.list_all_pages("servers", &[("name", name)]).await?.into_iter().next())
+    }
+
+    /// Creates a server.
+    ///
+    /// # Errors
+    /// Returns an [`ApiError`] if the request fails. If no response arrived, the server may have been created anyway.
+    pub async fn create_server(&self, params: &NewServer) -> Result<CreateServerResponse, ApiError> {
+        self.post("/servers", json!(params)).await
+    }
+
+    /// Powers a server on.
+    pub async fn power_on(&self, server: u64) -> Result<ApiAction, ApiError> {
+        let response: SingleActionResponse =
+            self.post(format!("/servers/{server}/actions/poweron"), json!({})).await?;
+        Ok(response.action)
+    }
+
+    /// Replaces a server's labels.
+    pub async fn set_labels(&self, server: u64, labels: &ResourceLabels) -> Result<(), ApiError> {
+        let request = ApiRequest {
+            body: Some(json!({"labels": labels})),
+            ..ApiRequest::new(Method::PUT, format!("/servers/{server}"))
+        };
+        self.transport.send_with_retries(&request).await.map(drop)
+    }
+
+    /// Deletes a server. Returns `None` if it is already gone.
+    pub async fn delete_server(&self, server: u64) -> Result<Option<ApiAction>, ApiError> {
+        let response: Option<SingleActionResponse> = self.delete(format!("/servers/{server}")).await?;
+        Ok(response.map(|response| response.action))
+    }
+
+    /// Lists all server types with their prices.
+    pub async fn server_types(&self) -> Result<Vec<ServerType>, ApiError> {
+        self.list_all_pages("server_types", &[]).await
+    }
+
+    /// Lists all locations.
+    pub async fn locations(&self) -> Result<Vec<DatacenterLocation>, ApiError> {
+        self.list_all_pages("locations", &[]).await
+    }
+
+    /// Lists the system images with this name, one per architecture.
+    pub async fn images(&self, name: &str) -> Result<Vec<OsImage>, ApiError> {
+        self.list_all_pages("images", &[("name", name), ("include_deprecated", "true")]).await
+    }
+
+    /// Returns the currency of the project's prices.
+    pub async fn currency(&self) -> Result<String, ApiError> {
+        let response = self.transport.send_with_retries(&ApiRequest::new(Method::GET, "/pricing")).await?;
+        let currency = response.pointer("/pricing/currency").and_then(Value::as_str);
+        Ok(currency.unwrap_or("EUR").to_owned())
+    }
+
+    /// Lists all SSH public keys.
+    pub async fn ssh_keys(&self) -> Result<Vec<SshKey>, ApiError> {
+        self.list_all_pages("ssh_keys", &[]).await
+    }
+
+    /// Uploads a public key.
+    pub async fn create_ssh_key(
+        &self,
+        name: &str,
+        public_key: &str,
+        labels: &ResourceLabels,
+    ) -> Result<SshKey, ApiError> {
+        let body = json!({"name": name, "public_key": public_key, "labels": labels});
+        self.post_and_extract("/ssh_keys", body, "ssh_key").await
+    }
+
+    /// Deletes a public key.
+    pub async fn delete_ssh_key(&self, key: u64) -> Result<(), ApiError> {
+        self.delete::<Value>(format!("/ssh_keys/{key}")).await.map(drop)
+    }
+
+    /// Lists the firewalls that match the label selector.
+    pub async fn firewalls(&self, selector: &str) -> Result<Vec<CloudFirewall>, ApiError> {
+        self.list_all_pages("firewalls", &[("label_selector", selector)]).await
+    }
+
+    /// Creates a firewall that applies to all current and future servers that match the selector `server_selector`.
+    pub async fn create_firewall(
+        &self,
+        name: &str,
+        labels: &ResourceLabels,
+        rules: &[FirewallRule],
+        server_selector: &str,
+    ) -> Result<CloudFirewall, ApiError> {
+        let body = json!({"name": name, "labels": labels, "rules": rules, "apply_to": [label_selector_target(server_selector)]});
+        self.post_and_extract("/firewalls", body, "firewall").await
+    }
+
+    /// Replaces a firewall's rules.
+    pub async fn set_rules(&self, firewall: u64, rules: &[FirewallRule]) -> Result<Vec<ApiAction>, ApiError> {
+        let path = format!("/firewalls/{firewall}/actions/set_rules");
+        self.post_and_extract(path, json!({"rules": rules}), "actions").await
+    }
+
+    /// Detaches a firewall from the servers that match the selector `server_selector`. Succeeds if it is already
+    /// detached or gone.
+    pub async fn detach_firewall(
+        &self,
+        firewall: u64,
+        server_selector: &str,
+    ) -> Result<Vec<ApiAction>, ApiError> {
+        let path = format!("/firewalls/{firewall}/actions/remove_from_resources");
+        let body = json!({"remove_from": [label_selector_target(server_selector)]});
+        match self.post_and_extract(path, body, "actions").await {
+            Err(err) if is_firewall_gone(&err) => Ok(Vec::new()),
+            other => other,
+        }
+    }
+
+    /// Deletes a firewall, which must be detached first.
+    pub async fn delete_firewall(&self, firewall: u64) -> Result<(), ApiError> {
+        self.delete::<Value>(format!("/firewalls/{firewall}")).await.map(drop)
+    }
+
+    /// Lists the placement groups that match the label selector.
+    pub async fn placement_groups(&self, selector: &str) -> Result<Vec<PlacementGroup>, ApiError> {
+        self.list_all_pages("placement_groups", &[("label_selector", selector)]).await
+    }
+
+    /// Creates a spread placement group, whose servers run on different physical hosts.
+    pub async fn create_placement_group(
+        &self,
+        name: &str,
+        labels: &ResourceLabels,
+    ) -> Result<PlacementGroup, ApiError> {
+        let body = json!({"name": name, "labels": labels, "type": "spread"});
+        self.post_and_extract("/placement_groups", body, "placement_group").await
+    }
+
+    /// Deletes a placement group.
+    pub async fn delete_placement_group(&self, group: u64) -> Result<(), ApiError> {
+        self.delete::<Value>(format!("/placement_groups/{group}")).await.map(drop)
+    }
+
+    /// Fetches all pages of a listing. `resource` is the path, and its last segment is the key of the items in each
+    /// response.
+    pub(super) async fn list_all_pages<T: DeserializeOwned>(
+        &self,
+        resource: &str,
+        query: &[(&'static str, &str)],
+    ) -> Result<Vec<T>, ApiError> {
+        let (mut items, mut page) = (Vec::new(), 1);
+        for _ in 0..MAX_PAGES {
+            let mut request = ApiRequest::new(Method::GET, format!("/{resource}"));
+            request.query = query.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();
+            request.query.extend([("page", page.to_string()), ("per_page", PER_PAGE.to_owned())]);
+            let mut response = self.transport.send_with_retries(&request).await?;
+            let next = response.pointer("/meta/pagination/next_page").and_then(Value::as_u64);
+            let key = resource.rsplit('/').next().unwrap_or(resource);
+            items.extend(self.extract_field::<Vec<T>>(&request, &mut response, key)?);
+            match next {
+                Some(next) if next > page => page = next,
+                _ => return Ok(items),
+            }
+        }
+        let request = self.transport.request_line(&ApiRequest::new(Method::GET, format!("/{resource}")));
+        Err(ApiError::InvalidResponse {
+            request,
+            cause: "pagination did not end within the page limit".to_owned(),
+        })
+    }
+
+    async fn post<T: DeserializeOwned>(&self, path: impl Into<String>, body: Value) -> Result<T, ApiError> {
+        let request = ApiRequest { body: Some(body), ..ApiRequest::new(Method::POST, path) };
+        let response = self.transport.send_with_retries(&request).await?;
+        self.parse_response(&request, response)
+    }
+
+    /// Sends a POST that is not safe to repeat, because the resource has no unique name and a retry could create a
+    /// duplicate.
+    pub(super) async fn post_once<T: DeserializeOwned>(
+        &self,
+        path: impl Into<String>,
+        body: Value,
+    ) -> Result<T, ApiError> {
+        let request = ApiRequest { body: Some(body), ..ApiRequest::new(Method::POST, path) };
+        let response = self.transport.send_non_idempotent(&request).await?;
+        self.parse_response(&request, response)
+    }
+
+    /// Sends a POST and returns the field `key` of the response.
+    pub(super) async fn post_and_extract<T: DeserializeOwned>(
+        &self,
+        path: impl Into<String>,
+        body: Value,
+        key: &str,
+    ) -> Result<T, ApiError> {
+        let request = ApiRequest { body: Some(body), ..ApiRequest::new(Method::POST, path) };
+        let mut response = self.transport.send_with_retries(&request).await?;
+        self.extract_field(&request, &mut response, key)
+    }
+
+    /// Sends a DELETE. Returns `None` if the resource is already gone or the response is empty.
+    pub(super) async fn delete<T: DeserializeOwned>(&self, path: String) -> Result<Option<T>, ApiError> {
+        let request = ApiRequest::new(Method::DELETE, path);
+        match self.transport.send_with_retries(&request).await {
+            Ok(Value::Null) => Ok(None),
+            Ok(response) => self.parse_response(&request, response).map(Some),
+            Err(err) if err.has_code(&ApiErrorCode::NotFound) => Ok(None),
+            Err(err) => Err(err),
+        }
+    }
+
+    fn extract_field<T: DeserializeOwned>(
+        &self,
+        request: &ApiRequest<'_>,
+        response: &mut Value,
+        key: &str,
+    ) -> Result<T, ApiError> {
+        let field =
+            response.as_object_mut().and_then(|response: &mut Map<String, Value>| response.remove(key));
+        let field = field.ok_or_else(|| ApiError::InvalidResponse {
+            request: self.transport.request_line(request),
+            cause: format!("missing field `{key}`"),
+        })?;
+        self.parse_response(request, field)
+    }
+
+    fn parse_response<T: DeserializeOwned>(
+        &self,
+        request: &ApiRequest<'_>,
+        response: Value,
+    ) -> Result<T, ApiError> {
+        serde_json::from_value(response).map_err(|err| ApiError::InvalidResponse {
+            request: self.transport.request_line(request),
+            cause: err.to_string(),
+        })
+    }
+}
+
+#[derive(Deserialize)]
+struct SingleActionResponse {
+    action: ApiAction,
+}
+
+fn label_selector_target(selector: &str) -> Value {
+    json!({"type": "label_selector", "label_selector": {"selector": selector}})
+}
+
+/// Returns whether the error means that the firewall or its attachment no longer exists.
+fn is_firewall_gone(err: &ApiError) -> bool {
+    match err.code() {
+        Some(ApiErrorCode::NotFound) => true,
+        Some(ApiErrorCode::Other(code)) => {
+            matches!(code.as_str(), "firewall_resource_not_found" | "firewall_already_removed")
+        }
+        _ => false,
+    }
+}

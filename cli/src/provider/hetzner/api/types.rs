@@ -1,0 +1,376 @@
+//! The API's request and response types, limited to the fields that morpheus uses. Missing or null fields take their
+//! defaults, and unknown enum values map to a fallback variant. Only the fields that identify a resource are required.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv6Addr};
+
+use forest_core::secret::Secret;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use serde_json::Value;
+
+use super::error::ApiErrorDetails;
+
+/// Labels of a resource.
+pub type ResourceLabels = BTreeMap<String, String>;
+
+/// Deserializes null as the default value, like a missing field.
+fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
+    deserializer: D,
+) -> Result<T, D::Error> {
+    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct CloudServer {
+    pub id: u64,
+    /// Name, unique within the project.
+    pub name: String,
+    #[serde(default)]
+    pub status: ServerStatus,
+    #[serde(default, deserialize_with = "or_default")]
+    pub public_net: PublicNet,
+    #[serde(default, deserialize_with = "or_default")]
+    pub server_type: NamedResource,
+    #[serde(default, deserialize_with = "or_default")]
+    pub location: NamedResource,
+    #[serde(default, deserialize_with = "or_default")]
+    pub labels: ResourceLabels,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServerStatus {
+    /// The server is being created.
+    Initializing,
+    Starting,
+    /// The server is powered on.
+    Running,
+    Stopping,
+    /// The server is powered off.
+    Off,
+    Deleting,
+    /// Any other status.
+    #[default]
+    #[serde(other)]
+    Unknown,
+}
+
+/// Public addresses of a server.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct PublicNet {
+    /// The IPv4 address, if the server has one.
+    #[serde(default)]
+    pub ipv4: Option<PublicAddress>,
+    /// The IPv6 network. The server uses its first address.
+    #[serde(default)]
+    pub ipv6: Option<PublicAddress>,
+}
+
+/// An address, or a network.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct PublicAddress {
+    /// The address or CIDR network, unparsed.
+    #[serde(default, deserialize_with = "or_default")]
+    pub ip: String,
+}
+
+impl CloudServer {
+    /// Returns the server's address: the first in its IPv6 network, or else its IPv4 address.
+    pub fn address(&self) -> Option<IpAddr> {
+        self.address_v6().or(self.address_v4())
+    }
+
+    /// Returns the first address in the server's IPv6 network.
+    pub fn address_v6(&self) -> Option<IpAddr> {
+        self.public_net.ipv6.as_ref().and_then(|net| first_host_address(&net.ip)).map(IpAddr::V6)
+    }
+
+    pub fn address_v4(&self) -> Option<IpAddr> {
+        self.public_net.ipv4.as_ref().and_then(|net| net.ip.parse().ok())
+    }
+}
+
+/// Returns the address that a server gets from its network, such as `2001:db8::1` for `2001:db8::/64`.
+fn first_host_address(network: &str) -> Option<Ipv6Addr> {
+    let (address, _) = network.split_once('/').unwrap_or((network, ""));
+    let address: Ipv6Addr = address.parse().ok()?;
+    Some(if network.contains('/') { Ipv6Addr::from(u128::from(address) | 1) } else { address })
+}
+
+/// A resource of which only the name is needed.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct NamedResource {
+    #[serde(default)]
+    pub name: String,
+}
+
+/// An asynchronous operation of the API.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ApiAction {
+    pub id: u64,
+    /// Name of the operation.
+    #[serde(default, deserialize_with = "or_default")]
+    pub command: String,
+    #[serde(default)]
+    pub status: ActionStatus,
+    /// The error, if the action failed.
+    #[serde(default)]
+    pub(super) error: Option<ApiErrorDetails>,
+}
+
+/// Status of an action. An unknown status is treated as running.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ActionStatus {
+    Success,
+    Error,
+    /// The action has not finished.
+    #[default]
+    #[serde(other)]
+    Running,
+}
+
+/// A server type.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct ServerType {
+    pub name: String,
+    /// Number of virtual cores.
+    #[serde(default)]
+    pub cores: u32,
+    /// Memory in GB.
+    #[serde(default)]
+    pub memory: f64,
+    /// Disk size in GB.
+    #[serde(default)]
+    pub disk: f64,
+    /// `x86` or `arm`.
+    #[serde(default, deserialize_with = "or_default")]
+    pub architecture: String,
+    /// Prices by location.
+    #[serde(default, deserialize_with = "or_default")]
+    pub prices: Vec<LocationPrice>,
+    /// Locations that offer the type.
+    #[serde(default, deserialize_with = "or_default")]
+    pub locations: Vec<LocationAvailability>,
+    /// Deprecation notice, if the type is being retired.
+    #[serde(default)]
+    pub deprecation: Option<DeprecationNotice>,
+}
+
+/// The price of a type in one location.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct LocationPrice {
+    pub location: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub price_hourly: PriceAmount,
+    #[serde(default, deserialize_with = "or_default")]
+    pub price_monthly: PriceAmount,
+}
+
+/// An amount, as decimal text.
+#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
+pub struct PriceAmount {
+    /// Without tax.
+    #[serde(default)]
+    pub net: String,
+    /// With tax.
+    #[serde(default)]
+    pub gross: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct LocationAvailability {
+    pub name: String,
+    /// Reported availability. It is only a hint: it has been observed to be wrong in both directions.
+    #[serde(default)]
+    pub available: Option<bool>,
+    /// Deprecation notice, if the type is being retired in this location.
+    #[serde(default)]
+    pub deprecation: Option<DeprecationNotice>,
+}
+
+/// A deprecation notice.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct DeprecationNotice {
+    /// RFC 3339 time after which the type can no longer be ordered.
+    #[serde(default, deserialize_with = "or_default")]
+    pub unavailable_after: String,
+}
+
+/// A data center location.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct DatacenterLocation {
+    pub name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub city: String,
+    /// Network zone, which nearby locations share.
+    #[serde(default, deserialize_with = "or_default")]
+    pub network_zone: String,
+}
+
+/// An OS image.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct OsImage {
+    pub id: u64,
+    /// Name of the image. Snapshots have none.
+    #[serde(default)]
+    pub name: Option<String>,
+    /// `x86` or `arm`.
+    #[serde(default, deserialize_with = "or_default")]
+    pub architecture: String,
+    /// RFC 3339 time of deprecation, if the image is deprecated.
+    #[serde(default)]
+    pub deprecated: Option<String>,
+}
+
+/// A public key.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct SshKey {
+    pub id: u64,
+    #[serde(default, deserialize_with = "or_default")]
+    pub name: String,
+    /// The key in the format of a `.pub` file.
+    #[serde(default, deserialize_with = "or_default")]
+    pub public_key: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub labels: ResourceLabels,
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct CloudFirewall {
+    pub id: u64,
+    /// Name, unique within the project.
+    #[serde(default, deserialize_with = "or_default")]
+    pub name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub labels: ResourceLabels,
+    /// Rules for the traffic that the firewall allows.
+    #[serde(default, deserialize_with = "or_default")]
+    pub rules: Vec<FirewallRule>,
+    /// Resources that the firewall applies to.
+    #[serde(default, deserialize_with = "or_default")]
+    pub applied_to: Vec<FirewallTarget>,
+}
+
+/// A firewall rule that allows traffic.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FirewallRule {
+    /// Traffic direction, always `in` in the rules that morpheus creates.
+    pub direction: String,
+    /// Protocol, such as `tcp` or `icmp`.
+    pub protocol: String,
+    /// A port or port range. `None` for `icmp`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub port: Option<String>,
+    /// Allowed source networks, in CIDR notation.
+    #[serde(default)]
+    pub source_ips: Vec<String>,
+    /// Human-readable description.
+    #[serde(default)]
+    pub description: Option<String>,
+}
+
+/// A target that a firewall applies to.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct FirewallTarget {
+    /// Target type: `label_selector` or `server`.
+    #[serde(default, rename = "type", deserialize_with = "or_default")]
+    pub kind: String,
+    /// The selector, if the type is `label_selector`.
+    #[serde(default)]
+    pub label_selector: Option<LabelSelector>,
+    #[serde(default)]
+    pub server: Option<Value>,
+}
+
+/// A label selector for servers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LabelSelector {
+    /// Selector expression, such as `key=value`.
+    pub selector: String,
+}
+
+/// A group of servers that run on different physical hosts.
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct PlacementGroup {
+    pub id: u64,
+    /// Name, unique within the project.
+    #[serde(default, deserialize_with = "or_default")]
+    pub name: String,
+    #[serde(default, deserialize_with = "or_default")]
+    pub labels: ResourceLabels,
+    #[serde(default, deserialize_with = "or_default")]
+    pub servers: Vec<u64>,
+}
+
+/// Parameters for creating a server.
+#[derive(Debug, Clone, Serialize)]
+pub struct NewServer {
+    pub name: String,
+    pub server_type: String,
+    pub location: String,
+    /// ID of the image.
+    pub image: u64,
+    /// IDs of the SSH keys that may log in.
+    pub ssh_keys: Vec<u64>,
+    /// User data for cloud-init.
+    #[serde(serialize_with = "serialize_secret")]
+    pub user_data: Secret,
+    pub labels: ResourceLabels,
+    /// Firewalls to apply to the server.
+    pub firewalls: Vec<FirewallRef>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub placement_group: Option<u64>,
+    /// Public address families to enable.
+    pub public_net: NewPublicNet,
+    /// Whether to power the server on as soon as it is created.
+    pub start_after_create: bool,
+}
+
+fn serialize_secret<S: Serializer>(secret: &Secret, serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.serialize_str(secret.expose())
+}
+
+/// Reference to a firewall by its ID.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FirewallRef {
+    pub firewall: u64,
+}
+
+/// Public address families of a new server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+pub struct NewPublicNet {
+    /// Whether to assign an IPv4 address, which costs extra.
+    pub enable_ipv4: bool,
+    /// Whether to assign an IPv6 network, which is free.
+    pub enable_ipv6: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unknown_missing_and_null_fields_are_tolerated() {
+        let text = r#"{"id":7,"name":"n","status":"dreaming","public_net":null,"labels":null,"datacenter":null,"new":[1]}"#;
+        let server: CloudServer = serde_json::from_str(text).unwrap();
+        assert_eq!((server.status, server.address(), server.labels.len()), (ServerStatus::Unknown, None, 0));
+        let action: ApiAction = serde_json::from_str(r#"{"id":1,"status":"queued","error":null}"#).unwrap();
+        assert_eq!(action.status, ActionStatus::Running);
+        assert!(serde_json::from_str::<CloudServer>(r#"{"name":"no id"}"#).is_err());
+    }
+
+    #[test]
+    fn server_address_is_the_first_of_its_ipv6_network_or_else_ipv4() {
+        let server = |net: &str| -> CloudServer {
+            serde_json::from_str(&format!(r#"{{"id":1,"name":"n","public_net":{net}}}"#)).unwrap()
+        };
+        let address = |net| server(net).address().map(|ip| ip.to_string());
+        assert_eq!(
+            address(r#"{"ipv6":{"ip":"2001:db8::/64"},"ipv4":{"ip":"1.2.3.4"}}"#).unwrap(),
+            "2001:db8::1"
+        );
+        assert_eq!(address(r#"{"ipv6":null,"ipv4":{"ip":"1.2.3.4"}}"#).unwrap(), "1.2.3.4");
+        assert_eq!(address(r#"{"ipv6":{"ip":"nonsense"}}"#), None);
+    }
+}

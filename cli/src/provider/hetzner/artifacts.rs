@@ -1,0 +1,386 @@
+//! Finds the binaries for the nodes on the CLI host, validates them before any cost is incurred, and provides them for
+//! upload to the share.
+
+pub mod trust;
+pub(super) mod upload;
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use forest_core::binary::{Sha256, redact_url};
+use forest_core::reason::Reason;
+use forest_core::version::NatsVersion;
+
+use crate::args;
+use crate::config::{DownloadSource, EngineConfig, EngineKind};
+use crate::elf::{self, CpuArchitecture};
+use crate::environment::Environment;
+use crate::error::CliError;
+use crate::forest::artifacts::{Artifact, Binaries};
+use crate::forest::server_download::{ObtainedServer, ServerDownloader};
+use crate::forest::{fetch, upgrade_check};
+use crate::nats_release;
+use crate::ui::progress::ProgressReporter;
+
+/// Directory of binaries on the share.
+pub const SHARE_BIN_DIR: &str = "bin";
+/// Number of bytes of a binary's SHA-256 that appear in its file name.
+const DIGEST_PREFIX_BYTES: usize = 8;
+
+/// The target platform that the binaries must run on.
+#[derive(Debug, Clone)]
+pub struct TargetPlatform {
+    pub architecture: CpuArchitecture,
+    pub image: String,
+}
+
+/// Source of a binary.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum BinarySource {
+    File(PathBuf),
+    /// The binary is already on the share.
+    Share,
+    Url(DownloadSource),
+}
+
+/// A binary and its source.
+#[derive(Debug, Clone)]
+pub struct SourcedBinary {
+    /// File name and digest on the share.
+    pub artifact: Artifact,
+    /// The validated contents, or `None` if the binary has not been loaded or downloaded.
+    bytes: Option<Arc<Vec<u8>>>,
+    source: BinarySource,
+    name: &'static str,
+}
+
+/// The binaries for new nodes.
+#[derive(Debug, Clone)]
+pub struct BinarySet {
+    platform: TargetPlatform,
+    engine_kind: EngineKind,
+    agent: SourcedBinary,
+    engine: SourcedBinary,
+    witness: Option<SourcedBinary>,
+}
+
+impl BinarySet {
+    /// Finds and validates the binaries. The command line takes precedence, then the configuration, then the directory
+    /// of morpheus and `PATH`. If that yields no supported nats-server, `downloader` provides one.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
+    pub(crate) async fn find(
+        args: &args::BinaryArgs,
+        engine: &EngineConfig,
+        platform: TargetPlatform,
+        env: &Environment,
+        downloader: ServerDownloader<'_>,
+    ) -> Result<Self, CliError> {
+        let find = |name, specified: Option<(&Path, &str)>| -> Result<SourcedBinary, CliError> {
+            let path = match specified {
+                Some((path, option)) => resolve_file(path, option)?,
+                None => search_binary(name, &platform, env)?,
+            };
+            SourcedBinary::from_file(name, path, &platform)
+        };
+        let agent = find("forest-agent", args.agent_binary.as_deref().map(|path| (path, "--agent-binary")))?;
+        let server = |version| find_or_download_server(version, &platform, env, downloader);
+        let (engine_kind, binary) = match (&args.forest_binary, &args.engine_binary) {
+            (Some(path), _) => (EngineKind::Nimsforest, find("forest", Some((path, "--forest-binary")))?),
+            (None, Some(path)) => {
+                (EngineKind::NatsServer, find("nats-server", Some((path, "--engine-binary")))?)
+            }
+            (None, None) => {
+                let kind = infer_engine_kind(engine);
+                let name = engine_binary_name(kind);
+                match (&engine.download, &engine.binary, kind) {
+                    (Some(download), _, _) => (kind, SourcedBinary::from_url(name, download, &platform)),
+                    (None, Some(path), _) => (kind, find(name, Some((path, "engine.binary")))?),
+                    (None, None, EngineKind::NatsServer) => {
+                        (kind, server(nats_release::DEFAULT_VERSION).await?)
+                    }
+                    (None, None, EngineKind::Nimsforest) => {
+                        let message = "engine.kind is nimsforest but no binary is configured; set \
+                                       engine.binary or engine.download_url, or pass --forest-binary";
+                        return Err(CliError::new(Reason::BinaryMissing, message));
+                    }
+                }
+            }
+        };
+        let witness = match engine_kind {
+            EngineKind::NatsServer => None,
+            EngineKind::Nimsforest => Some(server(nats_release::NIMSFOREST_VERSION).await?),
+        };
+        Ok(Self { engine_kind, agent, engine: binary, witness, platform })
+    }
+
+    /// Returns the binaries for an upgrade from `current`. The given files are validated and replace their
+    /// counterparts, and the rest are unchanged.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the binary that cannot run on the target platform.
+    pub fn for_upgrade(
+        current: &Binaries,
+        agent: Option<&Path>,
+        engine: Option<&Path>,
+        platform: TargetPlatform,
+    ) -> Result<Self, CliError> {
+        let binary = |name, file: Option<&Path>, option, artifact: &Artifact| match file {
+            Some(file) => SourcedBinary::from_file(name, resolve_file(file, option)?, &platform),
+            // This binary is already on the share.
+            None => Ok(SourcedBinary::from_share(name, artifact)),
+        };
+        let engine_kind = current.engine_kind;
+        Ok(Self {
+            engine_kind,
+            agent: binary("forest-agent", agent, "--agent-binary", &current.agent)?,
+            engine: binary(engine_binary_name(engine_kind), engine, "--engine-binary", &current.engine)?,
+            witness: current
+                .witness
+                .as_ref()
+                .map(|artifact| SourcedBinary::from_share("nats-server", artifact)),
+            platform,
+        })
+    }
+
+    /// Returns the binaries in the form that the registry stores.
+    pub fn to_record(&self) -> Binaries {
+        Binaries {
+            architecture: self.platform.architecture.name().to_owned(),
+            agent: self.agent.artifact.clone(),
+            engine_kind: self.engine_kind,
+            engine: self.engine.artifact.clone(),
+            witness: self.witness.as_ref().map(|binary| binary.artifact.clone()),
+        }
+    }
+
+    pub fn all(&self) -> impl Iterator<Item = &SourcedBinary> {
+        [&self.agent, &self.engine].into_iter().chain(&self.witness)
+    }
+
+    /// Returns the contents of the binary `artifact`, downloading and validating it if necessary.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the CLI host does not have the binary or cannot download it.
+    pub async fn load_contents(
+        &self,
+        artifact: &Artifact,
+        progress: &mut ProgressReporter,
+    ) -> Result<Arc<Vec<u8>>, CliError> {
+        let Some(binary) = self.all().find(|binary| binary.artifact == *artifact) else {
+            let message = format!(
+                "{} is not on the share yet, and this machine has different binaries; rerun the command on \
+                 the machine that started it, or tear down the forest",
+                artifact.file
+            );
+            return Err(CliError::new(Reason::BinaryMissing, message));
+        };
+        match (&binary.bytes, &binary.source) {
+            (Some(bytes), _) => Ok(Arc::clone(bytes)),
+            (None, BinarySource::File(path)) => read_binary(path).map(Arc::new),
+            (None, BinarySource::Share) => {
+                let message = format!("{} is no longer on the share", artifact.file);
+                Err(CliError::new(Reason::BinaryMissing, message))
+            }
+            (None, BinarySource::Url(download)) => {
+                let bytes = fetch::download_verified(binary.name, download, progress).await?;
+                validate_binary(binary.name, &redact_url(&download.url), &bytes, &self.platform)?;
+                Ok(Arc::new(bytes))
+            }
+        }
+    }
+}
+
+impl SourcedBinary {
+    fn from_file(name: &'static str, path: PathBuf, platform: &TargetPlatform) -> Result<Self, CliError> {
+        let bytes = read_binary(&path)?;
+        validate_binary(name, &path.display().to_string(), &bytes, platform)?;
+        Ok(Self {
+            artifact: artifact_for(name, platform, Sha256::digest(&bytes)),
+            bytes: Some(Arc::new(bytes)),
+            source: BinarySource::File(path),
+            name,
+        })
+    }
+
+    fn from_share(name: &'static str, artifact: &Artifact) -> Self {
+        Self { artifact: artifact.clone(), bytes: None, source: BinarySource::Share, name }
+    }
+
+    fn from_url(name: &'static str, download: &DownloadSource, platform: &TargetPlatform) -> Self {
+        let artifact = artifact_for(name, platform, download.sha256);
+        Self { artifact, bytes: None, source: BinarySource::Url(download.clone()), name }
+    }
+
+    /// Describes the binary's source for display.
+    pub fn describe_source(&self) -> String {
+        match &self.source {
+            BinarySource::File(path) => path.display().to_string(),
+            BinarySource::Share => "the share".to_owned(),
+            BinarySource::Url(download) => redact_url(&download.url),
+        }
+    }
+}
+
+/// Returns a supported nats-server for the nodes from this machine, or else the official release of `version`.
+async fn find_or_download_server(
+    version: NatsVersion,
+    platform: &TargetPlatform,
+    env: &Environment,
+    downloader: ServerDownloader<'_>,
+) -> Result<SourcedBinary, CliError> {
+    let name = "nats-server";
+    let not_found = match search_binary(name, platform, env) {
+        Ok(path) => return SourcedBinary::from_file(name, path, platform),
+        Err(not_found) => not_found,
+    };
+    match downloader.obtain(version, platform.architecture.name(), not_found).await? {
+        ObtainedServer::Cached(path) => SourcedBinary::from_file(name, path, platform),
+        // The digest is unknown until the download, so the dry run shows zeros. They match no file.
+        ObtainedServer::Planned(url) => {
+            Ok(SourcedBinary::from_url(name, &DownloadSource { url, sha256: Sha256([0; 32]) }, platform))
+        }
+    }
+}
+
+/// Returns the configured engine kind, or infers it from the file name of the binary or download.
+fn infer_engine_kind(engine: &EngineConfig) -> EngineKind {
+    let file_name = engine
+        .binary
+        .as_ref()
+        .and_then(|path| path.file_name())
+        .map(|name| name.to_string_lossy().into_owned());
+    let url = engine
+        .download
+        .as_ref()
+        .and_then(|download| download.url.path().rsplit('/').next().map(str::to_owned));
+    let name = file_name.or(url);
+    engine.kind.unwrap_or(match name {
+        Some(name) if !name.starts_with("nats-server") => EngineKind::Nimsforest,
+        _ => EngineKind::NatsServer,
+    })
+}
+
+fn engine_binary_name(kind: EngineKind) -> &'static str {
+    match kind {
+        EngineKind::NatsServer => "nats-server",
+        EngineKind::Nimsforest => "forest",
+    }
+}
+
+fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> Artifact {
+    Artifact {
+        file: format!("{name}-{}-{}", platform.architecture, sha256.hex_prefix(DIGEST_PREFIX_BYTES)),
+        sha256: sha256.to_string(),
+    }
+}
+
+/// Resolves an explicitly specified file. `option` is the option or key that specified it.
+fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
+    let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("find", path, &err))?;
+    match absolute.is_file() {
+        true => Ok(absolute),
+        false => {
+            let message =
+                format!("{} is not a file; {option} must be the path of a binary", absolute.display());
+            Err(CliError::new(Reason::BinaryMissing, message))
+        }
+    }
+}
+
+/// Searches the directory of morpheus, then `PATH`. In each directory a name with the architecture suffix takes
+/// precedence over the plain name. Binaries for other architectures and unsupported nats-server versions are skipped.
+fn search_binary(name: &str, platform: &TargetPlatform, env: &Environment) -> Result<PathBuf, CliError> {
+    let exe_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
+    let mut rejected = Vec::new();
+    let mut unsupported = None;
+    for dir in exe_dir.into_iter().chain(env.binary_directories()) {
+        for file in [format!("{name}-{}", platform.architecture), name.to_owned()] {
+            let path = dir.join(file);
+            let is_executable =
+                path.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0);
+            if !is_executable {
+                continue;
+            }
+            let contents = read_binary(&path)?;
+            match elf::parse_requirements(&contents) {
+                Ok(needs) if needs.architecture == platform.architecture => {
+                    match upgrade_check::require_supported_contents(&path.display().to_string(), &contents) {
+                        Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
+                        _ => return Ok(path),
+                    }
+                }
+                Ok(needs) => rejected.push(format!("{} is built for {}", path.display(), needs.architecture)),
+                Err(err) => rejected.push(format!("{} {err}", path.display())),
+            }
+        }
+    }
+    Err(unsupported.unwrap_or_else(|| missing_binary_error(name, platform, &rejected)))
+}
+
+fn missing_binary_error(name: &str, platform: &TargetPlatform, rejected: &[String]) -> CliError {
+    let arch = platform.architecture;
+    let rejected_list =
+        if rejected.is_empty() { String::new() } else { format!(" ({})", rejected.join("; ")) };
+    let remedy = match name {
+        "nats-server" => format!(
+            "download the {arch} release (https://github.com/nats-io/nats-server/releases) and put it in \
+             PATH as nats-server-{arch}, pass its path with --engine-binary, or set engine.download_url and \
+             engine.sha256"
+        ),
+        _ => format!(
+            "build it (cargo build --release -p forest-agent --target {arch}-unknown-linux-gnu) and put it \
+             next to morpheus as {name}-{arch}, or pass its path with --agent-binary"
+        ),
+    };
+    let reason = if rejected.is_empty() { Reason::BinaryMissing } else { Reason::BinaryArchitecture };
+    CliError::new(
+        reason,
+        format!(
+            "no {name} binary for the nodes' architecture {arch} found on this machine{rejected_list}; {remedy}"
+        ),
+    )
+}
+
+/// Checks that the binary can run on the target platform and, for an engine, that its version is supported.
+fn validate_binary(
+    name: &str,
+    origin: &str,
+    bytes: &[u8],
+    platform: &TargetPlatform,
+) -> Result<(), CliError> {
+    let needs = elf::parse_requirements(bytes)
+        .map_err(|err| CliError::new(Reason::BinaryArchitecture, format!("{name}: {origin} {err}")))?;
+    if needs.architecture != platform.architecture {
+        let message = format!(
+            "{name}: {origin} is built for {}, but the nodes are {} machines; {}",
+            needs.architecture,
+            platform.architecture,
+            Reason::BinaryArchitecture.remedy()
+        );
+        return Err(CliError::new(Reason::BinaryArchitecture, message));
+    }
+    if name != "forest-agent" {
+        upgrade_check::require_supported_contents(origin, bytes)?;
+    }
+    match (needs.glibc, elf::image_glibc_version(&platform.image)) {
+        (Some(required), Some(available)) if required > available => {
+            let message = format!(
+                "{name}: {origin} needs glibc {required}, but {} has {available}; {}",
+                platform.image,
+                Reason::BinaryGlibc.remedy()
+            );
+            Err(CliError::new(Reason::BinaryGlibc, message))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn read_binary(path: &Path) -> Result<Vec<u8>, CliError> {
+    std::fs::read(path).map_err(|err| CliError::local_io("read", path, &err))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+use std::fs;
+
+use tempfile::TempDir;
+
+use super::*;
+use crate::ui::Ui;
+
+/// Returns a minimal executable for this ELF machine number: just a 64-bit ELF header.
+fn executable(machine: u8) -> Vec<u8> {
+    let mut bytes = vec![0; 64];
+    bytes[..7].copy_from_slice(b"\x7fELF\x02\x01\x01");
+    (bytes[16], bytes[18], bytes[20], bytes[52]) = (2, machine, 1, 64);
+    bytes
+}
+
+const X86: u8 = 62;
+const ARM: u8 = 183;
+
+fn write_executable(dir: &TempDir, name: &str, machine: u8) -> PathBuf {
+    let path = dir.path().join(name);
+    fs::write(&path, executable(machine)).unwrap();
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+    path
+}
+
+fn platform(architecture: CpuArchitecture) -> TargetPlatform {
+    TargetPlatform { architecture, image: "debian-12".to_owned() }
+}
+
+fn find(dir: &TempDir, engine: &EngineConfig, architecture: CpuArchitecture) -> Result<BinarySet, CliError> {
+    let path = dir.path().to_str().unwrap();
+    let env = Environment::from([("PATH", path), ("XDG_CACHE_HOME", path)]);
+    let args = args::BinaryArgs {
+        agent_binary: Some(dir.path().join("forest-agent")),
+        ..args::BinaryArgs::default()
+    };
+    let downloader = ServerDownloader { ui: &Ui::non_interactive(), env: &env, dry_run: false };
+    tokio::runtime::Runtime::new().unwrap().block_on(BinarySet::find(
+        &args,
+        engine,
+        platform(architecture),
+        &env,
+        downloader,
+    ))
+}
+
+#[test]
+fn binary_for_the_node_architecture_is_found_by_its_suffix() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", ARM);
+    write_executable(&dir, "nats-server-aarch64", ARM);
+    write_executable(&dir, "nats-server", X86);
+    let binaries = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap().to_record();
+    assert!(binaries.engine.file.starts_with("nats-server-aarch64-"), "{binaries:?}");
+    assert_eq!(binaries.engine.file.len(), "nats-server-aarch64-".len() + 2 * DIGEST_PREFIX_BYTES);
+    assert!(binaries.engine.sha256.starts_with(binaries.engine.file.rsplit('-').next().unwrap()));
+    let err = find(&dir, &EngineConfig::default(), CpuArchitecture::X86).unwrap_err();
+    assert_eq!(err.reason, Reason::BinaryArchitecture);
+    assert!(err.message.contains("is built for aarch64, but the nodes are x86_64 machines"), "{err}");
+}
+
+#[test]
+fn missing_binary_error_lists_rejected_candidates_and_a_remedy() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", ARM);
+    write_executable(&dir, "nats-server", X86);
+    let err = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap_err();
+    assert_eq!(err.reason, Reason::BinaryArchitecture);
+    for part in [
+        "no nats-server binary for the nodes' architecture aarch64 found",
+        "is built for x86_64",
+        "nats-server-aarch64",
+    ] {
+        assert!(err.message.contains(part), "{err}");
+    }
+    let engine = EngineConfig { kind: Some(EngineKind::Nimsforest), ..EngineConfig::default() };
+    assert_eq!(find(&dir, &engine, CpuArchitecture::Arm).unwrap_err().reason, Reason::BinaryMissing);
+}
+
+#[test]
+fn old_server_for_another_architecture_is_refused_without_running_it() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", ARM);
+    let server = write_executable(&dir, "nats-server", ARM);
+    let find_with = |version: &str, struct_tag: &str| {
+        let module = "github.com/nats-io/nats-server/v2";
+        let build_info = format!("path\t{module}\nmod\t{module}\t{version}\t\n{struct_tag}");
+        fs::write(&server, [executable(ARM), build_info.into_bytes()].concat()).unwrap();
+        find(&dir, &EngineConfig::default(), CpuArchitecture::Arm)
+    };
+    for (version, expected) in [("v2.11.11", "nats-server 2.11.11"), ("(devel)", "an old nats-server")] {
+        let err = find_with(version, "").unwrap_err();
+        assert_eq!(err.reason, Reason::EngineUnsupported);
+        assert!(err.message.contains(expected) && err.message.contains("nats-server/releases"), "{err}");
+    }
+    find_with("v2.12.0", "").unwrap();
+    find_with("(devel)", r#"json:"allow_atomic,omitempty""#).unwrap();
+}
+
+#[test]
+fn nimsforest_engine_adds_a_nats_server_for_the_witness() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["forest-agent", "nats-server", "nims"] {
+        write_executable(&dir, name, X86);
+    }
+    let engine = EngineConfig { binary: Some(dir.path().join("nims")), ..EngineConfig::default() };
+    let binaries = find(&dir, &engine, CpuArchitecture::X86).unwrap().to_record();
+    assert_eq!(binaries.engine_kind, EngineKind::Nimsforest);
+    assert!(binaries.engine.file.starts_with("forest-x86_64-"), "{binaries:?}");
+    assert!(binaries.witness.unwrap().file.starts_with("nats-server-x86_64-"));
+}
+
+#[test]
+#[cfg_attr(not(target_env = "gnu"), ignore = "needs a test binary that links glibc")]
+fn binary_that_needs_a_newer_glibc_than_the_image_is_rejected() {
+    // The test binary serves as a sample that requires some glibc version.
+    let test_binary = fs::read(std::env::current_exe().unwrap()).unwrap();
+    let needs = elf::parse_requirements(&test_binary).unwrap();
+    let glibc = needs.glibc.expect("the test binary links glibc");
+    let platform_for =
+        |image: &str| TargetPlatform { architecture: needs.architecture, image: image.to_owned() };
+    assert_eq!(validate_binary("forest-agent", "/x", &test_binary, &platform_for("unknown-image")), Ok(()));
+    if elf::image_glibc_version("debian-11").is_some_and(|available| available < glibc) {
+        let err =
+            validate_binary("forest-agent", "/x", &test_binary, &platform_for("debian-11")).unwrap_err();
+        assert_eq!(err.reason, Reason::BinaryGlibc);
+        assert!(err.message.contains(&format!("needs glibc {glibc}, but debian-11 has 2.31")), "{err}");
+    }
+}
+
+#[test]
+fn download_is_offered_for_the_architecture_of_the_nodes() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", ARM);
+    write_executable(&dir, "nats-server", X86);
+
+    let err = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap_err();
+
+    let archive = format!("nats-server-v{}-linux-arm64.tar.gz", nats_release::DEFAULT_VERSION);
+    assert!(err.message.contains(&archive) && err.message.contains("--yes"), "{err}");
+}
+
+#[test]
+fn cached_release_replaces_an_unsupported_server_in_path() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", ARM);
+    let build_info = b"mod\tgithub.com/nats-io/nats-server/v2\tv2.10.27\t\n".to_vec();
+    fs::write(write_executable(&dir, "nats-server", ARM), [executable(ARM), build_info].concat()).unwrap();
+    fs::create_dir(dir.path().join("morpheus")).unwrap();
+    let cached = write_executable(
+        &dir,
+        &format!("morpheus/nats-server-{}-aarch64", nats_release::DEFAULT_VERSION),
+        ARM,
+    );
+
+    let binary_set = find(&dir, &EngineConfig::default(), CpuArchitecture::Arm).unwrap();
+
+    assert_eq!(binary_set.engine.source, BinarySource::File(cached));
+}
+
+#[test]
+fn witness_download_has_the_minor_version_of_nimsforest() {
+    let dir = tempfile::tempdir().unwrap();
+    write_executable(&dir, "forest-agent", X86);
+    let engine =
+        EngineConfig { binary: Some(write_executable(&dir, "nims", X86)), ..EngineConfig::default() };
+
+    let err = find(&dir, &engine, CpuArchitecture::X86).unwrap_err();
+
+    assert!(err.message.contains("releases/download/v2.12."), "{err}");
+}

@@ -1,0 +1,327 @@
+//! Decides which binaries new nodes may be given. The registry records what the nodes run, but every node can write to
+//! the registry and the share. An attacker who compromises one node could otherwise make all others run arbitrary code
+//! as root. A binary named in the registry is therefore trusted only if the CLI can confirm it independently, from a
+//! local file or from its own record of the binaries it deployed, which no node can reach. Otherwise the operator must
+//! specify the binary.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use forest_core::reason::Reason;
+
+use crate::args;
+use crate::atomic_file;
+use crate::config::EngineKind;
+use crate::environment::Environment;
+use crate::error::CliError;
+use crate::forest::artifacts::{Artifact, Binaries};
+use crate::forest::launch_options::LaunchOptions;
+use crate::provider::hetzner::labels::ForestLabels;
+
+/// Directory of the records, relative to the user's state directory.
+const RECORDS_DIR: &str = "morpheus/binaries";
+
+/// Role of a binary.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BinaryRole {
+    /// The `forest-agent` binary.
+    Agent,
+    /// The binary that provides the NATS server.
+    Engine(EngineKind),
+    /// The nats-server for the witness of a NimsForest forest.
+    Witness,
+}
+
+impl BinaryRole {
+    /// Returns the role's key in the record.
+    fn key(self) -> &'static str {
+        match self {
+            Self::Agent => "agent",
+            Self::Engine(EngineKind::NatsServer) => "nats-server",
+            Self::Engine(EngineKind::Nimsforest) => "nimsforest",
+            Self::Witness => "witness",
+        }
+    }
+
+    /// Returns the command-line option that specifies this binary.
+    fn cli_option(self) -> &'static str {
+        match self {
+            Self::Agent => "--agent-binary FILE",
+            Self::Engine(EngineKind::NatsServer) => "--engine-binary FILE",
+            Self::Engine(EngineKind::Nimsforest) | Self::Witness => "--forest-binary FILE",
+        }
+    }
+
+    fn is_specified(self, args: &args::BinaryArgs) -> bool {
+        match self {
+            Self::Agent => args.agent_binary.is_some(),
+            Self::Engine(EngineKind::NatsServer) => args.engine_binary.is_some(),
+            // The witness binary has no option of its own and is found in `PATH`.
+            Self::Engine(EngineKind::Nimsforest) | Self::Witness => args.forest_binary.is_some(),
+        }
+    }
+}
+
+impl Binaries {
+    /// Returns each binary with its role.
+    pub fn with_roles(&self) -> impl Iterator<Item = (BinaryRole, &Artifact)> {
+        let witness = self.witness.iter().map(|binary| (BinaryRole::Witness, binary));
+        [(BinaryRole::Agent, &self.agent), (BinaryRole::Engine(self.engine_kind), &self.engine)]
+            .into_iter()
+            .chain(witness)
+    }
+
+    fn by_role_mut(&mut self, role: BinaryRole) -> Option<&mut Artifact> {
+        match role {
+            BinaryRole::Agent => Some(&mut self.agent),
+            BinaryRole::Engine(_) => Some(&mut self.engine),
+            BinaryRole::Witness => self.witness.as_mut(),
+        }
+    }
+
+    fn by_role(&self, role: BinaryRole) -> Option<&Artifact> {
+        self.with_roles().find(|(other, _)| *other == role).map(|(_, binary)| binary)
+    }
+}
+
+/// The binaries that this CLI host last deployed to a forest instance, by role.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct DeployedBinaries(BTreeMap<String, Artifact>);
+
+impl DeployedBinaries {
+    /// Returns whether this binary was deployed in this role.
+    #[must_use]
+    pub fn contains(&self, role: BinaryRole, binary: &Artifact) -> bool {
+        self.0.get(role.key()) == Some(binary)
+    }
+
+    /// Returns whether all of these binaries were deployed in their roles.
+    #[must_use]
+    pub fn contains_all(&self, binaries: &Binaries) -> bool {
+        binaries.with_roles().all(|(role, binary)| self.contains(role, binary))
+    }
+}
+
+/// Returns the binaries for new nodes. `recorded` is what the registry claims that the existing nodes run, `deployed`
+/// is the local deployment record, and `local` holds the binaries found locally. The function is pure.
+///
+/// # Errors
+/// Returns a [`CliError`] if only the registry vouches for a binary. The message lists the options that specify a
+/// replacement.
+pub fn select_trusted_binaries(
+    recorded: &Binaries,
+    deployed: &DeployedBinaries,
+    local: Option<&Binaries>,
+    args: &args::BinaryArgs,
+) -> Result<Binaries, CliError> {
+    let (mut trusted, mut untrusted) = (recorded.clone(), Vec::new());
+    for (role, binary) in recorded.with_roles() {
+        let local_binary = local.and_then(|local| local.by_role(role));
+        if deployed.contains(role, binary) || local_binary == Some(binary) {
+            continue;
+        }
+        match (local_binary.filter(|_| role.is_specified(args)), trusted.by_role_mut(role)) {
+            (Some(local_binary), Some(binary)) => *binary = local_binary.clone(),
+            _ => untrusted.push((role.cli_option(), binary.file.as_str())),
+        }
+    }
+    if untrusted.is_empty() {
+        return Ok(trusted);
+    }
+    let (mut options, files): (Vec<_>, Vec<_>) = untrusted.into_iter().unzip();
+    options.dedup();
+    let message = format!(
+        "cannot verify {}: this machine neither deployed nor has a copy of what the registry lists, and any \
+         node can modify the registry; specify the binaries for new nodes: {}",
+        files.join(" and "),
+        options.join(" ")
+    );
+    Err(CliError::new(Reason::BinaryMissing, message))
+}
+
+/// Local records of what this CLI host has deployed.
+#[derive(Debug, Clone)]
+pub struct DeploymentRecords(Option<PathBuf>);
+
+impl DeploymentRecords {
+    /// Uses the user's state directory. If there is none, nothing is recorded.
+    #[must_use]
+    pub fn new(env: &Environment) -> Self {
+        Self(env.xdg_dir("XDG_STATE_HOME", ".local/state").map(|state| state.join(RECORDS_DIR)))
+    }
+
+    fn path(&self, forest_labels: &ForestLabels) -> Option<PathBuf> {
+        Some(self.0.as_ref()?.join(format!("{}-{}.json", forest_labels.forest, forest_labels.instance_id)))
+    }
+
+    /// Returns the binaries deployed to this forest instance. A corrupt record is treated as empty.
+    #[must_use]
+    pub fn deployed_binaries(&self, forest_labels: &ForestLabels) -> DeployedBinaries {
+        let text = self.path(forest_labels).and_then(|path| std::fs::read(path).ok());
+        DeployedBinaries(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
+    }
+
+    /// Records the binaries that are being deployed.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the record cannot be written.
+    pub fn record_binaries<'a>(
+        &self,
+        forest_labels: &ForestLabels,
+        binaries: impl IntoIterator<Item = (BinaryRole, &'a Artifact)>,
+    ) -> Result<(), CliError> {
+        let (Some(dir), Some(path)) = (&self.0, self.path(forest_labels)) else { return Ok(()) };
+        let previous = self.deployed_binaries(forest_labels);
+        let mut deployed = previous.clone();
+        deployed.0.extend(binaries.into_iter().map(|(role, binary)| (role.key().to_owned(), binary.clone())));
+        if deployed == previous {
+            return Ok(());
+        }
+        atomic_file::create_private_dir(dir)?;
+        let text = serde_json::to_string_pretty(&deployed.0).unwrap_or_default();
+        atomic_file::replace(&path, &format!("{text}\n"))
+    }
+
+    fn launch_options_path(&self, forest_labels: &ForestLabels) -> Option<PathBuf> {
+        Some(self.path(forest_labels)?.with_extension("launch-options.json"))
+    }
+
+    /// Returns the engine launch options that this CLI host sent to the nodes of this forest instance.
+    #[must_use]
+    pub fn launch_options(&self, forest_labels: &ForestLabels) -> LaunchOptions {
+        let text = self.launch_options_path(forest_labels).and_then(|path| std::fs::read(path).ok());
+        text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
+    }
+
+    /// Records the engine launch options.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the record cannot be written.
+    pub fn record_launch_options(
+        &self,
+        forest_labels: &ForestLabels,
+        launch_options: &LaunchOptions,
+    ) -> Result<(), CliError> {
+        let (Some(dir), Some(path)) = (&self.0, self.launch_options_path(forest_labels)) else {
+            return Ok(());
+        };
+        atomic_file::create_private_dir(dir)?;
+        atomic_file::replace(&path, &serde_json::to_string_pretty(launch_options).unwrap_or_default())
+    }
+
+    /// Deletes the records of a forest instance that no longer exists.
+    pub fn delete(&self, forest_labels: &ForestLabels) {
+        if let Some(path) = self.launch_options_path(forest_labels) {
+            // The file may not exist.
+            let _ = std::fs::remove_file(path);
+        }
+        if let Some(path) = self.path(forest_labels) {
+            // The file may not exist.
+            let _ = std::fs::remove_file(path);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn artifact(name: &str, digit: char) -> Artifact {
+        Artifact { file: format!("{name}-{digit}"), sha256: digit.to_string().repeat(64) }
+    }
+
+    fn binaries(agent: char, engine: char) -> Binaries {
+        Binaries {
+            architecture: "x86_64".to_owned(),
+            agent: artifact("forest-agent", agent),
+            engine_kind: EngineKind::NatsServer,
+            engine: artifact("nats-server", engine),
+            witness: None,
+        }
+    }
+
+    fn deployed_record(binaries: &Binaries) -> DeployedBinaries {
+        DeployedBinaries(
+            binaries.with_roles().map(|(role, binary)| (role.key().to_owned(), binary.clone())).collect(),
+        )
+    }
+
+    fn binary_args(agent: bool, engine: bool) -> args::BinaryArgs {
+        let file = |is_specified: bool| is_specified.then(|| PathBuf::from("/file"));
+        args::BinaryArgs {
+            agent_binary: file(agent),
+            engine_binary: file(engine),
+            ..args::BinaryArgs::default()
+        }
+    }
+
+    #[test]
+    fn binary_known_only_from_the_registry_is_not_deployed() {
+        let (recorded, local_binary) = (binaries('e', '1'), binaries('1', '1'));
+        let no_args = binary_args(false, false);
+        let rejection = |deployed: &DeployedBinaries, local: Option<&Binaries>, args: &args::BinaryArgs| {
+            select_trusted_binaries(&recorded, deployed, local, args).unwrap_err().message
+        };
+        let message = rejection(&DeployedBinaries::default(), None, &no_args);
+        assert!(message.ends_with("--agent-binary FILE --engine-binary FILE"), "{message}");
+        // A binary that was merely found locally is no replacement unless the operator specified it.
+        let message = rejection(&deployed_record(&local_binary), Some(&local_binary), &no_args);
+        assert!(
+            message.contains("cannot verify forest-agent-e:") && message.ends_with(": --agent-binary FILE"),
+            "{message}"
+        );
+        assert_eq!(
+            select_trusted_binaries(
+                &recorded,
+                &deployed_record(&local_binary),
+                Some(&local_binary),
+                &binary_args(true, false)
+            ),
+            Ok(local_binary.clone())
+        );
+        // A digest that matches the local record or a local file is trusted.
+        assert_eq!(
+            select_trusted_binaries(&recorded, &deployed_record(&recorded), None, &no_args),
+            Ok(recorded.clone())
+        );
+        assert_eq!(
+            select_trusted_binaries(&recorded, &DeployedBinaries::default(), Some(&recorded), &no_args),
+            Ok(recorded.clone())
+        );
+        // An engine of a different kind cannot replace the forest's engine.
+        let other = Binaries { engine_kind: EngineKind::Nimsforest, ..recorded.clone() };
+        assert!(
+            select_trusted_binaries(
+                &other,
+                &DeployedBinaries::default(),
+                Some(&recorded),
+                &binary_args(true, true)
+            )
+            .is_err()
+        );
+    }
+
+    #[test]
+    fn deployment_record_is_private_and_deleted_with_the_forest() {
+        use std::os::unix::fs::PermissionsExt as _;
+        let home = tempfile::tempdir().unwrap();
+        let records =
+            DeploymentRecords::new(&Environment::from([("XDG_STATE_HOME", home.path().to_str().unwrap())]));
+        let forest_labels = ForestLabels { forest: "grove".parse().unwrap(), instance_id: "p1".to_owned() };
+        assert_eq!(records.deployed_binaries(&forest_labels), DeployedBinaries::default());
+        records.record_binaries(&forest_labels, binaries('1', '1').with_roles()).unwrap();
+        records
+            .record_binaries(&forest_labels, [(BinaryRole::Agent, &artifact("forest-agent", '2'))])
+            .unwrap();
+        assert!(records.deployed_binaries(&forest_labels).contains_all(&binaries('2', '1')));
+        assert_eq!(
+            records
+                .deployed_binaries(&ForestLabels { instance_id: "p2".to_owned(), ..forest_labels.clone() }),
+            DeployedBinaries::default()
+        );
+        let path = home.path().join("morpheus/binaries/grove-p1.json");
+        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+        records.delete(&forest_labels);
+        assert!(!path.exists());
+    }
+}

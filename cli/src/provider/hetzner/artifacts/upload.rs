@@ -1,0 +1,182 @@
+//! Uploads binaries and the engines' launch options to the share. Nodes are directed only to files that this CLI host
+//! uploaded or specified itself.
+
+use std::path::Path;
+
+use forest_core::binary::DownloadSource;
+use forest_core::reason::Reason;
+use forest_core::size;
+use jiff::Timestamp;
+
+use crate::elf::CpuArchitecture;
+use crate::error::CliError;
+use crate::forest::artifacts::{Artifact, Binaries};
+use crate::forest::launch_options::{LaunchInputs, LaunchOptions};
+use crate::forest::provider::UpgradePaths;
+use crate::forest::record;
+use crate::provider::hetzner::artifacts::trust::{BinaryRole, DeployedBinaries};
+use crate::provider::hetzner::artifacts::{BinarySet, SHARE_BIN_DIR, TargetPlatform};
+use crate::provider::hetzner::context::HetznerProvider;
+use crate::provider::hetzner::preflight::HetznerPreflight;
+use crate::provider::hetzner::record::HetznerForestPlan;
+use crate::provider::hetzner::user_data::download_from_share;
+use crate::sanitize;
+use crate::ui::progress::ProgressReporter;
+
+/// The binaries of an upgrade.
+pub(crate) struct HetznerUpgrade {
+    /// All binaries that the nodes will run, including the new files.
+    pub(crate) binary_set: BinarySet,
+    /// The binaries that nodes are asked to upgrade to. These are only the ones that the operator specified on this CLI
+    /// host, now or in the upgrade being resumed. The registry alone cannot cause an upgrade.
+    pub(crate) changed_binaries: Vec<(BinaryRole, Artifact)>,
+}
+
+impl HetznerUpgrade {
+    /// Returns each ordered binary as the name of its `forest-agent upgrade` option and its location on a node.
+    pub(crate) fn downloads(&self) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
+        let option = |role| if role == BinaryRole::Agent { "agent" } else { "engine" };
+        self.changed_binaries
+            .iter()
+            .map(|(role, binary)| Ok((option(*role), download_from_share(binary)?)))
+            .collect()
+    }
+}
+
+impl HetznerProvider {
+    /// Validates the given files as replacements for the nodes' current binaries.
+    pub(crate) fn inspect_upgrade_binaries(
+        &self,
+        plan: &HetznerForestPlan,
+        files: UpgradePaths<'_>,
+    ) -> Result<HetznerUpgrade, CliError> {
+        let current = plan.binaries.as_ref().ok_or_else(|| {
+            let message = format!("the registry does not record which binaries the nodes of {} run", plan.id);
+            CliError::new(Reason::NotSupported, message)
+        })?;
+        let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
+            let name = sanitize::line(&current.architecture);
+            let message =
+                format!("forest {} has an unsupported architecture in its registry record: {name}", plan.id);
+            CliError::new(Reason::BinaryArchitecture, message)
+        })?;
+        let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
+        let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
+        let changed_binaries = select_changed_binaries(
+            files,
+            plan,
+            &binary_set.to_record(),
+            &self.deployment_records.deployed_binaries(&plan.forest_labels()),
+        );
+        Ok(HetznerUpgrade { binary_set, changed_binaries })
+    }
+
+    /// Uploads the launch options: variables into the forest's secrets, and files next to the binaries. Returns the
+    /// options for new nodes, which never rely on the registry alone.
+    pub(crate) async fn upload_launch_options(
+        &self,
+        plan: &HetznerForestPlan,
+        launch_inputs: &LaunchInputs,
+    ) -> Result<LaunchOptions, CliError> {
+        let (forest, forest_labels) = (&plan.id, plan.forest_labels());
+        if launch_inputs.launch_options.is_empty() {
+            let recorded = self.deployment_records.launch_options(&forest_labels);
+            if recorded == plan.launch_options {
+                return Ok(recorded);
+            }
+            let message = format!(
+                "cannot verify the engine launch options of {forest}: this machine did not set them, and \
+                 any node can modify the registry; run the command on the machine that planted the forest \
+                 or, if the plant is unfinished, pass the options again (--env, --env-file, --file)"
+            );
+            return Err(CliError::new(Reason::BinaryMissing, message));
+        }
+        for (file, bytes) in &launch_inputs.contents {
+            if self.artifact_store.size(&format!("{SHARE_BIN_DIR}/{}", file.file)).await?.is_none() {
+                self.artifact_store.upload(SHARE_BIN_DIR, &file.file, bytes, |_| ()).await?;
+            }
+        }
+        if !launch_inputs.values.is_empty() {
+            self.store.set_variables(forest, &launch_inputs.values)?;
+        }
+        self.deployment_records.record_launch_options(&forest_labels, &launch_inputs.launch_options)?;
+        Ok(launch_inputs.launch_options.clone())
+    }
+
+    /// Records the binaries for new nodes locally, and in the registry if it names different ones.
+    pub(crate) fn record_deployment(
+        &self,
+        plan: &mut HetznerForestPlan,
+        preflight: &HetznerPreflight,
+    ) -> Result<(), CliError> {
+        let (forest, binaries) = (plan.id.clone(), &preflight.binaries);
+        if plan.binaries.as_ref() != Some(binaries) {
+            // Another CLI host may have recorded different binaries since the preflight checks.
+            if plan.binaries.is_some() && plan.binaries != preflight.recorded_binaries {
+                let message = format!(
+                    "another command has just changed the binaries of {forest} in the registry; rerun this \
+                     command"
+                );
+                return Err(CliError::new(Reason::Busy, message));
+            }
+            let new_binaries = Some(binaries.clone());
+            self.store.update(|registry| {
+                Ok(record::set_binaries_for_new_nodes(registry, &forest, &new_binaries, Timestamp::now()))
+            })?;
+            (plan.previous, plan.binaries) = (plan.artifacts(), new_binaries);
+        }
+        self.deployment_records.record_binaries(&plan.forest_labels(), binaries.with_roles())
+    }
+
+    /// Atomically uploads each binary that is not on the share yet.
+    pub(crate) async fn upload_missing_binaries(
+        &self,
+        binaries: impl IntoIterator<Item = &Artifact>,
+        binary_set: Option<&BinarySet>,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        for binary in binaries {
+            let path = format!("{SHARE_BIN_DIR}/{}", binary.file);
+            if self.artifact_store.size(&path).await?.is_some() {
+                continue;
+            }
+            let Some(binary_set) = binary_set else {
+                let message = format!(
+                    "{} was just deleted from the share; rerun the command",
+                    self.artifact_store.url(&path)
+                );
+                return Err(CliError::new(Reason::UploadFailed, message));
+            };
+            let bytes = binary_set.load_contents(binary, progress).await?;
+            let (task, length) = (format!("uploading {}", binary.file), bytes.len() as u64);
+            progress.set_transfer_progress(&task, 0, length);
+            self.artifact_store
+                .upload(SHARE_BIN_DIR, &binary.file, &bytes, |sent| {
+                    progress.set_transfer_progress(&task, sent, length)
+                })
+                .await?;
+            progress.finish(&task, &format!("{} uploaded to the share", size::format_bytes(length)));
+        }
+        Ok(())
+    }
+}
+
+/// Returns the binaries to upgrade: those specified now and, for an interrupted upgrade, those that this CLI host has
+/// already deployed. Each node keeps its other binaries.
+fn select_changed_binaries(
+    files: UpgradePaths<'_>,
+    plan: &HetznerForestPlan,
+    binaries: &Binaries,
+    deployed: &DeployedBinaries,
+) -> Vec<(BinaryRole, Artifact)> {
+    let is_specified = |file: Option<&Path>, role, binary: &Artifact| {
+        file.is_some() || plan.upgrading.is_some() && deployed.contains(role, binary)
+    };
+    let should_upgrade = |role: BinaryRole, binary: &Artifact| match role {
+        BinaryRole::Agent => is_specified(files.agent, role, binary),
+        BinaryRole::Engine(_) => is_specified(files.engine, role, binary),
+        BinaryRole::Witness => false,
+    };
+    let changed = binaries.with_roles().filter(|(role, binary)| should_upgrade(*role, binary));
+    changed.map(|(role, binary)| (role, binary.clone())).collect()
+}

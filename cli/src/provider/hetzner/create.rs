@@ -1,0 +1,329 @@
+//! Executes [`plan`] in rounds: lists the resources, runs all planned steps concurrently, waits for their
+//! actions, and repeats.
+
+pub mod plan;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::secret::Secret;
+use futures::FutureExt as _;
+use futures::future::{LocalBoxFuture, join_all, ready};
+use tokio::time::Instant;
+
+use self::plan::{CreateStep, DesiredServers, FailedAttempts};
+use super::accounts;
+use super::api::types::{ApiAction, CloudServer, FirewallRef, NewPublicNet, NewServer};
+use super::api::{ApiError, ApiErrorCode, HetznerClient};
+use super::destroy::{delete_servers, delete_unused_ssh_keys, destroy_resources};
+use super::inventory::CloudInventory;
+use super::labels::ForestLabels;
+use super::offers::ServerOffer;
+use super::record::MembershipStatus;
+use crate::error::CliError;
+use crate::ui::pluralize;
+use crate::ui::progress::ProgressReporter;
+
+/// Poll interval while waiting for a server to be deleted.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Per-node inputs for a new server.
+pub struct NodeUserData {
+    /// User data for cloud-init.
+    pub user_data: Secret,
+    /// ID of the node's own Storage Box account, if it has one.
+    pub account: Option<u64>,
+}
+
+/// Source of the user data for new servers. It is called immediately before each attempt to create a server.
+pub trait UserDataSource {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>>;
+}
+
+impl<F: Fn(&NodeId) -> Secret> UserDataSource for F {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
+        ready(Ok(NodeUserData { user_data: self(node), account: None })).boxed_local()
+    }
+}
+
+/// An operation that creates the servers for a set of nodes.
+pub struct ServerCreation<'a> {
+    pub api: &'a HetznerClient,
+    /// The desired resources.
+    pub desired: &'a DesiredServers,
+    /// Candidate server types and locations, best first.
+    pub offers: &'a [ServerOffer],
+    /// Source of each server's user data.
+    pub user_data_source: &'a dyn UserDataSource,
+    /// Whether servers get an IPv4 address in addition to IPv6.
+    pub ipv4: bool,
+    /// Reads from the registry whether the nodes are still wanted.
+    pub check_membership: &'a dyn Fn() -> Result<MembershipStatus, CliError>,
+}
+
+impl ServerCreation<'_> {
+    /// Creates the missing resources and returns the nodes' servers, in node order.
+    ///
+    /// The API cannot distinguish a resource that another command deleted from one that never existed, but the registry
+    /// record can. The record is therefore read before each round and once more at the end. A teardown that updates the
+    /// record after that sees every created resource.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if creation fails. The resources created so far remain, and the next command resumes from
+    /// there. If the nodes are no longer wanted, their resources are deleted.
+    pub async fn run(
+        &self,
+        timeout: Duration,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<CloudServer>, CliError> {
+        let result = self.create_missing(timeout, progress).await;
+        match (self.check_membership)() {
+            Ok(MembershipStatus::AllMembers) => result,
+            Ok(membership) => Err(self.roll_back(&membership, timeout).await),
+            Err(read_error) => result.and(Err(read_error)),
+        }
+    }
+
+    async fn create_missing(
+        &self,
+        timeout: Duration,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<CloudServer>, CliError> {
+        let (mut failed_attempts, deadline) = (FailedAttempts::default(), Instant::now() + timeout);
+        loop {
+            let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
+            let steps = plan::next_steps(self.desired, self.offers.len(), &inventory, &failed_attempts)?;
+            if steps.is_empty() {
+                let server_for =
+                    |node: &NodeId| inventory.servers.iter().find(|server| server.name == node.as_str());
+                return Ok(self.desired.nodes.iter().filter_map(server_for).cloned().collect());
+            }
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(timeout_error(&self.desired.forest_labels, timeout));
+            }
+            let membership = (self.check_membership)()?;
+            if membership != MembershipStatus::AllMembers {
+                return Err(removed_concurrently_error(&self.desired.forest_labels, &membership));
+            }
+            for step in &steps {
+                self.report_progress(step, progress);
+            }
+            let user_data = self.build_user_data(&steps).await?;
+            self.run_round(&steps, &user_data, &mut failed_attempts, remaining).await?;
+        }
+    }
+
+    /// Builds the user data for the servers that these steps create.
+    async fn build_user_data(
+        &self,
+        steps: &[CreateStep],
+    ) -> Result<BTreeMap<NodeId, NodeUserData>, CliError> {
+        let nodes = steps.iter().filter_map(|step| match step {
+            CreateStep::CreateServer { node, .. } => Some(node),
+            _ => None,
+        });
+        let mut user_data = BTreeMap::new();
+        // This is sequential because a Storage Box creates one account at a time.
+        for node in nodes {
+            user_data.insert(node.clone(), self.user_data_source.user_data_for(node).await?);
+        }
+        Ok(user_data)
+    }
+
+    /// Deletes the resources that are no longer wanted, and returns the error to report.
+    async fn roll_back(&self, membership: &MembershipStatus, timeout: Duration) -> CliError {
+        let forest_labels = &self.desired.forest_labels;
+        let failure = removed_concurrently_error(forest_labels, membership);
+        let delete_result = match membership {
+            MembershipStatus::AllMembers => Ok(()),
+            MembershipStatus::ForestRemoved => self.roll_back_forest(timeout).await,
+            MembershipStatus::NodesRemoved(nodes) => {
+                self.roll_back_servers(nodes, timeout).await.map_err(CliError::from)
+            }
+        };
+        let Err(err) = delete_result else { return failure };
+        let message = format!(
+            "{}; failed to delete the resources created for it: {}; delete the resources labelled \
+             instance={} in the Hetzner console",
+            failure.message, err.message, forest_labels.instance_id
+        );
+        CliError::new(failure.reason, message)
+    }
+
+    async fn roll_back_forest(&self, timeout: Duration) -> Result<(), CliError> {
+        destroy_resources(self.api, &self.desired.forest_labels, timeout).await?;
+        Ok(delete_unused_ssh_keys(self.api).await?)
+    }
+
+    async fn roll_back_servers(&self, nodes: &[NodeId], timeout: Duration) -> Result<(), ApiError> {
+        let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels)
+            .await?
+            .owned_by(&self.desired.forest_labels);
+        let is_removed = |server: &&CloudServer| nodes.iter().any(|node| node.as_str() == server.name);
+        let servers: Vec<u64> = inventory.servers.iter().filter(is_removed).map(|server| server.id).collect();
+        delete_servers(self.api, &servers, timeout).await
+    }
+
+    /// Runs the steps concurrently and waits for their actions. Recoverable failures are recorded for the next plan.
+    /// The first unrecoverable failure is returned after all steps have finished.
+    async fn run_round(
+        &self,
+        steps: &[CreateStep],
+        user_data: &BTreeMap<NodeId, NodeUserData>,
+        failed_attempts: &mut FailedAttempts,
+        remaining: Duration,
+    ) -> Result<(), ApiError> {
+        let results = join_all(steps.iter().map(|step| self.run_step(step, user_data))).await;
+        let (mut actions, mut failure) = (Vec::new(), None);
+        for (step, result) in steps.iter().zip(results) {
+            match result {
+                Ok(started) => {
+                    actions.extend(started.actions.into_iter().map(|action| (action, started.server)))
+                }
+                Err(err) if failed_attempts.record_failure(self.desired, step, &err) => {}
+                Err(err) => failure = failure.or(Some(err)),
+            }
+        }
+        let finished =
+            self.api.wait_for_actions(actions.iter().map(|(action, _)| action.clone()), remaining).await?;
+        for (action, server) in actions {
+            let Some(err) = finished.get(&action.id).and_then(ApiAction::failure) else { continue };
+            match server {
+                Some((server, offer)) => {
+                    failed_attempts.failed_servers.insert(server);
+                    if err.has_code(&ApiErrorCode::Unavailable) {
+                        failed_attempts.sold_out_offers.insert(offer);
+                    } else if failed_attempts.failed_servers.len() > self.desired.nodes.len() {
+                        failure = failure.or(Some(err));
+                    }
+                }
+                None => failure = failure.or(Some(err)),
+            }
+        }
+        failure.map_or(Ok(()), Err)
+    }
+
+    async fn run_step(
+        &self,
+        step: &CreateStep,
+        user_data: &BTreeMap<NodeId, NodeUserData>,
+    ) -> Result<StartedStep, ApiError> {
+        let forest_labels = &self.desired.forest_labels;
+        let actions = match step {
+            CreateStep::UploadSshKey => {
+                if let Some(key) = &self.desired.key {
+                    let managed_labels =
+                        [super::labels::MANAGED_BY_LABEL].map(|(k, v)| (k.to_owned(), v.to_owned()));
+                    self.api.create_ssh_key(&key.name, &key.text, &managed_labels.into()).await?;
+                }
+                Vec::new()
+            }
+            CreateStep::CreateFirewall => {
+                let server_selector = forest_labels.firewall_selector();
+                self.api
+                    .create_firewall(
+                        &forest_labels.firewall_name(),
+                        &forest_labels.labels(),
+                        &self.desired.rules,
+                        &server_selector,
+                    )
+                    .await?;
+                Vec::new()
+            }
+            CreateStep::SetFirewallRules(firewall) => {
+                self.api.set_rules(*firewall, &self.desired.rules).await?
+            }
+            CreateStep::CreatePlacementGroup(name) => {
+                self.api.create_placement_group(name, &forest_labels.labels()).await?;
+                Vec::new()
+            }
+            CreateStep::CreateServer { node, offer, .. } => {
+                let created =
+                    self.api.create_server(&self.server_params(step, node, *offer, &user_data[node])).await?;
+                let server = Some((created.server.id, *offer));
+                return Ok(StartedStep { actions: created.actions().cloned().collect(), server });
+            }
+            CreateStep::PowerOn(server) => vec![self.api.power_on(*server).await?],
+            CreateStep::DeleteFailedServer(server) => {
+                self.api.delete_server(*server).await?.into_iter().collect()
+            }
+            CreateStep::Wait => {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                Vec::new()
+            }
+        };
+        Ok(StartedStep { actions, server: None })
+    }
+
+    fn server_params(
+        &self,
+        step: &CreateStep,
+        node: &NodeId,
+        offer: usize,
+        user_data: &NodeUserData,
+    ) -> NewServer {
+        let mut labels = self.desired.forest_labels.node_labels(node);
+        labels.extend(
+            user_data.account.map(|account| (accounts::ACCOUNT_LABEL.to_owned(), account.to_string())),
+        );
+        let (firewalls, group, keys) = match step {
+            CreateStep::CreateServer { firewall, group, key, .. } => {
+                (vec![FirewallRef { firewall: *firewall }], Some(*group), key.iter().copied().collect())
+            }
+            _ => (Vec::new(), None, Vec::new()),
+        };
+        let offer = &self.offers[offer];
+        NewServer {
+            name: node.to_string(),
+            server_type: offer.server_type.clone(),
+            location: offer.location.clone(),
+            image: offer.image_id,
+            ssh_keys: keys,
+            user_data: user_data.user_data.clone(),
+            labels,
+            firewalls,
+            placement_group: group,
+            public_net: NewPublicNet { enable_ipv4: self.ipv4, enable_ipv6: true },
+            start_after_create: true,
+        }
+    }
+
+    fn report_progress(&self, step: &CreateStep, progress: &mut ProgressReporter) {
+        if let CreateStep::CreateServer { node, offer, .. } = step {
+            let ServerOffer { server_type, location, .. } = &self.offers[*offer];
+            progress.set_status(node.as_str(), &format!("creating a {server_type} server in {location}"));
+        }
+    }
+}
+
+/// The actions that a step started, and the ID and offer index of the server that it created, if any.
+struct StartedStep {
+    actions: Vec<ApiAction>,
+    server: Option<(u64, usize)>,
+}
+
+fn removed_concurrently_error(forest_labels: &ForestLabels, membership: &MembershipStatus) -> CliError {
+    let (forest, reason) = (&forest_labels.forest, Reason::TornDown);
+    let event = match membership {
+        MembershipStatus::NodesRemoved(nodes) => {
+            let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();
+            format!("another command removed {} from forest {forest}", names.join(", "))
+        }
+        _ => format!("another command tore down forest {forest}"),
+    };
+    let message = format!("{event} while servers were being created; {}", reason.remedy());
+    CliError::new(reason, message)
+}
+
+pub(super) fn timeout_error(forest_labels: &ForestLabels, timeout: Duration) -> CliError {
+    let seconds = pluralize(usize::try_from(timeout.as_secs()).unwrap_or(usize::MAX), "second");
+    let message = format!(
+        "Hetzner operations for forest {} timed out after {seconds}; {}",
+        forest_labels.forest,
+        Reason::HetznerSlow.remedy()
+    );
+    CliError::new(Reason::HetznerSlow, message)
+}

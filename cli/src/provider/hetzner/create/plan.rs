@@ -1,0 +1,262 @@
+//! Plans the creation of a forest's servers. A pure function maps the desired and the observed state to steps that can
+//! run concurrently. An empty plan means that everything exists.
+
+use std::collections::BTreeSet;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+
+use crate::error::CliError;
+use crate::provider::hetzner::api::types::{CloudFirewall, CloudServer, FirewallRule, ServerStatus, SshKey};
+use crate::provider::hetzner::api::{ApiError, ApiErrorCode};
+use crate::provider::hetzner::inventory::CloudInventory;
+use crate::provider::hetzner::labels::ForestLabels;
+
+/// The desired cloud resources.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DesiredServers {
+    /// The forest instance that owns the resources.
+    pub forest_labels: ForestLabels,
+    /// The nodes that need a server.
+    pub nodes: Vec<NodeId>,
+    /// SSH key that may log in.
+    pub key: Option<SshPublicKey>,
+    /// Firewall rules.
+    pub rules: Vec<FirewallRule>,
+}
+
+/// The operator's SSH public key.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SshPublicKey {
+    /// Name under which the key is uploaded, unless the project already has it under another name.
+    pub name: String,
+    /// The key in the format of a `.pub` file.
+    pub text: String,
+}
+
+impl SshPublicKey {
+    /// Finds this key in `keys` by its key data, ignoring name and comment.
+    pub fn find_in<'a>(&self, keys: &'a [SshKey]) -> Option<&'a SshKey> {
+        let data = |text: &str| text.split_whitespace().nth(1).map(str::to_owned);
+        let own_data = data(&self.text)?;
+        keys.iter().find(|key| data(&key.public_key).as_ref() == Some(&own_data))
+    }
+}
+
+/// One step of the plan.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CreateStep {
+    UploadSshKey,
+    CreateFirewall,
+    /// Set the rules of the firewall with this ID.
+    SetFirewallRules(u64),
+    /// Create the placement group with this name.
+    CreatePlacementGroup(String),
+    /// Create a node's server.
+    CreateServer {
+        node: NodeId,
+        offer: usize,
+        /// ID of the firewall to apply.
+        firewall: u64,
+        group: u64,
+        /// ID of the SSH key that may log in.
+        key: Option<u64>,
+    },
+    /// Power on the server with this ID.
+    PowerOn(u64),
+    /// Delete a server whose creation failed.
+    DeleteFailedServer(u64),
+    /// Wait and plan again, because a server is being deleted.
+    Wait,
+}
+
+/// Failures that this command has encountered and that API listings do not reveal.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct FailedAttempts {
+    /// Indexes of the offers that are sold out.
+    pub sold_out_offers: BTreeSet<usize>,
+    /// Names that the API rejected as already in use.
+    pub taken_names: BTreeSet<String>,
+    /// IDs of the servers whose creation failed.
+    pub failed_servers: BTreeSet<u64>,
+}
+
+/// Reason why the plan cannot proceed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CreationBlocked {
+    /// The project has resources of another forest instance with the same name.
+    #[error("the project has resources of another forest named {forest}: {}", .names.join(", "))]
+    ForeignResources {
+        forest: String,
+        /// Names of those resources.
+        names: Vec<String>,
+    },
+    /// A resource without this forest's labels already has the name.
+    #[error("the project already has an unrelated resource named {0}")]
+    NameTaken(String),
+    /// All offers are sold out.
+    #[error("all requested server types are sold out")]
+    SoldOut,
+}
+
+impl From<CreationBlocked> for CliError {
+    fn from(blocked: CreationBlocked) -> Self {
+        let reason = match blocked {
+            CreationBlocked::ForeignResources { .. } | CreationBlocked::NameTaken(_) => {
+                Reason::HetznerNameTaken
+            }
+            CreationBlocked::SoldOut => Reason::HetznerUnavailable,
+        };
+        Self::new(reason, format!("Hetzner Cloud: {blocked}; {}", reason.remedy()))
+    }
+}
+
+impl FailedAttempts {
+    /// Records a failed step. Returns `false` if planning again cannot help, in which case the command must fail.
+    pub fn record_failure(&mut self, desired: &DesiredServers, step: &CreateStep, err: &ApiError) -> bool {
+        match (step, err.code()) {
+            (CreateStep::CreateServer { offer, .. }, Some(ApiErrorCode::Unavailable)) => {
+                self.sold_out_offers.insert(*offer);
+            }
+            (_, Some(ApiErrorCode::Uniqueness)) => {
+                let Some(name) = step.created_resource_name(desired) else { return false };
+                self.taken_names.insert(name);
+            }
+            // The resource was deleted concurrently, which the next listing will show.
+            (
+                CreateStep::PowerOn(_) | CreateStep::DeleteFailedServer(_) | CreateStep::SetFirewallRules(_),
+                Some(ApiErrorCode::NotFound),
+            ) => {}
+            _ => return false,
+        }
+        true
+    }
+}
+
+impl CreateStep {
+    /// Returns the name of the resource that the step creates.
+    fn created_resource_name(&self, desired: &DesiredServers) -> Option<String> {
+        match self {
+            Self::UploadSshKey => desired.key.as_ref().map(|key| key.name.clone()),
+            Self::CreateFirewall => Some(desired.forest_labels.firewall_name()),
+            Self::CreatePlacementGroup(name) => Some(name.clone()),
+            Self::CreateServer { node, .. } => Some(node.to_string()),
+            Self::SetFirewallRules(_) | Self::PowerOn(_) | Self::DeleteFailedServer(_) | Self::Wait => None,
+        }
+    }
+}
+
+/// Returns the next steps, which can run concurrently. `offer_count` is the number of offers, which are tried in index
+/// order.
+pub fn next_steps(
+    desired: &DesiredServers,
+    offer_count: usize,
+    inventory: &CloudInventory,
+    failed_attempts: &FailedAttempts,
+) -> Result<Vec<CreateStep>, CreationBlocked> {
+    let names = inventory.foreign_names(&desired.forest_labels);
+    if !names.is_empty() {
+        return Err(CreationBlocked::ForeignResources {
+            forest: desired.forest_labels.forest.to_string(),
+            names,
+        });
+    }
+    // Create the supporting resources first, so that servers are behind the firewall from the start.
+    let steps = match ServerPrerequisites::find(desired, inventory) {
+        Ok(prerequisites) => server_steps(desired, offer_count, inventory, failed_attempts, &prerequisites)?,
+        Err(missing) => missing,
+    };
+    let new_names = steps.iter().filter_map(|step| step.created_resource_name(desired));
+    match new_names.into_iter().find(|name| failed_attempts.taken_names.contains(name)) {
+        Some(name) => Err(CreationBlocked::NameTaken(name)),
+        None => Ok(steps),
+    }
+}
+
+/// The supporting resources that must exist before servers are created.
+struct ServerPrerequisites<'a> {
+    firewall: &'a CloudFirewall,
+    key: Option<u64>,
+}
+
+impl<'a> ServerPrerequisites<'a> {
+    /// Returns the supporting resources, or the steps that are needed to complete them.
+    fn find(desired: &DesiredServers, inventory: &'a CloudInventory) -> Result<Self, Vec<CreateStep>> {
+        let mut missing = Vec::new();
+        let key = desired.key.as_ref().map(|key| key.find_in(&inventory.ssh_keys));
+        if matches!(key, Some(None)) {
+            missing.push(CreateStep::UploadSshKey);
+        }
+        let groups: BTreeSet<String> =
+            desired.nodes.iter().map(|node| desired.forest_labels.placement_group_name(node)).collect();
+        let exists = |name: &String| inventory.placement_groups.iter().any(|group| group.name == *name);
+        missing.extend(groups.into_iter().filter(|name| !exists(name)).map(CreateStep::CreatePlacementGroup));
+        match inventory.firewalls.first() {
+            None => missing.push(CreateStep::CreateFirewall),
+            Some(firewall) if !are_rules_equivalent(&firewall.rules, &desired.rules) => {
+                missing.push(CreateStep::SetFirewallRules(firewall.id));
+            }
+            Some(firewall) if missing.is_empty() => {
+                return Ok(Self { firewall, key: key.flatten().map(|key| key.id) });
+            }
+            Some(_) => {}
+        }
+        Err(missing)
+    }
+}
+
+fn server_steps(
+    desired: &DesiredServers,
+    offer_count: usize,
+    inventory: &CloudInventory,
+    failed_attempts: &FailedAttempts,
+    prerequisites: &ServerPrerequisites<'_>,
+) -> Result<Vec<CreateStep>, CreationBlocked> {
+    let mut steps = Vec::new();
+    for node in &desired.nodes {
+        if let Some(server) = inventory.servers.iter().find(|server| server.name == node.as_str()) {
+            steps.extend(step_for_existing_server(server, failed_attempts));
+            continue;
+        }
+        let offer = (0..offer_count)
+            .find(|offer| !failed_attempts.sold_out_offers.contains(offer))
+            .ok_or(CreationBlocked::SoldOut)?;
+        let group = desired.forest_labels.placement_group_name(node);
+        let group = inventory
+            .placement_groups
+            .iter()
+            .find(|candidate| candidate.name == group)
+            .map_or(0, |candidate| candidate.id);
+        let (firewall, key) = (prerequisites.firewall.id, prerequisites.key);
+        steps.push(CreateStep::CreateServer { node: node.clone(), offer, firewall, group, key });
+    }
+    Ok(steps)
+}
+
+/// Returns the step that an existing server needs, if any.
+fn step_for_existing_server(server: &CloudServer, failed_attempts: &FailedAttempts) -> Option<CreateStep> {
+    match server.status {
+        ServerStatus::Deleting => Some(CreateStep::Wait),
+        _ if failed_attempts.failed_servers.contains(&server.id) => {
+            Some(CreateStep::DeleteFailedServer(server.id))
+        }
+        ServerStatus::Off => Some(CreateStep::PowerOn(server.id)),
+        _ => None,
+    }
+}
+
+/// Compares rule sets, ignoring descriptions and the order of rules and source networks.
+fn are_rules_equivalent(one: &[FirewallRule], other: &[FirewallRule]) -> bool {
+    let normalize = |rules: &[FirewallRule]| -> BTreeSet<FirewallRule> {
+        let normalize = |rule: &FirewallRule| {
+            let mut rule = FirewallRule { description: None, ..rule.clone() };
+            rule.source_ips.sort();
+            rule
+        };
+        rules.iter().map(normalize).collect()
+    };
+    normalize(one) == normalize(other)
+}
+
+#[cfg(test)]
+mod tests;

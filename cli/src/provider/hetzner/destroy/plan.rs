@@ -1,0 +1,44 @@
+//! Plans the deletion of a forest's cloud resources. The module is pure, like [`crate::provider::hetzner::create::plan`]. An empty plan means that
+//! everything is gone.
+
+use crate::provider::hetzner::api::types::{ServerStatus, SshKey};
+use crate::provider::hetzner::inventory::CloudInventory;
+use crate::provider::hetzner::labels::{ForestLabels, MANAGED_BY_LABEL};
+
+/// One deletion step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DestroyStep {
+    DeleteServer(u64),
+    /// Detach the firewall from its label selector.
+    DetachFirewall(u64),
+    DeleteFirewall(u64),
+    DeletePlacementGroup(u64),
+    /// Wait and plan again, because a server is being deleted.
+    Wait,
+}
+
+/// Returns the next steps, which can run concurrently. Servers are deleted first because the firewall and placement
+/// groups are in use until then.
+pub fn next_steps(forest_labels: &ForestLabels, inventory: &CloudInventory) -> Vec<DestroyStep> {
+    let owned = inventory.owned_by(forest_labels);
+    if !owned.servers.is_empty() {
+        let step = |status, id| {
+            if status == ServerStatus::Deleting { DestroyStep::Wait } else { DestroyStep::DeleteServer(id) }
+        };
+        return owned.servers.iter().map(|server| step(server.status, server.id)).collect();
+    }
+    let firewalls = owned.firewalls.iter().map(|firewall| match firewall.applied_to.is_empty() {
+        true => DestroyStep::DeleteFirewall(firewall.id),
+        false => DestroyStep::DetachFirewall(firewall.id),
+    });
+    firewalls
+        .chain(owned.placement_groups.iter().map(|group| DestroyStep::DeletePlacementGroup(group.id)))
+        .collect()
+}
+
+/// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with its last server.
+pub fn managed_key_ids(keys: &[SshKey]) -> Vec<u64> {
+    let is_managed =
+        |key: &&SshKey| key.labels.get(MANAGED_BY_LABEL.0).map(String::as_str) == Some(MANAGED_BY_LABEL.1);
+    keys.iter().filter(is_managed).map(|key| key.id).collect()
+}

@@ -1,0 +1,182 @@
+//! Gives each new machine its user data and, where possible, its own Storage Box subaccount. Also replaces and deletes
+//! those accounts.
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+use forest_core::registry::Registry;
+use forest_core::secret::Secret;
+use futures::FutureExt as _;
+use futures::future::LocalBoxFuture;
+use serde_json::json;
+
+use super::accounts::{ACCOUNT_LABEL, ShareAccount, SubaccountManager, is_past_assignment_window};
+use super::api::subaccounts::Subaccount;
+use super::api::types::CloudServer;
+use super::context::HetznerProvider;
+use super::create::{NodeUserData, UserDataSource};
+use super::destroy::destroy_forest;
+use super::labels::ForestLabels;
+use super::provider::SERVER_DELETE_TIMEOUT;
+use super::record::HetznerForestPlan;
+use super::user_data::UserDataInputs;
+use crate::error::CliError;
+use crate::forest::provider::LocatedForest;
+use crate::forest::teardown::NodeOutcome;
+use crate::sanitize;
+use crate::ui::progress::ProgressReporter;
+
+/// Builds the user data for each new machine.
+pub(super) struct UserDataBuilder<'a> {
+    pub(super) provider: &'a HetznerProvider,
+    pub(super) inputs: UserDataInputs<'a>,
+    pub(super) accounts: Option<&'a SubaccountManager>,
+    pub(super) forest_labels: ForestLabels,
+}
+
+impl UserDataSource for UserDataBuilder<'_> {
+    fn user_data_for<'a>(&'a self, node: &'a NodeId) -> LocalBoxFuture<'a, Result<NodeUserData, CliError>> {
+        let future = async move {
+            let Some(accounts) = self.accounts else {
+                let user_data = self.inputs.render(node, &self.provider.share, &self.provider.location)?;
+                return Ok(NodeUserData { user_data, account: None });
+            };
+            let account = accounts.ensure_node_account(&self.forest_labels, node).await?;
+            let user_data = self.inputs.render(node, &account.share, &account.location)?;
+            Ok(NodeUserData { user_data, account: Some(account.id) })
+        };
+        future.boxed_local()
+    }
+}
+
+impl HetznerProvider {
+    /// Deletes the accounts that this command left unused. A failure is only logged, because the account is deleted
+    /// with its node later.
+    pub(super) async fn clean_up_unused_accounts(
+        &self,
+        accounts: &SubaccountManager,
+        forest_labels: &ForestLabels,
+        previous: &[Subaccount],
+    ) {
+        let cleanup = async {
+            let servers = self.api()?.servers(&forest_labels.forest_selector()).await?;
+            Ok::<_, CliError>(accounts.delete_unused(&servers, previous).await?)
+        };
+        if let Err(err) = cleanup.await {
+            tracing::warn!("failed to delete unused Storage Box subaccounts: {}", err.message);
+        }
+    }
+
+    /// Deletes the accounts of the nodes for which `is_gone` returns true. A failure to list Storage Boxes is only
+    /// logged if the servers' labels show that no node has an account.
+    pub(super) async fn delete_node_accounts(
+        &self,
+        forest_labels: &ForestLabels,
+        servers: &[CloudServer],
+        is_gone: impl Fn(&str) -> bool,
+    ) -> Result<(), CliError> {
+        let accounts = match self.accounts().await {
+            Err(err) if !may_have_accounts(servers) => {
+                tracing::warn!(
+                    "failed to check whether the nodes had Storage Box subaccounts: {}",
+                    err.message
+                );
+                return Ok(());
+            }
+            accounts => accounts?,
+        };
+        let Some(accounts) = accounts else { return Ok(()) };
+        let obsolete = accounts
+            .list_node_accounts(forest_labels)
+            .await?
+            .into_iter()
+            .filter(|account| is_gone(account.node()));
+        Ok(accounts.delete_accounts(obsolete.map(|account| account.id).collect()).await?)
+    }
+
+    /// Moves a node to a new account on the share. The node remounts with the new account before the old one is
+    /// deleted.
+    pub(super) async fn rotate_node_account(
+        &self,
+        forest: &LocatedForest<'_, Self>,
+        node: &NodeId,
+        progress: &mut ProgressReporter,
+    ) -> Result<(), CliError> {
+        let forest_labels = forest.record.forest_labels();
+        let accounts = self.accounts().await?.ok_or_else(|| {
+            let message = format!(
+                "cannot create node subaccounts: the API token's project has no Storage Box with the \
+                 account {}",
+                self.share.username
+            );
+            CliError::new(Reason::NotSupported, message)
+        })?;
+        // Create no account for a node that is unreachable or would refuse `remount`.
+        forest.exec(node, &["check-state"], node, progress).await?;
+        progress.set_status(node.as_str(), "creating a Storage Box subaccount");
+        let previous = accounts.list_node_accounts(&forest_labels).await?;
+        let ShareAccount { id, share, .. } = accounts.ensure_node_account(&forest_labels, node).await?;
+        let payload = json!({
+            "source": share.source, "username": share.username, "password": share.password.expose(),
+        });
+        // If this fails, the remount may still have happened, so the new account is kept.
+        let payload =
+            forest.exec_with_secret(node, &["remount"], &Secret::from(payload.to_string()), progress).await?;
+        self.label_server_with_account(&forest_labels, node, id).await?;
+        let replaced = payload["replaced"].as_str().unwrap_or_default();
+        let is_old = |account: &Subaccount| {
+            account.node() == node.as_str()
+                && (account.username.as_deref() == Some(replaced) || is_past_assignment_window(account))
+        };
+        accounts
+            .delete_accounts(
+                previous.iter().filter(|account| is_old(account)).map(|account| account.id).collect(),
+            )
+            .await?;
+        let had_own_account = previous.iter().any(|account| account.username.as_deref() == Some(replaced));
+        let warning = match had_own_account || replaced.is_empty() || replaced == share.username {
+            true => String::new(),
+            false => format!(
+                "; the node also knew the password of {}, so change that password",
+                sanitize::line(replaced)
+            ),
+        };
+        progress.finish(node.as_str(), &format!("share mounted as {}{warning}", share.username));
+        Ok(())
+    }
+
+    /// Records the account's ID in a label on the node's server.
+    async fn label_server_with_account(
+        &self,
+        forest_labels: &ForestLabels,
+        node: &NodeId,
+        account: u64,
+    ) -> Result<(), CliError> {
+        let api = self.api()?;
+        let servers = api.servers(&forest_labels.forest_selector()).await?;
+        let is_node_server =
+            |server: &&CloudServer| server.name == node.as_str() && forest_labels.matches(&server.labels);
+        let Some(server) = servers.iter().find(is_node_server) else { return Ok(()) };
+        let mut labels = server.labels.clone();
+        labels.insert(ACCOUNT_LABEL.to_owned(), account.to_string());
+        Ok(api.set_labels(server.id, &labels).await?)
+    }
+
+    /// Destroys all of a forest's cloud resources: servers, supporting resources and Storage Box accounts.
+    pub(super) async fn destroy_servers_and_accounts(
+        &self,
+        registry: &Registry,
+        plan: &HetznerForestPlan,
+    ) -> Result<Vec<NodeOutcome>, CliError> {
+        let (api, forest_labels) = (self.api()?, plan.forest_labels());
+        let servers = api.servers(&forest_labels.forest_selector()).await?;
+        let outcomes = destroy_forest(api, registry, plan, SERVER_DELETE_TIMEOUT).await?;
+        self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
+        Ok(outcomes)
+    }
+}
+
+/// Returns whether nodes may have Storage Box subaccounts. Machines that use the shared account carry no account label.
+/// Without any machine the answer is unknown, so this returns `true`.
+pub(super) fn may_have_accounts(servers: &[CloudServer]) -> bool {
+    servers.is_empty() || servers.iter().any(|server| server.labels.contains_key(ACCOUNT_LABEL))
+}

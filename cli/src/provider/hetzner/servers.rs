@@ -1,0 +1,89 @@
+//! Creates a forest's cloud servers in coordination with the registry. A node that another command has removed in the
+//! meantime gets no server, or its new server is deleted again.
+
+use std::time::Duration;
+
+use forest_core::id::NodeId;
+use forest_core::reason::Reason;
+
+use super::api::HetznerClient;
+use super::api::types::CloudServer;
+use super::create::plan::{DesiredServers, SshPublicKey};
+use super::create::{ServerCreation, UserDataSource};
+use super::labels::firewall_rules;
+use super::offers::ServerOffer;
+use super::record::{self, HetznerForestPlan};
+use crate::error::CliError;
+use crate::forest::provider::RegistryAccess;
+use crate::ui::progress::ProgressReporter;
+
+/// Template for new servers.
+pub struct ServerTemplate<'a> {
+    /// Candidate server types and locations, best first.
+    pub offers: &'a [ServerOffer],
+    /// SSH key that may log in.
+    pub key: Option<SshPublicKey>,
+    /// Source of each server's user data.
+    pub user_data_source: &'a dyn UserDataSource,
+    /// Whether servers get an IPv4 address in addition to IPv6.
+    pub ipv4: bool,
+}
+
+/// Access to the Cloud API and the registry.
+pub struct ServerProvisioner<'a> {
+    pub api: &'a HetznerClient,
+    pub registry_access: &'a dyn RegistryAccess,
+}
+
+impl ServerProvisioner<'_> {
+    /// Creates the missing servers of these nodes.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if creation fails. The resources created so far remain, and the next command resumes from
+    /// there. If another command tore the forest down in the meantime, they are deleted.
+    pub async fn create_servers(
+        &self,
+        plan: &HetznerForestPlan,
+        nodes: Vec<NodeId>,
+        template: &ServerTemplate<'_>,
+        timeout: Duration,
+        progress: &mut ProgressReporter,
+    ) -> Result<Vec<CloudServer>, CliError> {
+        let desired = DesiredServers {
+            forest_labels: plan.forest_labels(),
+            nodes,
+            key: template.key.clone(),
+            rules: firewall_rules(),
+        };
+        let ServerTemplate { offers, user_data_source, ipv4, .. } = *template;
+        let check_membership = || {
+            Ok(record::membership_status(
+                &self.registry_access.read()?,
+                &desired.forest_labels,
+                &desired.nodes,
+            ))
+        };
+        let creation = ServerCreation {
+            api: self.api,
+            desired: &desired,
+            offers,
+            user_data_source,
+            ipv4,
+            check_membership: &check_membership,
+        };
+        let result = creation.run(timeout, progress).await;
+        if result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
+            self.remove_unused_artifacts(plan)?;
+        }
+        result
+    }
+
+    /// Deletes this forest's binaries from the share, except those that a forest still uses.
+    fn remove_unused_artifacts(&self, plan: &HetznerForestPlan) -> Result<(), CliError> {
+        let files = plan.artifacts();
+        self.registry_access.update(&mut |registry| {
+            self.registry_access.delete_unused_artifacts(registry, &plan.id, &files);
+            Ok(None)
+        })
+    }
+}

@@ -1,0 +1,108 @@
+//! Finds and validates the operator's SSH public key. A private key is rejected by its first line and never displayed.
+
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+
+use forest_core::reason::Reason;
+
+use super::create::plan::SshPublicKey;
+use crate::config::MachineConfig;
+use crate::environment::Environment;
+use crate::error::CliError;
+
+/// Default key paths, relative to the home directory.
+const DEFAULT_KEY_PATHS: [&str; 3] = [".ssh/id_ed25519.pub", ".ssh/id_ecdsa.pub", ".ssh/id_rsa.pub"];
+/// Maximum size of a public key file, in bytes.
+const MAX_KEY_FILE_BYTES: u64 = 16_384;
+
+/// Returns the configured key, or else the first default key that exists. Returns `None` if there is none.
+///
+/// # Errors
+/// Returns a [`CliError`] if the file cannot be read or does not contain a public key.
+pub fn find_public_key(machine: &MachineConfig, env: &Environment) -> Result<Option<SshPublicKey>, CliError> {
+    let home = env.get("HOME").map(PathBuf::from);
+    let path = match &machine.key_path {
+        Some(path) => Some(path.clone()),
+        None => home
+            .and_then(|home| DEFAULT_KEY_PATHS.iter().map(|name| home.join(name)).find(|path| path.exists())),
+    };
+    let Some(path) = path else { return Ok(None) };
+    let text = read_public_key(&path)?;
+    let name = machine.key_name.clone().unwrap_or_else(|| derive_key_name(&text, env));
+    Ok(Some(SshPublicKey { name, text }))
+}
+
+fn read_public_key(path: &Path) -> Result<String, CliError> {
+    let invalid = |problem: &str| {
+        let message = format!("machine.ssh.key_path: {} {problem}", path.display());
+        CliError::new(Reason::ConfigInvalid, message)
+    };
+    let file = std::fs::File::open(path).map_err(|err| invalid(&format!("cannot be read: {err}")))?;
+    let mut text = String::new();
+    let read_result = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
+    read_result.map_err(|err| invalid(&format!("is not a public key: {err}")))?;
+    if text.starts_with("-----BEGIN") {
+        return Err(invalid("is a private key; use the matching .pub file"));
+    }
+    let line = text.trim();
+    let mut fields = line.split_whitespace();
+    let key_type = fields.next().unwrap_or_default();
+    let is_known_type = ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| key_type.starts_with(prefix));
+    match fields.next() {
+        Some(_) if is_known_type && !line.contains('\n') => Ok(line.to_owned()),
+        _ => Err(invalid(
+            "is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…",
+        )),
+    }
+}
+
+/// Derives the key's name in the project from its comment, or else from the user name.
+fn derive_key_name(key: &str, env: &Environment) -> String {
+    let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("cli");
+    let sanitized: String =
+        comment.chars().filter(|c| c.is_ascii_alphanumeric() || "-_.@".contains(*c)).collect();
+    format!("morpheus-{sanitized}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn find_in_temp_home(
+        file: &str,
+        text: &str,
+        machine: &MachineConfig,
+    ) -> Result<Option<SshPublicKey>, CliError> {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::create_dir(home.path().join(".ssh")).unwrap();
+        std::fs::write(home.path().join(file), text).unwrap();
+        let key_path = machine.key_path.as_ref().map(|path| home.path().join(path));
+        let machine = MachineConfig { key_path, ..machine.clone() };
+        find_public_key(&machine, &Environment::from([("HOME", home.path().to_str().unwrap())]))
+    }
+
+    #[test]
+    fn default_key_is_found_and_named_after_its_comment() {
+        let key = find_in_temp_home(".ssh/id_rsa.pub", "ssh-rsa AAAA me@here\n", &MachineConfig::default())
+            .unwrap()
+            .unwrap();
+        assert_eq!((key.name.as_str(), key.text.as_str()), ("morpheus-me@here", "ssh-rsa AAAA me@here"));
+        assert_eq!(find_in_temp_home(".ssh/other", "x", &MachineConfig::default()), Ok(None));
+    }
+
+    #[test]
+    fn invalid_public_key_is_rejected_without_showing_its_contents() {
+        let machine = MachineConfig { key_path: Some("key".into()), ..MachineConfig::default() };
+        for (text, part) in [
+            ("-----BEGIN OPENSSH PRIVATE KEY-----\nhunter2", "is a private key"),
+            ("hunter2", "is not a public key"),
+            ("ssh-rsa", "is not a public key"),
+            ("ssh-rsa AAAA\nssh-rsa hunter2", "is not a public key"),
+        ] {
+            let err = find_in_temp_home("key", text, &machine).unwrap_err();
+            assert!(err.message.contains(part) && !err.message.contains("hunter2"), "{err}");
+        }
+        let err = find_in_temp_home("other", "", &machine).unwrap_err();
+        assert!(err.message.contains("cannot be read"), "{err}");
+    }
+}

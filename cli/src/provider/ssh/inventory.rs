@@ -1,0 +1,78 @@
+//! The CLI host's inventory of which machine hosts which node. It has one local file per forest instance, which no node
+//! can write.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use forest_core::reason::Reason;
+use serde::{Deserialize, Serialize};
+
+use super::SshForestPlan;
+use crate::atomic_file;
+use crate::environment::Environment;
+use crate::error::CliError;
+use crate::forest::launch_options::LaunchOptions;
+
+/// A machine that hosts a node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SshMachine {
+    /// SSH destination: `root@host`, or an alias from the SSH configuration.
+    pub(super) destination: String,
+    /// Address for health queries to the machine's agent.
+    pub(super) ip: IpAddr,
+}
+
+/// Inventory of one forest instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct MachineInventory {
+    /// Machines by node ID.
+    pub(super) machines: BTreeMap<String, SshMachine>,
+    /// Launch options of the engines.
+    pub(super) launch_options: LaunchOptions,
+}
+
+/// Directory of the inventory files.
+#[derive(Debug, Clone)]
+pub(super) struct InventoryStore(PathBuf);
+
+impl InventoryStore {
+    pub(super) fn new(env: &Environment) -> Result<Self, CliError> {
+        let state = env.xdg_dir("XDG_STATE_HOME", ".local/state");
+        state.map(|state| Self(state.join("morpheus/machines"))).ok_or_else(|| {
+            CliError::new(Reason::LocalState, "cannot locate the state directory: set HOME or XDG_STATE_HOME")
+        })
+    }
+
+    fn path(&self, plan: &SshForestPlan) -> PathBuf {
+        self.0.join(format!("{}-{}.json", plan.id, plan.provisioning_id))
+    }
+
+    fn read(path: &std::path::Path) -> Option<MachineInventory> {
+        serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    }
+
+    /// Returns the forest's inventory, which is empty if another CLI host planted the forest.
+    pub(super) fn load(&self, plan: &SshForestPlan) -> MachineInventory {
+        Self::read(&self.path(plan)).unwrap_or_default()
+    }
+
+    pub(super) fn save(&self, plan: &SshForestPlan, inventory: &MachineInventory) -> Result<(), CliError> {
+        atomic_file::create_private_dir(&self.0)?;
+        atomic_file::replace(&self.path(plan), &serde_json::to_string_pretty(inventory).unwrap_or_default())
+    }
+
+    pub(super) fn delete(&self, plan: &SshForestPlan) {
+        // The file may not exist.
+        let _ = std::fs::remove_file(self.path(plan));
+    }
+
+    /// Returns whether a node of any forest uses this SSH destination.
+    pub(super) fn is_in_use(&self, destination: &str) -> bool {
+        let files = std::fs::read_dir(&self.0).into_iter().flatten().flatten();
+        let inventory = files.filter_map(|file| Self::read(&file.path()));
+        inventory
+            .flat_map(|inventory| inventory.machines.into_values())
+            .any(|machine| machine.destination == destination)
+    }
+}

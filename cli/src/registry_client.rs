@@ -1,0 +1,270 @@
+//! The registry client of the commands. It reads and updates the registry and the secrets on any backend, with the same
+//! update algorithm as every other writer.
+
+use std::path::Path;
+use std::str::FromStr as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::cluster_record::{self, ClusterDocument};
+use forest_core::id::ForestId;
+use forest_core::reason::Reason;
+use forest_core::registry::{
+    Backend, BackendError, BackendErrorKind, Clock as _, DocumentPaths, DocumentReadError, FsBackend,
+    ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, SystemClock, UpdateError, UpdateOptions,
+    UpdateOutcome, UpdateQueue, edit_forest, read, repair_from_last_good, update,
+};
+use forest_core::secret::Secret;
+use serde_json::{Map, Value};
+
+use crate::atomic_file;
+use crate::config::RegistryConfig;
+use crate::error::{CliError, format_error_chain};
+use crate::ui::interrupt;
+use crate::webdav::{WebDavBackend, WebDavClient};
+
+/// Maximum wait for the lease during a trial update.
+const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client for the directory that holds the registry and the secrets.
+pub struct RegistryClient {
+    backend: Box<dyn Backend>,
+    files: DocumentPaths,
+    /// The cached registries of local nodes.
+    node_caches: Vec<Registry>,
+}
+
+impl RegistryClient {
+    /// Opens the registry of the local forests, creating its directory if needed. Local writers take turns through the
+    /// `queue` lock. Data that the registry has lost is restored from `node_caches`, the caches of local nodes, including
+    /// stopped ones.
+    pub fn open_local(registry: &Path, queue: &Path, node_caches: Vec<Registry>) -> Result<Self, CliError> {
+        atomic_file::create_private_dir(registry.parent().unwrap_or(Path::new("/")))?;
+        let registry_client =
+            Self::open_directory(registry, Some(Arc::new(UpdateQueue::new(queue.to_owned()))))?;
+        Ok(Self { node_caches, ..registry_client })
+    }
+
+    /// Opens the configured registry. A remote server is not contacted yet.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the directory does not exist or the HTTP client cannot be created.
+    pub fn open_configured(location: RegistryConfig) -> Result<Self, CliError> {
+        match location {
+            RegistryConfig::Directory(path) => Self::open_directory(&path, None),
+            RegistryConfig::Storagebox(webdav_location, credentials) => {
+                let client = WebDavClient::new(&webdav_location, credentials)?;
+                let files = DocumentPaths::new(webdav_location.file());
+                Ok(Self {
+                    backend: Box::new(WebDavBackend::new(webdav_location, Box::new(client))),
+                    files,
+                    node_caches: Vec::new(),
+                })
+            }
+        }
+    }
+
+    fn open_directory(file: &Path, queue: Option<Arc<UpdateQueue>>) -> Result<Self, CliError> {
+        let dir = file.parent().unwrap_or(Path::new("/"));
+        let name = file.file_name().unwrap_or_default().to_string_lossy();
+        let backend = FsBackend::open(dir, queue).map_err(|err| backend_error(&err))?;
+        Ok(Self { backend: Box::new(backend), files: DocumentPaths::new(&name), node_caches: Vec::new() })
+    }
+
+    /// Returns the registry with lost data restored from the local nodes' caches, or `None` if nothing was lost.
+    fn repair_from_caches(&self, registry: &Registry) -> Option<Registry> {
+        self.node_caches.iter().fold(None, |repaired, cache| {
+            repaired.as_ref().unwrap_or(registry).repaired_from(cache).or(repaired)
+        })
+    }
+
+    /// Reads the current registry. A missing file counts as an empty registry, unless a last good copy exists. A
+    /// missing directory is an error.
+    pub fn read(&self) -> Result<Registry, CliError> {
+        let current = match read(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &self.files) {
+            Ok(snapshot) => {
+                let repaired = repair_from_last_good(&*self.backend, &self.files, &snapshot.doc)
+                    .map_err(|err| backend_error(&err))?;
+                repaired.unwrap_or(snapshot.doc)
+            }
+            Err(DocumentReadError::Missing(missing)) if !missing.copy => {
+                self.backend.list("").map(|_| Registry::empty()).map_err(|err| backend_error(&err))?
+            }
+            Err(DocumentReadError::Unreadable(err)) => return Err(backend_error(&err)),
+            Err(err) => return Err(CliError::new(err.reason(), self.describe_error(&err))),
+        };
+        Ok(self.repair_from_caches(&current).unwrap_or(current))
+    }
+
+    /// Updates the registry, waiting up to two minutes for other writers.
+    ///
+    /// # Errors
+    /// Returns the change's own error, or a [`CliError`] that explains what blocked the update.
+    pub fn update(
+        &self,
+        mut change: impl FnMut(&Registry) -> Result<Option<Registry>, CliError>,
+    ) -> Result<(), CliError> {
+        let options = UpdateOptions { create_missing: true, files: self.files.clone(), intent: None };
+        self.update_document(&options, |current| {
+            let repaired = self.repair_from_caches(current);
+            Ok(change(repaired.as_ref().unwrap_or(current))?.or(repaired))
+        })
+    }
+
+    /// Reads the secrets of `forest`.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if they are missing or unreadable.
+    pub fn read_secrets(&self, forest: &ForestId) -> Result<ClusterDocument, CliError> {
+        let files = cluster_record::document_paths(forest);
+        match read::<ClusterDocument>(&*self.backend, &SystemClock, &RegistryTimeouts::default(), &files) {
+            Ok(snapshot) => Ok(snapshot.doc),
+            Err(DocumentReadError::Unreadable(err)) => Err(backend_error(&err)),
+            Err(err) => {
+                let reason = match &err {
+                    DocumentReadError::Missing(_) => Reason::SecretsMissing,
+                    _ => err.reason(),
+                };
+                Err(CliError::new(
+                    reason,
+                    format!("{}: {}", self.backend.display_path(&files.file), format_error_chain(&err)),
+                ))
+            }
+        }
+    }
+
+    /// Updates the secrets of `forest`, which must already exist.
+    pub fn update_secrets(
+        &self,
+        forest: &ForestId,
+        change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, CliError>,
+    ) -> Result<(), CliError> {
+        self.update_document(
+            &UpdateOptions { files: cluster_record::document_paths(forest), ..UpdateOptions::default() },
+            change,
+        )
+    }
+
+    /// Stores environment variables for the engines of `forest`, creating its secrets file if needed.
+    pub fn set_variables(&self, forest: &ForestId, values: &[(String, Secret)]) -> Result<(), CliError> {
+        match self.backend.mkdir(cluster_record::RECORD_DIR) {
+            Err(err) if err.kind != BackendErrorKind::Exists => return Err(backend_error(&err)),
+            _ => {}
+        }
+        let to_update = |(name, value): &(String, Secret)| (name.clone(), Some(value.clone()));
+        let values: Vec<_> = values.iter().map(to_update).collect();
+        let options = UpdateOptions {
+            create_missing: true,
+            files: cluster_record::document_paths(forest),
+            intent: None,
+        };
+        self.update_document(&options, |current: &ClusterDocument| Ok(current.with_env_vars(&values)))
+    }
+
+    fn update_document<D: SharedDocument>(
+        &self,
+        options: &UpdateOptions,
+        change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+    ) -> Result<(), CliError> {
+        run_update(&*self.backend, &RegistryTimeouts::default(), options, change)
+    }
+
+    /// Deletes the secrets of `forest`, including backup and quarantined copies. Missing secrets are not an error.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] that names the file that could not be deleted.
+    pub fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
+        let files = cluster_record::document_paths(forest);
+        let quarantine_prefix = format!("{}.corrupt-", files.file);
+        let names = match self.backend.list(cluster_record::RECORD_DIR) {
+            Ok(names) => names,
+            Err(err) if err.kind == BackendErrorKind::NotFound => return Ok(()),
+            Err(err) => return Err(backend_error(&err)),
+        };
+        let paths = names.into_iter().map(|name| format!("{}/{name}", cluster_record::RECORD_DIR));
+        let belongs_to_forest = |path: &String| {
+            *path == files.file || *path == files.last_good || path.starts_with(&quarantine_prefix)
+        };
+        for path in paths.filter(belongs_to_forest) {
+            match self.backend.remove(&path) {
+                Err(err) if err.kind != BackendErrorKind::NotFound => return Err(backend_error(&err)),
+                _ => {}
+            }
+        }
+        // This succeeds only if the directory is empty.
+        let _ = self.backend.rmdir(cluster_record::RECORD_DIR);
+        Ok(())
+    }
+
+    fn describe_error(&self, err: &dyn std::error::Error) -> String {
+        format!("{}: {}", self.backend.display_path(&self.files.file), format_error_chain(err))
+    }
+}
+
+/// Runs a trial update on a backend. It takes the real lease, writes and replaces a scratch document, and deletes it
+/// again.
+///
+/// # Errors
+/// Returns the [`CliError`] that a real update would return. If the lease stays held for several seconds, the error
+/// names its holder.
+pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
+    // Delay an interruption until the scratch files are deleted.
+    let _update_guard = interrupt::RegistryUpdateGuard::new();
+    // Later lease holders clean up files with this prefix.
+    let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
+    let files = DocumentPaths { last_good: format!("{file}.good"), file };
+    let options = UpdateOptions { create_missing: true, files, intent: None };
+    let limits = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
+    let result = ["first", "second"].into_iter().try_for_each(|status| {
+        run_update(backend, &limits, &options, |registry: &Registry| {
+            let forest =
+                ForestId::from_str("check").map_err(|err| CliError::new(Reason::Usage, err.to_string()))?;
+            let edit =
+                |record: &mut Map<String, Value>| drop(record.insert("status".to_owned(), status.into()));
+            Ok(edit_forest(registry, &forest, SystemClock.now(), edit))
+        })
+    });
+    for path in [&options.files.file, &options.files.last_good] {
+        match backend.remove(path) {
+            Err(err) if err.kind != BackendErrorKind::NotFound => {
+                tracing::warn!(
+                    err = format_error_chain(&err),
+                    "failed to delete a scratch file from the share"
+                );
+            }
+            _ => {}
+        }
+    }
+    result
+}
+
+fn run_update<D: SharedDocument>(
+    backend: &dyn Backend,
+    limits: &RegistryTimeouts,
+    options: &UpdateOptions,
+    change: impl FnMut(&D) -> Result<Option<D>, CliError>,
+) -> Result<(), CliError> {
+    let _update_guard = interrupt::RegistryUpdateGuard::new();
+    match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), limits, options, change) {
+        Ok(UpdateOutcome::Unchanged | UpdateOutcome::Committed { .. }) => Ok(()),
+        Err(UpdateError::Change(error)) => Err(error),
+        Err(UpdateError::Backend(err)) => Err(backend_error(&err)),
+        Err(err) => {
+            let message =
+                format!("{}: {}", backend.display_path(&options.files.file), format_error_chain(&err));
+            Err(CliError::new(err.reason().unwrap_or(Reason::RegistryWrite), message))
+        }
+    }
+}
+
+/// Converts a backend error, which already names its path or URL, to a command error.
+pub fn backend_error(err: &BackendError) -> CliError {
+    let reason = err.reason();
+    let message = format_error_chain(err);
+    match reason {
+        Reason::RegistryServerUnsupported | Reason::ShareFormat => {
+            CliError::new(reason, format!("{message}; {}", reason.remedy()))
+        }
+        _ => CliError::new(reason, message),
+    }
+}

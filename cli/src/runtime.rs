@@ -1,0 +1,86 @@
+//! Runs a command on its own thread, which may block on a disk or a server for any length of time.
+//!
+//! Timers, connections and child processes are driven by a runtime worker thread. The main thread listens for Ctrl-C
+//! and SIGTERM throughout.
+
+use std::process::ExitCode;
+use std::thread;
+
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::low_level::emulate_default_handler;
+use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::oneshot;
+
+use crate::commands::Cli;
+use crate::environment::Environment;
+use crate::error::CliError;
+use crate::ui::interrupt::wait_for_registry_updates;
+use crate::ui::{CommandOutput, Ui};
+
+/// The stack size of the command thread. It matches a main thread's, because command futures are large.
+const COMMAND_STACK_SIZE: usize = 8 << 20;
+
+type CommandResult = Result<CommandOutput, CliError>;
+
+/// Runs the command until it completes or is interrupted, and returns the exit code.
+pub fn run(cli: Cli, env: Environment, ui: &Ui) -> ExitCode {
+    match run_with_runtime(cli, env, ui) {
+        Ok(output) => ui.print_result(&output),
+        Err(error) => ui.report_failure(&error),
+    }
+}
+
+fn run_with_runtime(cli: Cli, env: Environment, ui: &Ui) -> CommandResult {
+    crate::install_tls();
+    let runtime = Builder::new_multi_thread()
+        .worker_threads(1)
+        .enable_all()
+        .build()
+        .map_err(CliError::runtime_setup)?;
+    let receiver = spawn_command(cli, env, ui, &runtime)?;
+    let result = runtime.block_on(wait_for_result_or_signal(receiver, ui));
+    // Do not wait for pending blocking work, such as a DNS lookup that hangs.
+    runtime.shutdown_background();
+    result
+}
+
+fn spawn_command(
+    cli: Cli,
+    env: Environment,
+    ui: &Ui,
+    runtime: &Runtime,
+) -> Result<oneshot::Receiver<CommandResult>, CliError> {
+    let (sender, receiver) = oneshot::channel();
+    let (handle, ui) = (runtime.handle().clone(), ui.clone());
+    let task = move || {
+        // The receiver is dropped only when the process is exiting.
+        let _ = sender.send(handle.block_on(crate::commands::run(cli, &env, &ui)));
+    };
+    let thread = thread::Builder::new().name("command".to_owned()).stack_size(COMMAND_STACK_SIZE);
+    thread.spawn(task).map_err(CliError::runtime_setup)?;
+    Ok(receiver)
+}
+
+/// Waits for the command to complete. On an interruption it prints the resume hint and terminates the process by the
+/// same signal, so that the shell sees the interruption.
+async fn wait_for_result_or_signal(mut receiver: oneshot::Receiver<CommandResult>, ui: &Ui) -> CommandResult {
+    let mut interrupts = signal(SignalKind::interrupt()).map_err(CliError::runtime_setup)?;
+    let mut terminations = signal(SignalKind::terminate()).map_err(CliError::runtime_setup)?;
+    loop {
+        let signal = tokio::select! {
+            result = &mut receiver => return result.unwrap_or_else(|_| Err(CliError::panicked())),
+            _ = interrupts.recv() => SIGINT,
+            _ = terminations.recv() => SIGTERM,
+        };
+        if let Some(_output_guard) = ui.report_interruption() {
+            tokio::select! {
+                () = wait_for_registry_updates() => {}
+                // A second Ctrl-C exits immediately.
+                _ = interrupts.recv() => {}
+            }
+            // This call does not return.
+            let _ = emulate_default_handler(signal);
+        }
+    }
+}

@@ -1,0 +1,501 @@
+//! The registry's storage backend over WebDAV. HTTP lacks some file system operations, which are emulated as follows.
+//!
+//! **Removing an empty directory.** DELETE is recursive. The directory is therefore listed, moved to a private name,
+//! listed again, and only then deleted. If another client moved a lease there in the meantime, it is moved back. A
+//! client's own lease is moved away with its owner file inside, so the lease never appears free in between.
+//!
+//! **Publishing.** A MOVE onto a file deletes that file first, so readers would briefly find none. The document is
+//! written with PUT instead, which servers implement with a temporary file and a rename. The lease cannot fence a PUT.
+//! `If-Match` is the second line of defence, but only a partial one, because servers check it first and write
+//! afterwards. The last good copy, which is not read while the document is intact, is moved out of the lease directory
+//! and is thus fenced as on a file system. That move is also the last check of the lease before the PUT.
+//!
+//! **Weak ETags.** A weak ETag, which Apache returns for a file changed within the last two seconds, never matches.
+//! `If-Unmodified-Since` is used instead. Its one-second resolution is sufficient because a lease is not taken over
+//! until it is a minute old.
+//!
+//! **Directories.** Their URLs end in a slash, including in `Destination`. Without it lighttpd redirects and nginx
+//! rejects the request.
+//!
+//! **Acquiring the lease.** The lease directory is listed regardless of the response to the MOVE. In a race, WsgiDAV
+//! moves the second directory inside the first, and it is then moved out again. Whether MOVE provides mutual exclusion
+//! at all is tested once, on two private directories (`conformance`).
+//!
+//! **Reading for an update.** After a node replaces a file, lighttpd serves the old contents for a second or two, and
+//! rclone truncates the new contents to the old length. A server-side copy under a new name always has the current
+//! contents.
+//!
+//! Durability of an acknowledged write depends on the server, because WebDAV has no sync operation.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+
+use forest_core::registry::{
+    Backend, BackendError, BackendErrorKind, BackendOp, CommitBase, PublishRequest, VersionTag,
+};
+use jiff::Timestamp;
+use url::Url;
+
+use super::conformance;
+use super::etag::HttpValidators;
+use super::http::{HttpError, HttpRequest, HttpResponse, HttpTransport};
+use super::location::WebDavLocation;
+use super::propfind::{self, ListingError};
+use super::status::{HttpStatusError, error_kind, is_success};
+
+/// Name prefix of directories that were moved away for deletion. Later lease holders clean up any leftovers.
+pub(super) const TRASH_PREFIX: &str = ".registry.gone.";
+/// Name of the lease directory. Its contents are deleted with it.
+const LEASE_DIR: &str = ".registry.lease";
+/// An ETag that matches no file.
+const UNMATCHABLE_ETAG: &str = "\"of-no-file\"";
+
+type HttpHeader = (&'static str, String);
+
+/// Registry backend for a directory on a WebDAV server.
+pub struct WebDavBackend {
+    location: WebDavLocation,
+    http: Box<dyn HttpTransport>,
+    /// Whether the server has ever responded.
+    has_responded: AtomicBool,
+    /// Whether the server honours `If-Match`, once that has been tested.
+    if_match_support: OnceLock<bool>,
+    /// Whether the server has passed the conformance check.
+    pub(super) passed_conformance: AtomicBool,
+    /// Whether MKCOL succeeds on an existing directory. This indicates rclone, which may serve stale listings for
+    /// minutes.
+    pub(super) may_serve_stale_listings: AtomicBool,
+    /// Number of consecutive conformance checks in which the server rejected a step.
+    pub(super) conformance_failures: AtomicU32,
+}
+
+impl WebDavBackend {
+    /// Creates the backend for the directory of `location`, without sending any request.
+    pub fn new(location: WebDavLocation, http: Box<dyn HttpTransport>) -> Self {
+        let [has_responded, passed_conformance, may_serve_stale_listings] =
+            [const { AtomicBool::new(false) }; 3];
+        Self {
+            location,
+            http,
+            has_responded,
+            if_match_support: OnceLock::new(),
+            passed_conformance,
+            may_serve_stale_listings,
+            conformance_failures: AtomicU32::new(0),
+        }
+    }
+
+    /// Returns the backend's location.
+    pub fn location(&self) -> &WebDavLocation {
+        &self.location
+    }
+
+    /// Creates the directory at `url`.
+    pub(super) fn mkcol(&self, url: &Url) -> Result<(), BackendError> {
+        self.send_checked(BackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
+    }
+
+    /// Sends one request and returns the response, whatever its status.
+    fn send(
+        &self,
+        op: BackendOp,
+        method: &'static str,
+        url: Url,
+        headers: Vec<HttpHeader>,
+        body: &[u8],
+    ) -> Result<HttpResponse, BackendError> {
+        let path = url.to_string();
+        let result = self.http.send(HttpRequest { method, url, headers, body: body.to_vec() });
+        match result {
+            Ok(response) => {
+                self.has_responded.store(true, Ordering::Relaxed);
+                Ok(response)
+            }
+            Err(err) => {
+                let kind = err.kind(self.has_responded.load(Ordering::Relaxed));
+                let source = match err {
+                    // The size message is complete without further context.
+                    HttpError::ResponseTooLarge(..) => err.to_string().into(),
+                    err => err.into(),
+                };
+                Err(BackendError { op, path, kind, source })
+            }
+        }
+    }
+
+    /// Retries a 403 up to three times. Some servers check first and act afterwards, and respond with 403 if another
+    /// client got in between: Apache for a directory that was just created, and dufs for one that was just deleted. A
+    /// retry returns the real status.
+    fn retry_forbidden(
+        response: &mut HttpResponse,
+        send_request: impl Fn() -> Result<HttpResponse, BackendError>,
+    ) -> Result<(), BackendError> {
+        for _ in 0..3 {
+            if response.status == 403 {
+                *response = send_request()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Sends a request and turns an unsuccessful status into an error.
+    fn send_checked(
+        &self,
+        op: BackendOp,
+        method: &'static str,
+        url: &Url,
+        headers: &[HttpHeader],
+        body: &[u8],
+    ) -> Result<HttpResponse, BackendError> {
+        let path = url.to_string();
+        let send_request = || self.send(op, method, url.clone(), headers.to_vec(), body);
+        let mut response = send_request()?;
+        if matches!(method, "GET" | "HEAD" | "MKCOL" | "DELETE") {
+            Self::retry_forbidden(&mut response, send_request)?;
+        }
+        if is_success(response.status) {
+            return Ok(response);
+        }
+        let source = HttpStatusError::new(method, &response).into();
+        Err(BackendError { op, path, kind: error_kind(op, response.status), source })
+    }
+
+    pub(super) fn put(
+        &self,
+        op: BackendOp,
+        path: &str,
+        condition: Option<HttpHeader>,
+        bytes: &[u8],
+    ) -> Result<(), BackendError> {
+        let mut headers = vec![("Content-Type", "application/json".to_owned())];
+        headers.extend(condition);
+        self.send_checked(op, "PUT", &self.location.url(path), &headers, bytes).map(drop)
+    }
+
+    /// Moves a file. rclone responds with 403 if the source is missing, which is mapped to "not found".
+    fn move_file(
+        &self,
+        op: BackendOp,
+        from: &str,
+        to: &str,
+        overwrite: &'static str,
+    ) -> Result<(), BackendError> {
+        let move_result = self.send_move(op, &self.location.url(from), &self.location.url(to), overwrite);
+        match move_result {
+            Err(err) if err.kind == BackendErrorKind::Denied && self.is_missing(from) => {
+                Err(BackendError { kind: BackendErrorKind::NotFound, ..err })
+            }
+            move_result => move_result,
+        }
+    }
+
+    /// Moves a directory to an unused name. If a server that passed the conformance check rejects the move, the outcome
+    /// is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone: 403).
+    pub(super) fn rename_dir(&self, op: BackendOp, from: &str, to: &str) -> Result<(), BackendError> {
+        let move_result = self.send_move(op, &self.location.dir_url(from), &self.location.dir_url(to), "F");
+        move_result.map_err(|err| match err.kind {
+            BackendErrorKind::Denied | BackendErrorKind::Other
+                if self.passed_conformance.load(Ordering::Relaxed) =>
+            {
+                BackendError { kind: BackendErrorKind::Ambiguous, ..err }
+            }
+            _ => err,
+        })
+    }
+
+    /// Confirms that a file reported as missing is really absent, on a server with a stale cache. It briefly creates a
+    /// directory at `path`, which fails if a file is there.
+    fn confirm_absent(&self, path: &str) -> Result<(), BackendError> {
+        if !self.may_serve_stale_listings.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        match self.mkdir(path) {
+            Ok(()) => {
+                self.delete_private_dir(path);
+                Ok(())
+            }
+            // The parent directory is missing too.
+            Err(err) if err.kind == BackendErrorKind::NotFound => Ok(()),
+            Err(err) if err.kind == BackendErrorKind::Ambiguous && !err.source.is::<HttpStatusError>() => {
+                Err(err)
+            }
+            Err(_) => Err(conformance::nonconformance_error(self, conformance::STALE_CACHE_MESSAGE)),
+        }
+    }
+
+    fn send_move(
+        &self,
+        op: BackendOp,
+        from: &Url,
+        to: &Url,
+        overwrite: &'static str,
+    ) -> Result<(), BackendError> {
+        let headers = vec![("Destination", to.to_string()), ("Overwrite", overwrite.to_owned())];
+        self.send_checked(op, "MOVE", from, &headers, &[]).map(drop)
+    }
+
+    fn is_missing(&self, path: &str) -> bool {
+        let response =
+            self.send_checked(BackendOp::Read, "HEAD", &self.location.url(path), &no_cache_headers(), &[]);
+        response.is_err_and(|err| err.kind == BackendErrorKind::NotFound)
+    }
+
+    fn propfind(&self, op: BackendOp, url: &Url, depth: &str) -> Result<Vec<u8>, BackendError> {
+        let headers =
+            vec![("Depth", depth.to_owned()), ("Content-Type", "application/xml; charset=utf-8".to_owned())];
+        let send_request =
+            || self.send(op, "PROPFIND", url.clone(), headers.clone(), propfind::PROPFIND_BODY.as_bytes());
+        let mut response = send_request()?;
+        Self::retry_forbidden(&mut response, send_request)?;
+        if response.status == 207 {
+            return Ok(response.body);
+        }
+        let source = HttpStatusError::new("PROPFIND", &response).into();
+        Err(BackendError { op, path: url.to_string(), kind: error_kind(op, response.status), source })
+    }
+
+    fn listing_error(&self, op: BackendOp, url: &Url, err: ListingError) -> BackendError {
+        let kind = match err {
+            // The listing may be torn by a concurrent change.
+            ListingError::Xml(_) => BackendErrorKind::Ambiguous,
+            _ => BackendErrorKind::Other,
+        };
+        BackendError { op, path: url.to_string(), kind, source: err.into() }
+    }
+
+    /// Returns whether the server honours `If-Match`. The result is `false` until the first update has tested it.
+    pub fn supports_if_match(&self) -> bool {
+        self.if_match_support.get().copied().unwrap_or_default()
+    }
+
+    /// Returns whether the server honours `If-Match`. The first call tests this on the file at `path`, which is
+    /// overwritten with `bytes` if the server ignores the header.
+    pub(super) fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, BackendError> {
+        if let Some(is_supported) = self.if_match_support.get() {
+            return Ok(*is_supported);
+        }
+        let result =
+            self.put(BackendOp::Publish, path, Some(("If-Match", UNMATCHABLE_ETAG.to_owned())), bytes);
+        let is_supported = match result {
+            Ok(()) => {
+                tracing::warn!(server = %self.location.dir(),
+                    "WebDAV server ignores If-Match; only the lease prevents concurrent updates");
+                false
+            }
+            Err(err) if err.kind == BackendErrorKind::Changed => true,
+            Err(err) => return Err(BackendError { op: BackendOp::Stage, ..err }),
+        };
+        Ok(*self.if_match_support.get_or_init(|| is_supported))
+    }
+
+    /// Returns the precondition header under which `publish` may replace its target.
+    fn publish_precondition(&self, publish: &PublishRequest<'_>) -> Result<Option<HttpHeader>, BackendError> {
+        let base = match publish.base {
+            CommitBase::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
+            CommitBase::Any => return Ok(None),
+            CommitBase::Tag(tag) => HttpValidators::from_tag(tag),
+        };
+        let (condition, may_check_conditions) =
+            (base.precondition(), self.if_match_support.get() != Some(&false));
+        if base == HttpValidators::default()
+            || (may_check_conditions && matches!(condition, Some(("If-Match", _))))
+        {
+            return Ok(condition);
+        }
+        // The server may not check the condition itself, and some support only `If-Match` (Apache 2.4.72). The next
+        // best option is to compare the state immediately before the write.
+        let head = || {
+            self.send_checked(
+                BackendOp::Publish,
+                "HEAD",
+                &self.location.url(publish.target),
+                &no_cache_headers(),
+                &[],
+            )
+        };
+        // HEAD has no side effects, so a transient failure can be retried.
+        let current = HttpValidators::from_response(&head().or_else(|_| head())?);
+        if current.is_same_version(&base) {
+            return Ok(condition.filter(|_| may_check_conditions));
+        }
+        let (path, source) =
+            (self.display_path(publish.target), "the file has changed since it was read".into());
+        Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Changed, source })
+    }
+
+    /// Removes a directory recursively if `should_remove` accepts its listing. The listing is checked before the
+    /// directory is moved to a private name, and again afterwards.
+    fn remove_dir_if(
+        &self,
+        path: &str,
+        should_remove: impl Fn(&Vec<String>) -> bool,
+    ) -> Result<(), BackendError> {
+        let list = |path: &str| self.list(path).map_err(|err| BackendError { op: BackendOp::Rmdir, ..err });
+        let not_empty_error = || {
+            let source = "the directory contains another client's files".into();
+            Err(BackendError {
+                op: BackendOp::Rmdir,
+                path: self.display_path(path),
+                kind: BackendErrorKind::NotEmpty,
+                source,
+            })
+        };
+        if !should_remove(&list(path)?) {
+            return not_empty_error();
+        }
+        let private_name = format!("{TRASH_PREFIX}{:032x}", rand::random::<u128>());
+        let move_result = self.rename_dir(BackendOp::Rmdir, path, &private_name);
+        // List the private name regardless of the response, because the move may have succeeded anyway.
+        let names = match (list(&private_name).or_else(|_| list(&private_name)), move_result) {
+            (Ok(names), _) => names,
+            (Err(_), Err(err)) | (Err(err), Ok(())) => return Err(err),
+        };
+        if !should_remove(&names) {
+            if let Err(err) = self.rename_dir(BackendOp::Rmdir, &private_name, path) {
+                // A third client has taken the name. The displaced owner will find its directory gone and start over,
+                // so it can be deleted.
+                tracing::info!(%err, "failed to restore a directory that another client had written to");
+                self.delete_private_dir(&private_name);
+            }
+            return not_empty_error();
+        }
+        self.delete_private_dir(&private_name);
+        Ok(())
+    }
+
+    /// Deletes a directory that already has a private name. A failure only leaves it for a later cleanup.
+    pub(super) fn delete_private_dir(&self, private_name: &str) {
+        let url = self.location.dir_url(private_name);
+        match self.send_checked(BackendOp::Rmdir, "DELETE", &url, &[], &[]) {
+            Err(err) if err.kind != BackendErrorKind::NotFound => tracing::debug!(%err,
+                "failed to delete a temporary directory; a later cleanup will remove it"),
+            _ => {}
+        }
+    }
+}
+
+impl Backend for WebDavBackend {
+    fn verify_exclusion(&self) -> Result<(), BackendError> {
+        conformance::check_once(self)
+    }
+
+    fn display_path(&self, path: &str) -> String {
+        self.location.url(path).to_string()
+    }
+
+    /// Reads a file. A truncated body is an error here, and a body cut to an older file's length fails to parse. The
+    /// read is retried in both cases.
+    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        let response =
+            self.send_checked(BackendOp::Read, "GET", &self.location.url(path), &no_cache_headers(), &[])?;
+        let tag = HttpValidators::from_response(&response).to_tag();
+        Ok((response.body, tag))
+    }
+
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        let (first_read, tag) = match self.read(path) {
+            Err(err) if err.kind == BackendErrorKind::NotFound => {
+                return self.confirm_absent(path).and(Err(err));
+            }
+            read => read?,
+        };
+        let copy = format!("{LEASE_DIR}/{:016x}.seen", rand::random::<u64>());
+        let headers =
+            vec![("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
+        if let Err(err) = self.send_checked(BackendOp::Read, "COPY", &self.location.url(path), &headers, &[])
+        {
+            // Without COPY, read again. The second result is at least as recent as the first.
+            tracing::debug!(%err, "WebDAV COPY failed; reading the file again instead");
+            return self.read(path);
+        }
+        let (bytes, _) = self.read(&copy)?;
+        // The tag describes the first response, so it is valid only if the contents are the same.
+        let tag = if bytes == first_read { tag } else { VersionTag::default() };
+        Ok((bytes, tag))
+    }
+
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        self.put(BackendOp::WriteNew, path, Some(("If-None-Match", "*".to_owned())), bytes)
+    }
+
+    fn mkdir(&self, path: &str) -> Result<(), BackendError> {
+        self.mkcol(&self.location.dir_url(path))
+    }
+
+    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError> {
+        self.move_file(BackendOp::MoveNew, from, to, "F")
+    }
+
+    fn move_dir(&self, from: &str, to: &str, name: &str) -> Result<(), BackendError> {
+        self.rename_dir(BackendOp::MoveNew, from, to)?;
+        if self.list(to)?.iter().any(|entry| entry == name) {
+            return Ok(());
+        }
+        // The server may have moved the directory inside the existing one. If so, move it back.
+        let nested_path = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
+        let _ = self.rename_dir(BackendOp::MoveNew, &nested_path, from);
+        let (path, source) = (
+            self.display_path(to),
+            "the target directory belongs to another client, although the server reported success".into(),
+        );
+        Err(BackendError { op: BackendOp::MoveNew, path, kind: BackendErrorKind::Exists, source })
+    }
+
+    fn rmdir(&self, path: &str) -> Result<(), BackendError> {
+        self.remove_dir_if(path, Vec::is_empty)
+    }
+
+    fn remove_dir_atomically(&self, dir: &str, name: &str) -> Option<Result<(), BackendError>> {
+        Some(match self.remove_dir_if(dir, |names| names.iter().any(|entry| entry == name)) {
+            // The directory belongs to another client.
+            Err(err) if err.kind == BackendErrorKind::NotEmpty => Ok(()),
+            result => result,
+        })
+    }
+
+    fn remove(&self, path: &str) -> Result<(), BackendError> {
+        self.send_checked(BackendOp::Remove, "DELETE", &self.location.url(path), &[], &[]).map(drop)
+    }
+
+    fn list(&self, path: &str) -> Result<Vec<String>, BackendError> {
+        let url = self.location.dir_url(path);
+        let xml = self.propfind(BackendOp::List, &url, "1")?;
+        propfind::parse_names(&xml, &url).map_err(|err| self.listing_error(BackendOp::List, &url, err))
+    }
+
+    fn modified(&self, path: &str) -> Result<Timestamp, BackendError> {
+        let url = self.location.url(path);
+        let xml = self.propfind(BackendOp::Modified, &url, "0")?;
+        propfind::parse_modified(&xml, &url).map_err(|err| self.listing_error(BackendOp::Modified, &url, err))
+    }
+
+    /// Writes the bytes to the staging file, which proves that there is space. Publishing sends them again with PUT.
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        if self.if_match_support(path, bytes)? {
+            return self.put(BackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
+        }
+        // A server that ignores `If-Match` would create a missing file. Check first to avoid a harmless but stray file
+        // in another client's lease.
+        self.read(path).map_err(|err| BackendError { op: BackendOp::Stage, ..err })?;
+        self.put(BackendOp::Stage, path, None, bytes)
+    }
+
+    fn publish(&self, publish: &PublishRequest<'_>) -> Result<(), BackendError> {
+        if *publish.base == CommitBase::Any {
+            return self.move_file(BackendOp::Publish, publish.staged, publish.target, "T");
+        }
+        let condition = match self.publish_precondition(publish) {
+            // The target has been deleted since it was read.
+            Err(err) if err.kind == BackendErrorKind::NotFound => {
+                return Err(BackendError { kind: BackendErrorKind::Changed, ..err });
+            }
+            condition => condition?,
+        };
+        self.put(BackendOp::Publish, publish.target, condition, publish.bytes)
+    }
+}
+
+/// Returns the headers that bypass caches.
+fn no_cache_headers() -> Vec<HttpHeader> {
+    vec![("Cache-Control", "no-cache".to_owned())]
+}

@@ -1,0 +1,81 @@
+//! A file's HTTP validators (`ETag` and `Last-Modified`), and the PUT precondition derived from them. The module is
+//! pure.
+
+use forest_core::registry::VersionTag;
+
+use super::http::HttpResponse;
+
+/// The validators of a file in one response.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct HttpValidators {
+    etag: Option<String>,
+    last_modified: Option<String>,
+}
+
+impl HttpValidators {
+    pub(super) fn from_response(response: &HttpResponse) -> Self {
+        Self { etag: response.etag.clone(), last_modified: response.last_modified.clone() }
+    }
+
+    /// Encodes the validators as the tag that the update algorithm carries from read to commit. A newline separates
+    /// them because header values cannot contain one.
+    pub(super) fn to_tag(&self) -> VersionTag {
+        let text = |part: &Option<String>| part.clone().unwrap_or_default();
+        VersionTag(
+            (*self != Self::default())
+                .then(|| format!("{}\n{}", text(&self.etag), text(&self.last_modified))),
+        )
+    }
+
+    pub(super) fn from_tag(tag: &VersionTag) -> Self {
+        let (etag, modified) = tag.0.as_deref().and_then(|text| text.split_once('\n')).unwrap_or_default();
+        let part = |text: &str| (!text.is_empty()).then(|| text.to_owned());
+        Self { etag: part(etag), last_modified: part(modified) }
+    }
+
+    /// Returns the header that makes a PUT fail if the file has changed.
+    pub(super) fn precondition(&self) -> Option<(&'static str, String)> {
+        let strong = self.etag.clone().filter(|etag| !etag.starts_with("W/"));
+        let etag = strong.map(|etag| ("If-Match", etag));
+        etag.or_else(|| Some(("If-Unmodified-Since", self.last_modified.clone()?)))
+    }
+
+    /// Returns whether both describe the same version. The weak prefix is ignored because a weak ETag becomes strong
+    /// over time.
+    pub(super) fn is_same_version(&self, other: &Self) -> bool {
+        let opaque =
+            |state: &Self| state.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned());
+        opaque(self) == opaque(other) && self.last_modified == other.last_modified
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn validators(etag: &str, modified: &str) -> HttpValidators {
+        HttpValidators::from_tag(&VersionTag(Some(format!("{etag}\n{modified}"))))
+    }
+
+    #[test]
+    fn validators_round_trip_through_a_tag() {
+        for (etag, modified) in [("\"a\"", "Mon"), ("\"a\"", ""), ("", "Mon")] {
+            let expected = validators(etag, modified);
+            assert_eq!(HttpValidators::from_tag(&expected.to_tag()), expected);
+        }
+        assert_eq!(HttpValidators::default().to_tag(), VersionTag(None));
+        assert_eq!(HttpValidators::from_tag(&VersionTag(None)), HttpValidators::default());
+    }
+
+    #[test]
+    fn only_a_strong_etag_can_be_matched() {
+        assert_eq!(validators("\"a\"", "Mon").precondition(), Some(("If-Match", "\"a\"".to_owned())));
+        assert_eq!(
+            validators("W/\"a\"", "Mon").precondition(),
+            Some(("If-Unmodified-Since", "Mon".to_owned()))
+        );
+        assert_eq!(validators("W/\"a\"", "").precondition(), None);
+        assert!(validators("W/\"a\"", "Mon").is_same_version(&validators("\"a\"", "Mon")));
+        assert!(!validators("\"a\"", "Mon").is_same_version(&validators("\"b\"", "Mon")));
+    }
+}

@@ -1,0 +1,122 @@
+//! Maps HTTP status codes to the outcomes of backend operations. The module is pure.
+
+use forest_core::registry::{BackendErrorKind, BackendOp};
+
+use super::http::HttpResponse;
+
+/// Error for an unsuccessful response. Its message includes a remedy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("the server returned HTTP {status}{}", status_explanation(*.status, .method, .location.as_deref()))]
+pub struct HttpStatusError {
+    status: u16,
+    method: &'static str,
+    location: Option<String>,
+}
+
+impl HttpStatusError {
+    pub fn new(method: &'static str, response: &HttpResponse) -> Self {
+        Self { status: response.status, method, location: response.location.clone() }
+    }
+}
+
+/// Returns whether the status means that the request succeeded completely.
+pub fn is_success(status: u16) -> bool {
+    // 207 is the response to a DELETE or MOVE that partly failed.
+    (200..300).contains(&status) && status != 207
+}
+
+/// Returns the error kind that an unsuccessful status means for `op`.
+pub fn error_kind(op: BackendOp, status: u16) -> BackendErrorKind {
+    match (status, op) {
+        (401 | 407, _) => BackendErrorKind::Unauthorized,
+        (403, _) => BackendErrorKind::Denied,
+        // nginx responds with 409 if the target is a directory.
+        (409, BackendOp::Remove) => BackendErrorKind::Other,
+        // 409 means that the parent directory is missing.
+        (404 | 409 | 410, _) => BackendErrorKind::NotFound,
+        (405, BackendOp::Mkdir) => BackendErrorKind::Exists,
+        (412, BackendOp::WriteNew | BackendOp::MoveNew) => BackendErrorKind::Exists,
+        // Staging writes only to an existing file, so a failed precondition means that it is missing.
+        (412, BackendOp::Stage) => BackendErrorKind::NotFound,
+        (412, BackendOp::Publish) => BackendErrorKind::Changed,
+        (507, _) => BackendErrorKind::StorageFull,
+        // The server or a proxy failed, so it is unknown whether the request took effect.
+        (207 | 408 | 425 | 429 | 500 | 502..=504, _) => BackendErrorKind::Ambiguous,
+        _ => BackendErrorKind::Other,
+    }
+}
+
+/// Returns the explanation and remedy for a status, as a suffix for the error message.
+fn status_explanation(status: u16, method: &str, location: Option<&str>) -> String {
+    match (status, location) {
+        (300..400, Some(target)) => {
+            let target = target.split(['?', '#']).next().unwrap_or_default();
+            format!(", a redirect to {}: set registry.url to that host and path", target.escape_default())
+        }
+        _ => match status {
+            401 | 407 => ": wrong user name or password; check registry.username and registry.password",
+            403 => " (forbidden): grant the user write access to the directory, and check registry.url",
+            404 | 410 => " (not found)",
+            405 => {
+                return format!(
+                    ": {method} is not allowed; check that WebDAV is enabled and that registry.url is in a \
+                     WebDAV directory"
+                );
+            }
+            409 => ": the parent directory does not exist",
+            412 => " (precondition failed): the target already exists or has changed",
+            413 => ": the request is too large",
+            423 => {
+                " (locked): another WebDAV client, such as an editor, holds a lock on the file; close it \
+                    in that client"
+            }
+            429 => ": too many requests; try again later",
+            507 => " (insufficient storage): the share is full; free some space",
+            500.. => " (server error): try again later",
+            _ => "",
+        }
+        .to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_kind_depends_on_status_and_operation() {
+        for (op, status, expected) in [
+            (BackendOp::Read, 404, BackendErrorKind::NotFound),
+            (BackendOp::Mkdir, 405, BackendErrorKind::Exists),
+            (BackendOp::Publish, 405, BackendErrorKind::Other),
+            (BackendOp::WriteNew, 412, BackendErrorKind::Exists),
+            (BackendOp::Stage, 412, BackendErrorKind::NotFound),
+            (BackendOp::Publish, 412, BackendErrorKind::Changed),
+            (BackendOp::MoveNew, 500, BackendErrorKind::Ambiguous),
+            (BackendOp::Publish, 507, BackendErrorKind::StorageFull),
+            (BackendOp::List, 401, BackendErrorKind::Unauthorized),
+            (BackendOp::Stage, 423, BackendErrorKind::Other),
+            (BackendOp::Remove, 409, BackendErrorKind::Other),
+        ] {
+            assert_eq!(error_kind(op, status), expected, "{op:?} {status}");
+        }
+        assert!(is_success(201) && is_success(204) && !is_success(207) && !is_success(301));
+    }
+
+    #[test]
+    fn error_gives_a_remedy_and_hides_the_redirect_query() {
+        let error_message = |status, location: Option<&str>| {
+            let location = location.map(str::to_owned);
+            HttpStatusError::new("PUT", &HttpResponse { status, location, ..HttpResponse::default() })
+                .to_string()
+        };
+        assert!(error_message(401, None).ends_with("check registry.username and registry.password"));
+        assert!(error_message(423, None).contains("another WebDAV client"));
+        let redirect_message = error_message(302, Some("https://other/x?token=hunter2"));
+        assert!(
+            redirect_message.contains("redirect to https://other/x:")
+                && !redirect_message.contains("hunter2"),
+            "{redirect_message}"
+        );
+    }
+}

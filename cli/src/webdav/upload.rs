@@ -1,0 +1,198 @@
+//! Uploads large files, such as binaries, in chunks and with progress reports.
+//!
+//! A file is uploaded under a temporary name and then moved into place, so readers never see a partial file.
+
+use std::error::Error as _;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use backon::{ExponentialBuilder, Retryable as _};
+use forest_core::reason::Reason;
+use futures::stream;
+use reqwest::header::CONTENT_LENGTH;
+use reqwest::redirect::Policy;
+use reqwest::{Body, Method, StatusCode};
+use url::Url;
+
+use super::http::WebDavCredentials;
+use super::location::WebDavLocation;
+use crate::error::{CliError, format_error_chain};
+
+/// Timeout for connecting, and for requests without a body.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// Base timeout of an upload, regardless of its size.
+const BASE_UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
+/// Slowest supported upload rate in bytes per second, from which the rest of the timeout is calculated.
+const MIN_UPLOAD_BYTES_PER_SEC: u64 = 20_000;
+/// Size of an upload chunk, in bytes.
+const CHUNK_BYTES: usize = 64 << 10;
+/// Interval between progress reports.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
+/// Name prefix of incomplete uploads.
+pub const PARTIAL_UPLOAD_PREFIX: &str = ".part.";
+
+/// Client for large files in the registry's WebDAV directory.
+pub struct ArtifactStore {
+    location: WebDavLocation,
+    credentials: WebDavCredentials,
+    client: reqwest::Client,
+}
+
+impl ArtifactStore {
+    /// Creates a client for the directory of `location`. The process's TLS provider must already be installed.
+    pub fn new(location: WebDavLocation, credentials: WebDavCredentials) -> Result<Self, CliError> {
+        let builder =
+            reqwest::Client::builder().redirect(Policy::none()).http1_only().connect_timeout(REQUEST_TIMEOUT);
+        let builder = if location.is_local() { builder.no_proxy() } else { builder };
+        let client = builder.build().map_err(|err| {
+            CliError::new(
+                Reason::NotSupported,
+                format!("failed to create the HTTP client: {}", format_error_chain(&err)),
+            )
+        })?;
+        Ok(Self { location, credentials, client })
+    }
+
+    /// Returns the URL of a file.
+    pub fn url(&self, path: &str) -> Url {
+        self.location.url(path)
+    }
+
+    /// Returns the size of a file in bytes, or `None` if it does not exist.
+    pub async fn size(&self, path: &str) -> Result<Option<u64>, CliError> {
+        let head = || async {
+            let response =
+                self.request(Method::HEAD, &self.location.url(path)).timeout(REQUEST_TIMEOUT).send().await;
+            let response = response.map_err(|err| self.transport_error(path, &err))?;
+            match response.status() {
+                StatusCode::NOT_FOUND => Ok(None),
+                status if status.is_success() => {
+                    let length = response.headers().get(CONTENT_LENGTH);
+                    let length = length.and_then(|length| length.to_str().ok()?.parse().ok());
+                    Ok(Some(length.unwrap_or_default()))
+                }
+                status => Err(self.status_error("HEAD", path, status)),
+            }
+        };
+        head.retry(retry_policy()).await
+    }
+
+    /// Uploads a file atomically. The callback receives the number of bytes sent so far.
+    ///
+    /// # Errors
+    /// Returns a [`CliError`] if the upload or the move fails. A partial file never appears under the final name.
+    pub async fn upload(
+        &self,
+        dir: &str,
+        name: &str,
+        bytes: &Arc<Vec<u8>>,
+        mut on_progress: impl FnMut(u64),
+    ) -> Result<(), CliError> {
+        let partial = format!("{dir}/{PARTIAL_UPLOAD_PREFIX}{name}.{:016x}", rand::random::<u64>());
+        let mut attempts_left = 3;
+        loop {
+            match self.put_chunked(&partial, bytes, &mut on_progress).await {
+                Ok(()) => break,
+                Err(_) if attempts_left > 1 => attempts_left -= 1,
+                Err(err) => {
+                    self.delete_best_effort(&partial).await;
+                    return Err(err);
+                }
+            }
+        }
+        let move_result = self.move_into_place(&partial, &format!("{dir}/{name}")).await;
+        self.delete_best_effort(&partial).await;
+        move_result
+    }
+
+    async fn put_chunked(
+        &self,
+        path: &str,
+        bytes: &Arc<Vec<u8>>,
+        on_progress: &mut impl FnMut(u64),
+    ) -> Result<(), CliError> {
+        let sent = Arc::new(AtomicU64::new(0));
+        let length = bytes.len() as u64;
+        let (counter, contents) = (Arc::clone(&sent), Arc::clone(bytes));
+        let chunks = (0..bytes.len().div_ceil(CHUNK_BYTES)).map(move |n| {
+            let chunk = contents[n * CHUNK_BYTES..contents.len().min((n + 1) * CHUNK_BYTES)].to_vec();
+            counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);
+            Ok::<_, std::io::Error>(chunk)
+        });
+        let request = self
+            .request(Method::PUT, &self.location.url(path))
+            .timeout(BASE_UPLOAD_TIMEOUT + Duration::from_secs(length / MIN_UPLOAD_BYTES_PER_SEC))
+            .header(CONTENT_LENGTH, length)
+            .body(Body::wrap_stream(stream::iter(chunks)));
+        let response_future = request.send();
+        tokio::pin!(response_future);
+        let response = loop {
+            tokio::select! {
+                response = &mut response_future => break response.map_err(|err| self.transport_error(path, &err))?,
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => on_progress(sent.load(Ordering::Relaxed)),
+            }
+        };
+        if !response.status().is_success() {
+            return Err(self.status_error("PUT", path, response.status()));
+        }
+        on_progress(length);
+        Ok(())
+    }
+
+    /// Moves the upload into place. Also succeeds if another client has uploaded the same file in the meantime.
+    async fn move_into_place(&self, from: &str, to: &str) -> Result<(), CliError> {
+        let method = Method::from_bytes(b"MOVE").unwrap_or_default();
+        let request = self.request(method, &self.location.url(from)).timeout(REQUEST_TIMEOUT);
+        let request = request.header("Destination", self.location.url(to).as_str()).header("Overwrite", "F");
+        let response = request.send().await.map_err(|err| self.transport_error(to, &err));
+        match response {
+            Ok(response) if response.status().is_success() => Ok(()),
+            Ok(response) if response.status() == StatusCode::PRECONDITION_FAILED => Ok(()),
+            // The move may have succeeded even though its response was lost.
+            other => match self.size(to).await? {
+                Some(_) => Ok(()),
+                None => Err(other
+                    .map(|response| self.status_error("MOVE", to, response.status()))
+                    .unwrap_or_else(|err| err)),
+            },
+        }
+    }
+
+    /// Deletes a file on a best-effort basis. A later cleanup of the directory removes leftovers.
+    async fn delete_best_effort(&self, path: &str) {
+        let _ = self.request(Method::DELETE, &self.location.url(path)).timeout(REQUEST_TIMEOUT).send().await;
+    }
+
+    fn request(&self, method: Method, url: &Url) -> reqwest::RequestBuilder {
+        let WebDavCredentials { username, password } = &self.credentials;
+        self.client.request(method, url.clone()).basic_auth(username, Some(password.expose()))
+    }
+
+    fn transport_error(&self, path: &str, err: &reqwest::Error) -> CliError {
+        let mut root_cause: &dyn std::error::Error = err;
+        while let Some(next) = root_cause.source() {
+            root_cause = next;
+        }
+        let cause = if err.source().is_none() { "no response".to_owned() } else { root_cause.to_string() };
+        let cause = if err.is_timeout() { "timed out".to_owned() } else { cause };
+        CliError::new(
+            Reason::UploadFailed,
+            format!("request to {} failed: {cause}; {}", self.url(path), Reason::UploadFailed.remedy()),
+        )
+    }
+
+    fn status_error(&self, method: &str, path: &str, status: StatusCode) -> CliError {
+        let reason = match status.as_u16() {
+            401 => Reason::RegistryWrongPassword,
+            507 => Reason::RegistryFull,
+            _ => Reason::UploadFailed,
+        };
+        let url = self.url(path);
+        CliError::new(reason, format!("{method} {url} failed with HTTP {status}; {}", reason.remedy()))
+    }
+}
+
+fn retry_policy() -> ExponentialBuilder {
+    ExponentialBuilder::new().with_min_delay(Duration::from_millis(300)).with_max_times(3).with_jitter()
+}

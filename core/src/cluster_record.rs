@@ -1,0 +1,400 @@
+//! The cluster record, `secrets/<forest_id>.json`: a forest's founder, its witness assignment, and the credentials with
+//! which its servers authenticate each other. It is updated with the same algorithm and under the same lease as the
+//! registry.
+//!
+//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeaveRecord`] records a node that is
+//! leaving, [`JoinSlot`] the join slots, [`rotation`] a credential rotation, and [`ExternalClients`] the external clients.
+
+use std::fmt;
+
+use jiff::Timestamp;
+use serde_json::{Map, Value, json};
+
+use crate::ca::CertificateAuthority;
+use crate::id::{ForestId, NodeId};
+use crate::node_info::json_type_name;
+use crate::registry::document::check_size;
+use crate::registry::revision::{DocumentRevision, increment_revision};
+use crate::registry::{CorruptDocument, DocumentPaths, SharedDocument};
+use crate::secret::{Secret, URL_SAFE_CHARS};
+use crate::time::rfc3339;
+
+pub use join_slots::{JoinSlot, may_join};
+pub use leave::{LeaveRecord, LeaveStage};
+pub use rotation::{ActiveCredentials, CredentialRotation, RotationProgress, TrustedCas};
+pub use users::{
+    AllowLists, ExternalClients, ExternalUser, InboxPrefix, InvalidUserField, NatsSubject, PublicNkey,
+    UserName, UserPermissions,
+};
+
+mod bootstrap_pair;
+mod env;
+mod join_slots;
+mod leave;
+pub mod rotation;
+mod users;
+
+/// The directory of the cluster records, next to the registry.
+pub const RECORD_DIR: &str = "secrets";
+
+/// Returns the paths of a forest's cluster record, relative to the registry's directory.
+#[must_use]
+pub fn document_paths(forest: &ForestId) -> DocumentPaths {
+    DocumentPaths::new(&format!("{RECORD_DIR}/{forest}.json"))
+}
+
+/// A user name and password.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Credentials {
+    /// The user name.
+    pub user: String,
+    /// The password.
+    pub password: Secret,
+}
+
+impl Credentials {
+    /// Creates credentials for `user` with a random password.
+    #[must_use]
+    pub fn generate(user: &str) -> Self {
+        Self { user: user.to_owned(), password: Secret::generate() }
+    }
+
+    fn to_json(&self) -> Value {
+        json!({"user": self.user, "password": self.password.expose()})
+    }
+}
+
+/// The witness assignment: the node that runs the witness, and its server name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WitnessAssignment {
+    /// The node whose agent runs the witness.
+    pub node: String,
+    /// The witness's `server_name`.
+    pub name: String,
+    /// The witness's sequence number in the forest. Numbers are never reused.
+    pub epoch: u64,
+    /// Whether the witness has been in the meta group and may now be peer-removed. Once it is no longer a member, it
+    /// never rejoins under this name.
+    pub retiring: bool,
+}
+
+impl WitnessAssignment {
+    fn new(node: &NodeId, epoch: u64) -> Self {
+        Self { node: node.to_string(), name: format!("w-{node}-{epoch}"), epoch, retiring: false }
+    }
+}
+
+/// The typed content of the cluster record of a bootstrapped forest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ClusterRecord {
+    /// The founder's node id.
+    pub founder: String,
+    /// The bootstrap id, which distinguishes this forest from any other with the same name.
+    pub bootstrap_id: String,
+    /// The time of the bootstrap, by the founder's clock.
+    pub bootstrapped_at: Option<Timestamp>,
+    /// Whether the founder and a bootstrap peer have yet to form the meta group. See [`Self::bootstrap_peer`].
+    pub is_pair_bootstrap: bool,
+    /// The witness assignment, or `None` if the forest has enough nodes without a witness.
+    pub witness: Option<WitnessAssignment>,
+    /// The join slots, oldest first. A slot lets a node join the meta group with an empty store, or replace its server.
+    pub join_slots: Vec<JoinSlot>,
+    /// The node that is leaving permanently. Only one node leaves at a time.
+    pub leaving: Option<LeaveRecord>,
+    /// The credentials for routes.
+    pub route: Credentials,
+    /// The CA that issues the servers' certificates, or `None` if routes are unencrypted.
+    pub ca: Option<CertificateAuthority>,
+    /// The user of the system account.
+    pub sys: Credentials,
+    /// The number of completed credential rotations.
+    pub rotations: u64,
+    /// The new credentials of a rotation in progress.
+    pub rotation: Option<CredentialRotation>,
+    /// Whether a rotation has started and is not yet recorded as finished on all nodes.
+    pub is_rotating: bool,
+}
+
+/// The cluster record as a shared document. It has no typed content until the forest is bootstrapped.
+#[derive(Clone, PartialEq)]
+pub struct ClusterDocument {
+    json: Map<String, Value>,
+    record: Option<ClusterRecord>,
+}
+
+impl fmt::Debug for ClusterDocument {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("ClusterDocument").field(&self.record).finish()
+    }
+}
+
+impl ClusterDocument {
+    /// Returns the typed content, or `None` if the forest is not bootstrapped.
+    #[must_use]
+    pub fn record(&self) -> Option<&ClusterRecord> {
+        self.record.as_ref()
+    }
+
+    /// Returns all passwords, keys and environment values in the document, at any depth and including those under
+    /// unknown keys.
+    #[must_use]
+    pub fn secret_values(&self) -> Vec<Secret> {
+        fn collect_secrets(value: &Value, is_secret: bool, secrets: &mut Vec<Secret>) {
+            match value {
+                // Each line of a PEM key is secret on its own.
+                Value::String(text) if is_secret => {
+                    secrets.extend(text.lines().filter(|line| !line.starts_with("-----")).map(Secret::from));
+                }
+                Value::Array(items) => {
+                    items.iter().for_each(|item| collect_secrets(item, is_secret, secrets))
+                }
+                Value::Object(keys) => keys.iter().for_each(|(key, value)| {
+                    collect_secrets(
+                        value,
+                        is_secret || ["password", "key", env::ENV_KEY].contains(&key.as_str()),
+                        secrets,
+                    );
+                }),
+                _ => {}
+            }
+        }
+        let mut secrets = Vec::new();
+        self.json.iter().for_each(|(key, value)| collect_secrets(value, key == env::ENV_KEY, &mut secrets));
+        secrets
+    }
+
+    /// Records the bootstrap of the forest by `node`, which also runs the first witness. `bootstrap_id` is the bootstrap
+    /// id, which `node` has already persisted locally.
+    ///
+    /// Returns `None` if the forest is already bootstrapped.
+    #[must_use]
+    pub fn bootstrap(&self, node: &NodeId, bootstrap_id: &str, now: Timestamp) -> Option<Self> {
+        if self.record.is_some() {
+            return None;
+        }
+        let mut json = self.json.clone();
+        let sys = Credentials::generate("agent").to_json();
+        for (key, value) in [
+            ("founder", node.as_str().into()),
+            ("bootstrapped_at", rfc3339(now).into()),
+            ("bootstrap_id", bootstrap_id.into()),
+            ("witness", witness_to_json(Some(&WitnessAssignment::new(node, 1)))),
+            ("witness_epoch", 1.into()),
+            ("route", Credentials::generate("route").to_json()),
+            ("sys", sys),
+        ] {
+            json.insert(key.to_owned(), value);
+        }
+        Self::from_json(json).ok()
+    }
+
+    /// Records the CA, so that the forest's servers use TLS on routes from their first start.
+    #[must_use]
+    pub fn with_ca(&self, ca: &CertificateAuthority) -> Option<Self> {
+        let mut json = self.json.clone();
+        json.insert("ca".to_owned(), ca.to_json());
+        Self::from_json(json).ok()
+    }
+
+    /// Assigns the witness to `node` if it is unassigned or assigned to the leaving node. The leaving node's witness
+    /// moves to the leave record until it has been peer-removed.
+    ///
+    /// Returns `None` if another node runs the witness, or if the founder has a bootstrap peer instead.
+    #[must_use]
+    pub fn assign_witness(&self, node: &NodeId) -> Option<Self> {
+        let record = self.record.as_ref().filter(|record| record.bootstrap_peer().is_none())?;
+        let mut json = self.json.clone();
+        json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
+        if let Some(assignment) = &record.witness {
+            let leaving = record.leaving.clone()?;
+            if leaving.node != assignment.node || leaving.node == node.as_str() || leaving.witness.is_some() {
+                return None;
+            }
+            let leaving = LeaveRecord { witness: Some(assignment.clone()), ..leaving };
+            json.insert("leaving".to_owned(), leaving.to_json());
+        }
+        let epoch = self.witness_epoch().saturating_add(1);
+        json.insert("witness".to_owned(), witness_to_json(Some(&WitnessAssignment::new(node, epoch))));
+        json.insert("witness_epoch".to_owned(), epoch.into());
+        Self::from_json(json).ok()
+    }
+
+    /// Marks the witness `name` for peer-removal. Returns `None` if it is already marked or is not the assigned
+    /// witness.
+    #[must_use]
+    pub fn retire_witness(&self, name: &str) -> Option<Self> {
+        let assignment = self
+            .record
+            .as_ref()?
+            .witness
+            .clone()
+            .filter(|assignment| assignment.name == name && !assignment.retiring)?;
+        let mut json = self.json.clone();
+        json.insert(
+            "witness".to_owned(),
+            witness_to_json(Some(&WitnessAssignment { retiring: true, ..assignment })),
+        );
+        Self::from_json(json).ok()
+    }
+
+    /// Clears the assignment of the witness `name`. Returns `None` if it is not the assigned witness.
+    #[must_use]
+    pub fn unassign_witness(&self, name: &str) -> Option<Self> {
+        if self.record.as_ref()?.witness.as_ref()?.name != name {
+            return None;
+        }
+        let mut json = self.json.clone();
+        json.insert("witness".to_owned(), Value::Null);
+        Self::from_json(json).ok()
+    }
+
+    /// Returns every witness name that these nodes may have used so far.
+    pub fn possible_witness_names<'a>(
+        &self,
+        nodes: impl IntoIterator<Item = &'a str>,
+    ) -> impl Iterator<Item = String> {
+        let epochs = self.witness_epoch();
+        let nodes = nodes.into_iter().map(str::to_owned);
+        nodes.flat_map(move |node| (1..=epochs).map(move |epoch| format!("w-{node}-{epoch}")))
+    }
+
+    /// Returns the highest witness epoch used so far.
+    fn witness_epoch(&self) -> u64 {
+        self.json.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default()
+    }
+
+    fn from_json(json: Map<String, Value>) -> Result<Self, CorruptDocument> {
+        let record =
+            if json.get("founder").is_none_or(Value::is_null) { None } else { Some(parse_record(&json)?) };
+        Ok(Self { json, record })
+    }
+}
+
+impl SharedDocument for ClusterDocument {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument> {
+        check_size(bytes)?;
+        // Report only the position, so that the error never contains a value from the file.
+        let value = serde_json::from_slice(bytes).map_err(|err| {
+            CorruptDocument(format!("invalid JSON at line {} column {}", err.line(), err.column()))
+        })?;
+        let Value::Object(json) = value else {
+            return Err(CorruptDocument(format!("expected a JSON object, found {}", json_type_name(&value))));
+        };
+        Self::from_json(json)
+    }
+
+    fn render(&self) -> String {
+        format!("{:#}\n", Value::Object(self.json.clone()))
+    }
+
+    fn empty() -> Self {
+        Self { json: Map::new(), record: None }
+    }
+
+    fn with_next_revision(mut self, previous: &Self) -> Self {
+        increment_revision(&mut self.json, &previous.json);
+        self
+    }
+
+    /// Replaces the whole document with `copy` if that is newer and has the same bootstrap id, or if the document has
+    /// no record. Otherwise restores only a missing CA, because a CA is never removed deliberately.
+    fn repaired_from(&self, copy: &Self) -> Option<Self> {
+        let cached = copy.record()?;
+        let is_lost = match self.record() {
+            None => true,
+            Some(record) if record.bootstrap_id != cached.bootstrap_id => false,
+            Some(_) => {
+                match (DocumentRevision::from_json(&self.json), DocumentRevision::from_json(&copy.json)) {
+                    (Some(current), Some(cached)) => current.is_before(&cached),
+                    (current, cached) => current.is_none() && cached.is_some(),
+                }
+            }
+        };
+        match &cached.ca {
+            _ if is_lost => Some(copy.clone()),
+            Some(ca) if self.record()?.bootstrap_id == cached.bootstrap_id && self.record()?.ca.is_none() => {
+                self.with_ca(ca)
+            }
+            _ => None,
+        }
+    }
+}
+
+fn witness_to_json(assignment: Option<&WitnessAssignment>) -> Value {
+    assignment.map_or(Value::Null, |WitnessAssignment { node, name, epoch, retiring }| {
+        let mut json = json!({"node": node, "name": name, "epoch": epoch});
+        if *retiring {
+            json["retiring"] = true.into();
+        }
+        json
+    })
+}
+
+fn parse_record(json: &Map<String, Value>) -> Result<ClusterRecord, CorruptDocument> {
+    let witness = match json.get("witness") {
+        None | Some(Value::Null) => None,
+        Some(assignment) => Some(parse_witness(assignment)?),
+    };
+    let (rotations, rotation, is_rotating) = rotation::parse_rotation(json)?;
+    let join_slots = join_slots::parse_slots(json)?;
+    Ok(ClusterRecord {
+        rotations,
+        rotation,
+        is_rotating,
+        founder: parse_url_safe(json.get("founder"), "founder")?,
+        bootstrap_id: parse_url_safe(json.get("bootstrap_id"), "bootstrap_id")?,
+        bootstrapped_at: json.get("bootstrapped_at").and_then(|time| time.as_str()?.parse().ok()),
+        is_pair_bootstrap: bootstrap_pair::is_pair_bootstrap(json),
+        witness,
+        join_slots,
+        leaving: match json.get("leaving") {
+            None | Some(Value::Null) => None,
+            Some(leaving) => Some(LeaveRecord::from_json(leaving)?),
+        },
+        route: parse_credentials(json.get("route"), "route")?,
+        ca: parse_ca(json.get("ca"), "ca")?,
+        sys: parse_credentials(json.get("sys"), "sys")?,
+    })
+}
+
+fn parse_witness(value: &Value) -> Result<WitnessAssignment, CorruptDocument> {
+    let epoch = value.get("epoch").and_then(Value::as_u64);
+    Ok(WitnessAssignment {
+        node: parse_url_safe(value.get("node"), "witness.node")?,
+        name: parse_url_safe(value.get("name"), "witness.name")?,
+        epoch: epoch
+            .ok_or_else(|| CorruptDocument("witness.epoch must be a non-negative integer".to_owned()))?,
+        retiring: value.get("retiring").and_then(Value::as_bool).unwrap_or_default(),
+    })
+}
+
+fn parse_credentials(value: Option<&Value>, key_path: &str) -> Result<Credentials, CorruptDocument> {
+    let field =
+        |key: &str| parse_url_safe(value.and_then(|value| value.get(key)), &format!("{key_path}.{key}"));
+    Ok(Credentials { user: field("user")?, password: Secret::from(field("password")?) })
+}
+
+/// Parses an optional CA. `key_path` is its path in error messages.
+fn parse_ca(value: Option<&Value>, key_path: &str) -> Result<Option<CertificateAuthority>, CorruptDocument> {
+    let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
+    let field = |key: &str| {
+        let pem = value.get(key).and_then(Value::as_str).filter(|pem| pem.starts_with("-----BEGIN "));
+        pem.ok_or_else(|| CorruptDocument(format!("{key_path}.{key} must be a PEM string")))
+    };
+    Ok(Some(CertificateAuthority {
+        certificate: field("certificate")?.to_owned(),
+        key: field("key")?.into(),
+    }))
+}
+
+/// Parses a non-empty string that needs no escaping in a URL or a configuration file.
+fn parse_url_safe(value: Option<&Value>, key_path: &str) -> Result<String, CorruptDocument> {
+    let text = value.and_then(Value::as_str);
+    let is_safe = |text: &&str| !text.is_empty() && text.bytes().all(|byte| URL_SAFE_CHARS.contains(&byte));
+    text.filter(is_safe).map(str::to_owned).ok_or_else(|| {
+        CorruptDocument(format!("{key_path} must be a non-empty string of letters, digits, - and _"))
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,122 @@
+//! Bootstrap without a witness. In a forest planted with three or more nodes, a second node, the bootstrap peer,
+//! provides the other vote in the first election.
+//!
+//! ```text
+//!   needs a peer ── set_bootstrap_peer ──► peer holds a join slot ── release_join_slot ──► bootstrapped
+//!          └──────── fall_back_to_witness ────────┴──► founder and witness, as in a small forest
+//! ```
+//!
+//! Each transition happens under the lease, so there is only one second voter at a time and therefore only one meta
+//! group. The bootstrap peer's join slot is exclusive.
+
+use serde_json::{Map, Value};
+
+use super::{ClusterDocument, ClusterRecord, join_slots};
+use crate::id::NodeId;
+
+/// Set to `true` until the pair has elected a leader or the founder has started a witness.
+pub(super) const BOOTSTRAP_PAIR_KEY: &str = "bootstrap_pair";
+
+/// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
+pub(super) fn is_pair_bootstrap(json: &Map<String, Value>) -> bool {
+    json.get(BOOTSTRAP_PAIR_KEY) == Some(&Value::Bool(true))
+}
+
+impl ClusterRecord {
+    /// Returns the bootstrap peer while it is forming the meta group with the founder.
+    #[must_use]
+    pub fn bootstrap_peer(&self) -> Option<&str> {
+        self.join_slots.first().filter(|_| self.is_pair_bootstrap).map(|slot| slot.node.as_str())
+    }
+
+    /// Returns whether the founder has neither a bootstrap peer nor a witness yet.
+    #[must_use]
+    pub fn needs_bootstrap_peer(&self) -> bool {
+        self.is_pair_bootstrap && self.join_slots.is_empty()
+    }
+}
+
+impl ClusterDocument {
+    /// Changes the result of [`Self::bootstrap`] to wait for a bootstrap peer instead of starting the first witness.
+    #[must_use]
+    pub fn with_pair_bootstrap(&self) -> Option<Self> {
+        let mut json = self.json.clone();
+        json.insert("witness".to_owned(), Value::Null);
+        json.insert("witness_epoch".to_owned(), 0.into());
+        json.insert(BOOTSTRAP_PAIR_KEY.to_owned(), true.into());
+        Self::from_json(json).ok()
+    }
+
+    /// Makes `node` the bootstrap peer. Returns `None` if no peer is needed any more, or if `node` is the founder.
+    #[must_use]
+    pub fn set_bootstrap_peer(&self, node: &NodeId) -> Option<Self> {
+        self.record().filter(|record| record.needs_bootstrap_peer() && record.founder != node.as_str())?;
+        let mut json = self.acquire_join_slot(node, None, &[])?.json;
+        json.insert(BOOTSTRAP_PAIR_KEY.to_owned(), true.into());
+        Self::from_json(json).ok()
+    }
+
+    /// Makes the `founder` use a witness instead of the bootstrap peer `peer`, or instead of waiting for one.
+    /// Returns `None` if the peer has changed or the bootstrap has finished.
+    #[must_use]
+    pub fn fall_back_to_witness(&self, founder: &NodeId, peer: Option<&str>) -> Option<Self> {
+        self.record().filter(|record| record.is_pair_bootstrap && record.bootstrap_peer() == peer)?;
+        let mut json = self.json.clone();
+        join_slots::write_slots(&mut json, &[]);
+        Self::from_json(json).ok()?.assign_witness(founder)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::registry::SharedDocument as _;
+
+    fn node(number: u8) -> NodeId {
+        format!("n{number}").parse().unwrap()
+    }
+
+    fn awaiting_peer() -> ClusterDocument {
+        ClusterDocument::empty()
+            .bootstrap(&node(1), "f", Timestamp::UNIX_EPOCH)
+            .unwrap()
+            .with_pair_bootstrap()
+            .unwrap()
+    }
+
+    #[test]
+    fn only_one_bootstrap_peer_or_witness_gets_the_second_vote() {
+        assert_eq!(awaiting_peer().set_bootstrap_peer(&node(1)), None);
+        let paired = awaiting_peer().set_bootstrap_peer(&node(2)).unwrap();
+        assert_eq!(paired.record().unwrap().bootstrap_peer(), Some("n2"));
+        assert_eq!(paired.set_bootstrap_peer(&node(3)), None);
+        assert_eq!(paired.acquire_join_slot(&node(3), Some(14), &[]), None);
+        assert_eq!(paired.assign_witness(&node(1)), None);
+        assert_eq!(
+            paired.fall_back_to_witness(&node(1), None),
+            None,
+            "a bootstrap peer arrived in the meantime"
+        );
+        assert_eq!(
+            paired.fall_back_to_witness(&node(1), Some("n2")).unwrap().record().unwrap().join_slots,
+            []
+        );
+
+        let with_witness = awaiting_peer().fall_back_to_witness(&node(1), None).unwrap();
+        assert_eq!(with_witness.record().unwrap().witness.as_ref().unwrap().name, "w-n1-1");
+        assert_eq!(with_witness.set_bootstrap_peer(&node(2)), None);
+    }
+
+    #[test]
+    fn releasing_the_bootstrap_peers_slot_ends_the_bootstrap_permanently() {
+        let bootstrapped =
+            awaiting_peer().set_bootstrap_peer(&node(2)).unwrap().release_join_slot(&node(2)).unwrap();
+        assert_eq!(ClusterDocument::parse(bootstrapped.render().as_bytes()).unwrap(), bootstrapped);
+        assert_eq!(bootstrapped.set_bootstrap_peer(&node(2)), None);
+        assert_eq!(bootstrapped.fall_back_to_witness(&node(1), None), None);
+        let later = bootstrapped.acquire_join_slot(&node(2), None, &[]).unwrap();
+        assert_eq!(later.record().unwrap().bootstrap_peer(), None);
+    }
+}

@@ -1,0 +1,160 @@
+//! Join slots. A node needs a slot to join the meta group with an empty store, or to replace its server because of its
+//! store.
+//!
+//! Servers with empty stores form a separate meta group if they are more than half of the voters that one of them
+//! expects. Nodes therefore join one at a time, unless they all expect so many voters that they cannot form a majority
+//! together.
+
+use serde_json::{Map, Value, json};
+
+use super::{ClusterDocument, bootstrap_pair, parse_url_safe};
+use crate::id::NodeId;
+use crate::registry::CorruptDocument;
+
+/// The key of the join slots: a list of `{"node", "expected_voters"}`, oldest first.
+const JOIN_SLOTS_KEY: &str = "join_slots";
+
+/// A join slot.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JoinSlot {
+    /// The node that holds the slot.
+    pub node: String,
+    /// The number of voters that the node's empty server expects, or `None` if the slot is exclusive.
+    pub expected_voters: Option<usize>,
+}
+
+/// Returns whether a node that expects this many voters may join concurrently with `others`. Together they must never
+/// be able to form a meta group. `None` requests an exclusive slot.
+#[must_use]
+pub fn may_join(expected_voters: Option<usize>, others: &[JoinSlot]) -> bool {
+    let joining_count = others.len() + 1;
+    let is_safe = |expected_voters: Option<usize>| {
+        expected_voters.is_some_and(|expected_voters| joining_count * 2 <= expected_voters)
+    };
+    others.is_empty() || others.iter().map(|slot| slot.expected_voters).chain([expected_voters]).all(is_safe)
+}
+
+pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<JoinSlot>, CorruptDocument> {
+    let slots = match json.get(JOIN_SLOTS_KEY) {
+        None | Some(Value::Null) => return Ok(Vec::new()),
+        Some(Value::Array(slots)) => slots,
+        Some(_) => return Err(CorruptDocument(format!("{JOIN_SLOTS_KEY} must be a list"))),
+    };
+    let read_slot = |slot: &Value| {
+        let node = parse_url_safe(slot.get("node"), "join_slots.node")?;
+        let expected_voters =
+            slot.get("expected_voters").and_then(Value::as_u64).and_then(|voters| voters.try_into().ok());
+        Ok(JoinSlot { node, expected_voters })
+    };
+    slots.iter().map(read_slot).collect()
+}
+
+/// Replaces the join slots in `json`. Also ends the paired bootstrap, so no later slot holder counts as the bootstrap
+/// peer.
+pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[JoinSlot]) {
+    json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
+    let slots =
+        join_slots.iter().map(|slot| json!({"node": slot.node, "expected_voters": slot.expected_voters}));
+    json.insert(JOIN_SLOTS_KEY.to_owned(), slots.collect());
+}
+
+impl ClusterDocument {
+    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expected_voters` is the expected number of voters,
+    /// or `None` for an exclusive slot.
+    ///
+    /// Returns `None` if the node already has a slot or must wait for other joining nodes.
+    #[must_use]
+    pub fn acquire_join_slot(
+        &self,
+        node: &NodeId,
+        expected_voters: Option<usize>,
+        stale: &[String],
+    ) -> Option<Self> {
+        let mut slots = self.record.as_ref()?.join_slots.clone();
+        slots.retain(|slot| !stale.contains(&slot.node));
+        if slots.iter().any(|slot| slot.node == node.as_str()) {
+            return None;
+        }
+        may_join(expected_voters, &slots).then(|| {
+            slots.push(JoinSlot { node: node.to_string(), expected_voters });
+            self.with_join_slots(slots)
+        })
+    }
+
+    /// Releases the join slot of `node`. Returns `None` if it has none.
+    #[must_use]
+    pub fn release_join_slot(&self, node: &NodeId) -> Option<Self> {
+        let mut slots = self.record.as_ref()?.join_slots.clone();
+        let previous_len = slots.len();
+        slots.retain(|slot| slot.node != node.as_str());
+        (slots.len() < previous_len).then(|| self.with_join_slots(slots))
+    }
+
+    fn with_join_slots(&self, slots: Vec<JoinSlot>) -> Self {
+        let mut next = self.clone();
+        write_slots(&mut next.json, &slots);
+        if let Some(record) = &mut next.record {
+            (record.join_slots, record.is_pair_bootstrap) = (slots, false);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+
+    use super::*;
+    use crate::registry::SharedDocument;
+
+    fn node(id: &str) -> NodeId {
+        id.parse().unwrap()
+    }
+
+    fn bootstrapped() -> ClusterDocument {
+        ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+    }
+
+    fn slot_holders(document: &ClusterDocument) -> Vec<&str> {
+        document.record().unwrap().join_slots.iter().map(|slot| slot.node.as_str()).collect()
+    }
+
+    #[test]
+    fn exclusive_join_slot_blocks_other_nodes_until_revoked() {
+        let (n2, n3) = (node("n2"), node("n3"));
+        let first = bootstrapped().acquire_join_slot(&n2, None, &[]).unwrap();
+        assert_eq!(ClusterDocument::parse(first.render().as_bytes()), Ok(first.clone()));
+        assert_eq!(
+            first.acquire_join_slot(&n3, Some(100), &[]),
+            None,
+            "another node holds an exclusive slot"
+        );
+        assert_eq!(first.acquire_join_slot(&n2, None, &[]), None, "the node already has a slot");
+        assert_eq!(first.release_join_slot(&n3), None);
+        let stolen = first.acquire_join_slot(&n3, None, &["n2".to_owned()]).unwrap();
+        assert_eq!(slot_holders(&stolen), ["n3"]);
+        assert_eq!(slot_holders(&stolen.release_join_slot(&n3).unwrap()), [""; 0]);
+    }
+
+    #[test]
+    fn nodes_join_concurrently_if_each_expects_twice_their_number_of_voters() {
+        let first = bootstrapped().acquire_join_slot(&node("n3"), Some(6), &[]).unwrap();
+        let second = first.acquire_join_slot(&node("n2"), Some(8), &[]).unwrap();
+        assert_eq!(second.acquire_join_slot(&node("n4"), Some(5), &[]), None);
+        assert_eq!(second.acquire_join_slot(&node("n4"), None, &[]), None);
+        let third = second.acquire_join_slot(&node("n4"), Some(6), &[]).unwrap();
+        assert_eq!(slot_holders(&third), ["n3", "n2", "n4"]);
+        assert_eq!(
+            third.acquire_join_slot(&node("n5"), Some(100), &[]),
+            None,
+            "four of six voters could form a separate meta group"
+        );
+        let remaining = third.release_join_slot(&node("n3")).unwrap();
+        let parsed = ClusterDocument::parse(remaining.render().as_bytes()).unwrap();
+        assert_eq!(parsed, remaining);
+        assert_eq!(slot_holders(&parsed), ["n2", "n4"]);
+        let all_released =
+            parsed.release_join_slot(&node("n4")).unwrap().release_join_slot(&node("n2")).unwrap();
+        assert_eq!(slot_holders(&all_released), [""; 0]);
+    }
+}

@@ -1,0 +1,215 @@
+//! The leave record: the node that is leaving permanently, its stage, and its witness while that is still a member.
+//!
+//! Only one node leaves at a time, so that a leaving node never depends on another that is also leaving.
+
+use jiff::Timestamp;
+use serde_json::{Value, json};
+
+use super::{
+    ClusterDocument, JoinSlot, WitnessAssignment, join_slots, parse_url_safe, parse_witness, witness_to_json,
+};
+use crate::id::NodeId;
+use crate::registry::CorruptDocument;
+use crate::time::rfc3339;
+
+/// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`Stage::Moving`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LeaveStage {
+    /// The node still serves while its data is evacuated.
+    Moving,
+    /// The node has no data left to keep. Its engine stops and is not restarted.
+    Stopping,
+    /// The engine has stopped or the node is dead. Another node peer-removes it and removes it from the registry.
+    Stopped,
+}
+
+impl LeaveStage {
+    const ALL: [Self; 3] = [Self::Moving, Self::Stopping, Self::Stopped];
+
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Moving => "moving",
+            Self::Stopping => "stopping",
+            Self::Stopped => "stopped",
+        }
+    }
+}
+
+/// The record of a node that is leaving permanently.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LeaveRecord {
+    /// The node id.
+    pub node: String,
+    /// The start of the leave, RFC 3339.
+    pub since: String,
+    /// The current stage.
+    pub stage: LeaveStage,
+    /// The witness that the node still runs after the assignment has moved to another node. `None` if it runs no
+    /// witness or still has the assignment.
+    pub witness: Option<WitnessAssignment>,
+}
+
+impl LeaveRecord {
+    pub(super) fn to_json(&self) -> Value {
+        let Self { node, since, stage, witness } = self;
+        json!({"node": node, "since": since, "stage": stage.as_str(), "witness": witness_to_json(witness.as_ref())})
+    }
+
+    pub(super) fn from_json(value: &Value) -> Result<Self, CorruptDocument> {
+        let stage = value.get("stage").and_then(Value::as_str);
+        let stage = LeaveStage::ALL.into_iter().find(|candidate| Some(candidate.as_str()) == stage);
+        Ok(Self {
+            node: parse_url_safe(value.get("node"), "leaving.node")?,
+            since: value.get("since").and_then(Value::as_str).unwrap_or_default().to_owned(),
+            stage: stage.ok_or_else(|| {
+                CorruptDocument("leaving.stage must be moving, stopping or stopped".to_owned())
+            })?,
+            witness: match value.get("witness") {
+                None | Some(Value::Null) => None,
+                Some(assignment) => Some(parse_witness(assignment)?),
+            },
+        })
+    }
+}
+
+impl ClusterDocument {
+    /// Records that `node` starts to leave. Returns `None` if a node is already leaving.
+    #[must_use]
+    pub fn begin_leave(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
+        self.begin_leave_at_stage(node, LeaveStage::Moving, now)
+    }
+
+    /// Records that `node` is dead and must be removed by the others. Returns `None` if that is already recorded or
+    /// another node is leaving.
+    #[must_use]
+    pub fn mark_dead(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
+        match &self.record()?.leaving {
+            Some(leaving) if leaving.node == node.as_str() => self.advance_leave(node, LeaveStage::Stopped),
+            _ => self.begin_leave_at_stage(node, LeaveStage::Stopped, now),
+        }
+    }
+
+    fn begin_leave_at_stage(&self, node: &NodeId, stage: LeaveStage, now: Timestamp) -> Option<Self> {
+        if self.record()?.leaving.is_some() {
+            return None;
+        }
+        let (node, since) = (node.to_string(), rfc3339(now));
+        self.with_leave_record(Some(&LeaveRecord { node, since, stage, witness: None }))
+    }
+
+    /// Advances the leaving `node` to `stage`. Returns `None` if it is not leaving or has already reached that stage.
+    #[must_use]
+    pub fn advance_leave(&self, node: &NodeId, stage: LeaveStage) -> Option<Self> {
+        let leaving = self.leave_record_of(node.as_str())?;
+        (leaving.stage < stage).then(|| self.with_leave_record(Some(&LeaveRecord { stage, ..leaving })))?
+    }
+
+    /// Records that the leaving node's witness `name` has been peer-removed and stopped. Returns `None` if that node
+    /// has no such witness.
+    #[must_use]
+    pub fn clear_leaving_witness(&self, name: &str) -> Option<Self> {
+        let leaving = self.record()?.leaving.clone()?;
+        let has_witness = leaving.witness.as_ref().is_some_and(|assignment| assignment.name == name);
+        has_witness.then(|| self.with_leave_record(Some(&LeaveRecord { witness: None, ..leaving })))?
+    }
+
+    /// Cancels the leave of `node`. Returns `None` if it is not leaving, or if it has reached the stage at which its
+    /// engine stops.
+    #[must_use]
+    pub fn cancel_leave(&self, node: &NodeId) -> Option<Self> {
+        let leaving = self.leave_record_of(node.as_str())?;
+        (leaving.stage == LeaveStage::Moving).then(|| self.with_leave_record(None))?
+    }
+
+    /// Records that `node` has left, and clears its join slot and witness assignment. If it was the founder, the given
+    /// successor becomes the founder. Returns `None` if `node` is not leaving.
+    #[must_use]
+    pub fn finish_leave(&self, node: &NodeId, successor: &NodeId) -> Option<Self> {
+        self.leave_record_of(node.as_str())?;
+        let record = self.record()?;
+        let mut json = self.json.clone();
+        json.insert("leaving".to_owned(), Value::Null);
+        if record.witness.as_ref().is_some_and(|assignment| assignment.node == node.as_str()) {
+            json.insert("witness".to_owned(), Value::Null);
+        }
+        if record.founder == node.as_str() {
+            json.insert("founder".to_owned(), successor.as_str().into());
+        }
+        let is_other_node = |slot: &&JoinSlot| slot.node != node.as_str();
+        let slots: Vec<_> = record.join_slots.iter().filter(is_other_node).cloned().collect();
+        if slots.len() < record.join_slots.len() {
+            join_slots::write_slots(&mut json, &slots);
+        }
+        Self::from_json(json).ok()
+    }
+
+    fn leave_record_of(&self, node: &str) -> Option<LeaveRecord> {
+        self.record()?.leaving.clone().filter(|leaving| leaving.node == node)
+    }
+
+    fn with_leave_record(&self, leaving: Option<&LeaveRecord>) -> Option<Self> {
+        let mut json = self.json.clone();
+        json.insert("leaving".to_owned(), leaving.map_or(Value::Null, LeaveRecord::to_json));
+        Self::from_json(json).ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::registry::SharedDocument;
+
+    fn node(id: &str) -> NodeId {
+        id.parse().unwrap()
+    }
+
+    fn bootstrapped() -> ClusterDocument {
+        ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+    }
+
+    fn leaving(document: &ClusterDocument) -> Option<LeaveRecord> {
+        document.record().unwrap().leaving.clone()
+    }
+
+    #[test]
+    fn only_one_node_leaves_at_a_time_and_stages_only_advance() {
+        let (one, two) = (node("n1"), node("n2"));
+        let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(ClusterDocument::parse(started.render().as_bytes()), Ok(started.clone()));
+        assert_eq!(started.begin_leave(&two, Timestamp::UNIX_EPOCH), None);
+        assert_eq!(started.mark_dead(&two, Timestamp::UNIX_EPOCH), None);
+        assert_eq!(started.advance_leave(&two, LeaveStage::Stopped), None);
+        let stopping = started.advance_leave(&one, LeaveStage::Stopping).unwrap();
+        assert_eq!(stopping.advance_leave(&one, LeaveStage::Moving), None);
+        assert_eq!(stopping.cancel_leave(&one), None, "too late to cancel: the engine is stopping");
+        assert_eq!(leaving(&started.cancel_leave(&one).unwrap()), None);
+        let dead = stopping.mark_dead(&one, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(leaving(&dead).unwrap().stage, LeaveStage::Stopped);
+        let finished = dead.finish_leave(&one, &two).unwrap();
+        assert_eq!(leaving(&finished), None);
+        assert_eq!(finished.record().unwrap().founder, "n2");
+        assert_eq!(finished.finish_leave(&one, &two), None);
+    }
+
+    #[test]
+    fn witness_of_a_leaving_node_is_reassigned_under_a_new_name() {
+        let (one, two) = (node("n1"), node("n2"));
+        assert_eq!(bootstrapped().assign_witness(&two), None, "no node is leaving");
+        let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
+        assert_eq!(started.assign_witness(&one), None, "the leaving node cannot take the witness");
+        let reassigned = started.assign_witness(&two).unwrap();
+        assert_eq!(reassigned.record().unwrap().witness.as_ref().unwrap().name, "w-n2-2");
+        assert_eq!(leaving(&reassigned).unwrap().witness.unwrap().name, "w-n1-1");
+        assert_eq!(reassigned.assign_witness(&node("n3")), None, "the witness is already reassigned");
+        assert_eq!(reassigned.clear_leaving_witness("w-n2-2"), None);
+        let cleared = reassigned.clear_leaving_witness("w-n1-1").unwrap();
+        assert_eq!(leaving(&cleared).unwrap().witness, None);
+    }
+
+    #[test]
+    fn unknown_leave_stage_is_corrupt() {
+        let text = bootstrapped().begin_leave(&node("n1"), Timestamp::UNIX_EPOCH).unwrap().render();
+        let text = text.replace("\"moving\"", "\"flying\"");
+        assert!(ClusterDocument::parse(text.as_bytes()).unwrap_err().0.contains("leaving.stage"));
+    }
+}

@@ -1,0 +1,109 @@
+use proptest::prelude::*;
+
+use super::*;
+
+fn node(id: &str) -> NodeId {
+    id.parse().unwrap()
+}
+
+fn bootstrapped() -> ClusterDocument {
+    ClusterDocument::empty().bootstrap(&node("n1"), "boot-1", Timestamp::UNIX_EPOCH).unwrap()
+}
+
+fn to_json(document: &ClusterDocument) -> Value {
+    serde_json::from_str(&document.render()).unwrap()
+}
+
+#[test]
+fn bootstrap_is_recorded_once_and_round_trips() {
+    let document = bootstrapped();
+    let record = document.record().unwrap();
+    assert_eq!((record.founder.as_str(), record.bootstrap_id.as_str()), ("n1", "boot-1"));
+    let assignment =
+        WitnessAssignment { node: "n1".into(), name: "w-n1-1".into(), epoch: 1, retiring: false };
+    assert_eq!(record.witness, Some(assignment));
+    assert_eq!(record.route.password.expose().len(), crate::secret::GENERATED_SECRET_LEN);
+    assert_ne!(record.route.password, record.sys.password);
+    assert_eq!(ClusterDocument::parse(document.render().as_bytes()), Ok(document.clone()));
+    assert_eq!(document.bootstrap(&node("n2"), "other", Timestamp::UNIX_EPOCH), None);
+}
+
+#[test]
+fn document_without_a_founder_is_not_bootstrapped() {
+    for text in ["{}", r#"{"founder":null,"note":1}"#] {
+        assert_eq!(ClusterDocument::parse(text.as_bytes()).unwrap().record(), None);
+    }
+}
+
+#[test]
+fn witness_names_are_never_reused() {
+    let first = bootstrapped();
+    assert_eq!(first.assign_witness(&node("n2")), None, "the witness is already assigned");
+    assert_eq!(first.unassign_witness("w-n1-2"), None, "not the assigned witness");
+    let unassigned = first.unassign_witness("w-n1-1").unwrap();
+    assert_eq!(unassigned.record().unwrap().witness, None);
+    let second = unassigned.assign_witness(&node("n1")).unwrap();
+    assert_eq!(second.record().unwrap().witness.as_ref().unwrap().name, "w-n1-2");
+    let unassigned = second.unassign_witness("w-n1-2").unwrap();
+    let third = unassigned.assign_witness(&node("n3")).unwrap();
+    assert_eq!(third.record().unwrap().witness.as_ref().unwrap().name, "w-n3-3");
+}
+
+#[test]
+fn repair_restores_a_missing_ca_and_changes_nothing_else() {
+    let ca = CertificateAuthority::generate(&"grove".parse().unwrap(), Timestamp::UNIX_EPOCH).unwrap();
+    let copy = bootstrapped().with_ca(&ca).unwrap();
+    let mut text = to_json(&copy);
+    text.as_object_mut().unwrap().remove("ca");
+    text["unknown_key"] = 1.into();
+    let without_ca = ClusterDocument::parse(text.to_string().as_bytes()).unwrap();
+    let repaired = without_ca.repaired_from(&copy).unwrap();
+    assert_eq!(repaired.record().unwrap().ca, Some(ca));
+    assert_eq!(to_json(&repaired)["unknown_key"], 1);
+    assert_eq!(repaired.repaired_from(&copy), None);
+    assert_eq!(copy.repaired_from(&without_ca), None);
+}
+
+#[test]
+fn debug_and_errors_hide_passwords() {
+    let document = bootstrapped();
+    let record = document.record().unwrap();
+    let debug_output = format!("{document:?} {record:?}");
+    assert!(debug_output.contains("***"));
+    for credentials in [&record.route, &record.sys] {
+        assert!(!debug_output.contains(credentials.password.expose()));
+    }
+    let mut text = to_json(&document);
+    text["route"]["password"] = "se cret".into();
+    let err = ClusterDocument::parse(text.to_string().as_bytes()).unwrap_err();
+    assert!(err.to_string().contains("route.password") && !err.to_string().contains("se cret"));
+    let err = ClusterDocument::parse(br#"{"route": secret}"#).unwrap_err();
+    assert!(!err.to_string().contains("secret"), "{err}");
+}
+
+#[test]
+fn record_with_a_missing_required_key_is_corrupt() {
+    for key in ["bootstrap_id", "route", "sys"] {
+        let mut text = to_json(&bootstrapped());
+        text.as_object_mut().unwrap().remove(key);
+        let err = ClusterDocument::parse(text.to_string().as_bytes()).unwrap_err();
+        assert!(err.to_string().contains(key), "{err}");
+    }
+}
+
+proptest! {
+    #[test]
+    fn unknown_keys_survive_every_change(key in "[a-z]{12}", value in "\\PC{0,20}") {
+        let mut text = to_json(&bootstrapped());
+        text[&key] = value.clone().into();
+        let document = ClusterDocument::parse(text.to_string().as_bytes()).unwrap();
+        let unassigned = document.unassign_witness("w-n1-1").unwrap();
+        let reassigned = unassigned.assign_witness(&node("n2")).unwrap();
+        prop_assert_eq!(&to_json(&reassigned)[&key], &Value::from(value));
+    }
+
+    #[test]
+    fn parsing_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        let _ = ClusterDocument::parse(&bytes);
+    }
+}

@@ -1,0 +1,485 @@
+//! External clients: the users that may connect, and the networks that they may connect from. A user is identified by a
+//! public nkey. The seed stays with the user and is never stored here.
+
+use std::fmt;
+use std::str::FromStr;
+
+use serde_json::{Map, Value, json};
+
+use super::ClusterDocument;
+use crate::binary::Sha256;
+
+const CLIENTS_KEY: &str = "clients";
+/// The first character of a user's public nkey.
+const NKEY: char = 'U';
+/// Maximum length of a user name, which becomes part of file names.
+const MAX_NAME_LEN: usize = 64;
+/// Maximum length of a subject, in bytes.
+const MAX_SUBJECT_LEN: usize = 256;
+/// Default inbox prefix of the NATS client libraries.
+const DEFAULT_INBOX: &str = "_INBOX";
+
+/// A user's name: letters, digits, `-` and `_`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UserName(String);
+
+/// A NATS subject: dot-separated tokens, where `*` matches one token and a final `>` matches the rest.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NatsSubject(String);
+
+/// Prefix of the subjects on which a client receives replies, such as `_INBOX` or `_INBOX_shop`.
+///
+/// The first token is `_INBOX` or starts with `_INBOX_`, and the prefix has no wildcards. It therefore never covers
+/// `$JS.API`, `$SYS` or an application's subjects.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InboxPrefix(String);
+
+/// A user's public nkey.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PublicNkey(String);
+
+/// Error returned for an invalid user name, subject, inbox prefix or public key.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidUserField(&'static str);
+
+impl FromStr for UserName {
+    type Err = InvalidUserField;
+
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        let is_valid = (1..=MAX_NAME_LEN).contains(&text.len()) && text.bytes().all(is_allowed);
+        is_valid
+            .then(|| Self(text.to_owned()))
+            .ok_or(InvalidUserField("a user name must be 1 to 64 letters, digits, - and _"))
+    }
+}
+
+impl FromStr for NatsSubject {
+    type Err = InvalidUserField;
+
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let tokens: Vec<_> = text.split('.').collect();
+        let is_token =
+            |token: &str| !token.is_empty() && token.chars().all(|c| !c.is_whitespace() && !c.is_control());
+        let is_valid = text.len() <= MAX_SUBJECT_LEN && tokens.iter().all(|token| is_token(token));
+        let is_wildcard_last =
+            tokens.iter().position(|token| *token == ">").is_none_or(|index| index + 1 == tokens.len());
+        (is_valid && is_wildcard_last).then(|| Self(text.to_owned())).ok_or(InvalidUserField(
+            "a subject must be dot-separated tokens, such as orders.new; * matches one token, and a final > \
+             matches the rest",
+        ))
+    }
+}
+
+impl NatsSubject {
+    /// Returns `>`, which matches every subject.
+    #[must_use]
+    pub fn all() -> Self {
+        Self(">".to_owned())
+    }
+}
+
+impl FromStr for InboxPrefix {
+    type Err = InvalidUserField;
+
+    /// Parses a prefix. A trailing `.>` is accepted and dropped.
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let prefix = text.strip_suffix(".>").unwrap_or(text);
+        let suffix = prefix.strip_prefix(DEFAULT_INBOX);
+        let is_inbox = suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '_']));
+        let is_literal = prefix.parse::<NatsSubject>().is_ok() && !prefix.contains(['*', '>']);
+        (is_inbox && is_literal).then(|| Self(prefix.to_owned())).ok_or(InvalidUserField(
+            "an inbox prefix is _INBOX, _INBOX_NAME or a subject below them, without wildcards; allow other reply subjects \
+             with --publish",
+        ))
+    }
+}
+
+impl InboxPrefix {
+    /// Returns the wildcard subject that matches every inbox with this prefix, such as `_INBOX.>`.
+    #[must_use]
+    pub fn wildcard(&self) -> String {
+        format!("{self}.>")
+    }
+}
+
+impl FromStr for PublicNkey {
+    type Err = InvalidUserField;
+
+    /// Validates the key, because one invalid key makes nats-server reject its whole configuration.
+    fn from_str(text: &str) -> Result<Self, InvalidUserField> {
+        let is_valid = text.starts_with(NKEY) && nkeys::from_public_key(text).is_ok();
+        is_valid.then(|| Self(text.to_owned())).ok_or(InvalidUserField("not a valid public user nkey"))
+    }
+}
+
+macro_rules! text {
+    ($($name:ident)*) => {$(
+        impl $name {
+            /// Returns the value as a string slice.
+            #[must_use]
+            pub fn as_str(&self) -> &str {
+                &self.0
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str(&self.0)
+            }
+        }
+    )*};
+}
+
+text! { UserName NatsSubject InboxPrefix PublicNkey }
+
+/// A user's permissions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum UserPermissions {
+    /// The user may publish and subscribe to every subject, including the JetStream API.
+    Unrestricted,
+    /// The user may use only the listed subjects and its own inbox ([`User::inbox`]).
+    Limited(AllowLists),
+}
+
+/// The subjects that a limited user may use. An empty list allows nothing.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct AllowLists {
+    /// Subjects that the user may publish to.
+    pub publish: Vec<NatsSubject>,
+    /// Subjects that the user may subscribe to.
+    pub subscribe: Vec<NatsSubject>,
+    /// Inboxes that the user may publish to, in order to answer requests.
+    pub respond: Vec<InboxPrefix>,
+}
+
+impl UserPermissions {
+    /// Returns the allow lists, or `None` for an unrestricted user.
+    #[must_use]
+    pub fn allow_lists(&self) -> Option<&AllowLists> {
+        match self {
+            Self::Unrestricted => None,
+            Self::Limited(lists) => Some(lists),
+        }
+    }
+
+    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form that is stored on the share
+    /// and printed by `morpheus user`. The lists of an unrestricted user are empty.
+    #[must_use]
+    pub fn to_json(&self) -> Value {
+        let lists = self.allow_lists().cloned().unwrap_or_default();
+        json!({
+            "unrestricted": *self == Self::Unrestricted,
+            "publish": lists.publish.iter().map(NatsSubject::as_str).collect::<Value>(),
+            "subscribe": lists.subscribe.iter().map(NatsSubject::as_str).collect::<Value>(),
+            "respond": lists.respond.iter().map(InboxPrefix::as_str).collect::<Value>(),
+        })
+    }
+
+    /// Parses the form of [`Self::to_json`]. A missing key grants nothing, so a damaged entry never gains permissions.
+    fn from_json(entry: &Value) -> Option<Self> {
+        let lists = AllowLists {
+            publish: parse_list(&entry["publish"])?,
+            subscribe: parse_list(&entry["subscribe"])?,
+            respond: parse_list(&entry["respond"])?,
+        };
+        match entry["unrestricted"] {
+            Value::Null | Value::Bool(false) => Some(Self::Limited(lists)),
+            Value::Bool(true) if lists == AllowLists::default() => Some(Self::Unrestricted),
+            _ => None,
+        }
+    }
+}
+
+/// Parses an array of strings. Null is an empty list, and any invalid item makes the result `None`.
+fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
+    if list.is_null() {
+        return Some(Vec::new());
+    }
+    list.as_array()?.iter().map(|item| item.as_str()?.parse().ok()).collect()
+}
+
+/// An external client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExternalUser {
+    /// The user name.
+    pub name: UserName,
+    /// The public nkey that identifies the user.
+    pub key: PublicNkey,
+    /// The user's permissions.
+    pub permissions: UserPermissions,
+}
+
+impl ExternalUser {
+    /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix, because
+    /// a subscription to `_INBOX.>` would also receive the replies to other clients.
+    #[must_use]
+    pub fn inbox(&self) -> InboxPrefix {
+        match self.permissions {
+            UserPermissions::Unrestricted => InboxPrefix(DEFAULT_INBOX.to_owned()),
+            UserPermissions::Limited(_) => InboxPrefix(format!("{DEFAULT_INBOX}_{}", self.name)),
+        }
+    }
+}
+
+/// The settings for all external clients.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExternalClients {
+    /// The users, sorted by name.
+    pub users: Vec<ExternalUser>,
+    /// The allowed source networks, or `None` to allow any source.
+    pub from: Option<Vec<String>>,
+    /// The names of stored entries that are invalid.
+    pub invalid_entries: Vec<String>,
+}
+
+impl ExternalClients {
+    /// Returns a short digest of the users, including their keys and permissions.
+    #[must_use]
+    pub fn digest(&self) -> String {
+        Sha256::digest(users_to_json(&self.users).to_string()).hex_prefix(8)
+    }
+}
+
+impl ClusterDocument {
+    /// Returns the external clients. Any client of the share can write this data, so a malformed entry grants no
+    /// access.
+    #[must_use]
+    pub fn clients(&self) -> ExternalClients {
+        let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
+        let (mut users, mut invalid_entries) = (Vec::<ExternalUser>::new(), Vec::new());
+        match field("users") {
+            Some(Value::Object(entries)) => {
+                for entry in entries {
+                    // A server identifies a user by its key, so a duplicate key is invalid.
+                    match parse_user(entry)
+                        .filter(|user| users.iter().all(|existing| existing.key != user.key))
+                    {
+                        Some(user) => users.push(user),
+                        None => invalid_entries.push(entry.0.clone()),
+                    }
+                }
+            }
+            None if self.json.get(CLIENTS_KEY).is_none_or(Value::is_object) => {}
+            _ => invalid_entries.push(CLIENTS_KEY.to_owned()),
+        }
+        users.sort_by(|one, other| one.name.cmp(&other.name));
+        let to_string = |value: &Value| value.as_str().map(str::to_owned);
+        let from = field("from").filter(|from| !from.is_null());
+        if from.is_some_and(|from| !from.is_array()) {
+            invalid_entries.push("from".to_owned());
+        }
+        let from = from.map(|from| from.as_array().into_iter().flatten().filter_map(to_string).collect());
+        ExternalClients { users, from, invalid_entries }
+    }
+
+    /// Returns whether an entry is stored under `name`, even one that [`Self::clients`] rejects as invalid.
+    #[must_use]
+    pub fn has_user_entry(&self, name: &UserName) -> bool {
+        self.json.get(CLIENTS_KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
+    }
+
+    /// Adds the user, replacing any user with the same name. Returns `None` if nothing changes.
+    #[must_use]
+    pub fn with_user(&self, user: &ExternalUser) -> Option<Self> {
+        self.update_clients(|clients| {
+            let users = ensure_object(clients.entry("users").or_insert(Value::Null));
+            users.insert(user.name.to_string(), user_to_json(user));
+        })
+    }
+
+    /// Removes the user `name`, even if its entry is invalid. Returns `None` if there is no such entry.
+    #[must_use]
+    pub fn without_user(&self, name: &str) -> Option<Self> {
+        self.update_clients(|clients| {
+            if let Some(users) = clients.get_mut("users").and_then(Value::as_object_mut) {
+                users.shift_remove(name);
+            }
+        })
+    }
+
+    /// Restricts all clients to these source networks, or lifts the restriction for `None`. Returns `None` if nothing
+    /// changes.
+    #[must_use]
+    pub fn with_clients_from(&self, networks: Option<&[String]>) -> Option<Self> {
+        self.update_clients(|clients| match networks {
+            Some(networks) => _ = clients.insert("from".to_owned(), networks.into()),
+            None => _ = clients.shift_remove("from"),
+        })
+    }
+
+    fn update_clients(&self, change: impl FnOnce(&mut Map<String, Value>)) -> Option<Self> {
+        let mut json = self.json.clone();
+        change(ensure_object(json.entry(CLIENTS_KEY).or_insert(Value::Null)));
+        if json.get(CLIENTS_KEY).and_then(Value::as_object).is_some_and(Map::is_empty) {
+            json.shift_remove(CLIENTS_KEY);
+        }
+        (json != self.json).then(|| Self::from_json(json).ok()).flatten()
+    }
+}
+
+/// Returns `value` as an object, replacing any other value with an empty object.
+fn ensure_object(value: &mut Value) -> &mut Map<String, Value> {
+    if !value.is_object() {
+        *value = Value::Object(Map::new());
+    }
+    match value {
+        Value::Object(object) => object,
+        _ => unreachable!("the value was just replaced with an object"),
+    }
+}
+
+fn user_to_json(user: &ExternalUser) -> Value {
+    let mut entry = user.permissions.to_json();
+    entry["nkey"] = user.key.as_str().into();
+    entry
+}
+
+fn users_to_json(users: &[ExternalUser]) -> Value {
+    users.iter().map(|user| (user.name.to_string(), user_to_json(user))).collect::<Map<_, _>>().into()
+}
+
+fn parse_user((name, value): (&String, &Value)) -> Option<ExternalUser> {
+    let permissions = UserPermissions::from_json(value)?;
+    Some(ExternalUser {
+        name: name.parse().ok()?,
+        key: value.get("nkey")?.as_str()?.parse().ok()?,
+        permissions,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use jiff::Timestamp;
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::registry::SharedDocument as _;
+
+    const NKEY: &str = "UDXU4RCSJNZOIQHZNWXHXORDPRTGNJAHAHFRGZNEEJCPQTT2M7NLCNF4";
+
+    fn key() -> String {
+        nkeys::KeyPair::new_user().public_key()
+    }
+
+    fn user(name: &str, publish: &[&str]) -> ExternalUser {
+        let publish = publish.iter().map(|subject| subject.parse().unwrap()).collect();
+        let permissions = UserPermissions::Limited(AllowLists { publish, ..AllowLists::default() });
+        ExternalUser { name: name.parse().unwrap(), key: NKEY.parse().unwrap(), permissions }
+    }
+
+    fn bootstrapped() -> ClusterDocument {
+        ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f1", Timestamp::UNIX_EPOCH).unwrap()
+    }
+
+    #[test]
+    fn adding_and_removing_users_leaves_the_rest_of_the_record_unchanged() {
+        let before = bootstrapped();
+        let shop = ExternalUser { key: key().parse().unwrap(), ..user("shop", &["orders.>"]) };
+        let app = user("app", &[]);
+        let updated = before.with_user(&shop).unwrap().with_user(&app).unwrap();
+        assert_eq!(updated.with_user(&app), None);
+        let parsed = ClusterDocument::parse(updated.render().as_bytes()).unwrap();
+        assert_eq!(parsed.clients().users, [app.clone(), shop.clone()]);
+        assert_eq!(parsed.record(), before.record());
+        let other = updated.with_user(&user("app", &["a"])).unwrap();
+        assert_ne!(other.clients().digest(), updated.clients().digest());
+        let removed = updated.without_user("app").unwrap();
+        assert_eq!(removed.without_user("app"), None);
+        assert_eq!(removed.clients().users, [shop]);
+    }
+
+    #[test]
+    fn source_networks_can_be_set_and_cleared() {
+        let nets = ["10.0.0.0/8".to_owned()];
+        let updated = bootstrapped().with_clients_from(Some(&nets)).unwrap();
+        assert_eq!(updated.clients().from.as_deref(), Some(&nets[..]));
+        assert_eq!(updated.with_clients_from(None), Some(without_clients(&updated)));
+        assert_eq!(bootstrapped().with_clients_from(None), None);
+    }
+
+    /// Returns the document without its `clients` key.
+    fn without_clients(document: &ClusterDocument) -> ClusterDocument {
+        let mut json = document.json.clone();
+        json.shift_remove(CLIENTS_KEY);
+        ClusterDocument::from_json(json).unwrap()
+    }
+
+    #[test]
+    fn malformed_entries_grant_no_access() {
+        let users = |users: Value| {
+            let text = json!({"clients": {"users": users, "from": "everywhere"}}).to_string();
+            ClusterDocument::parse(text.as_bytes()).unwrap().clients()
+        };
+        let valid = json!({"nkey": NKEY});
+        assert_eq!(users(json!({"app": valid})).users, [user("app", &[])]);
+        assert_eq!(users(json!({"app": valid})).from, Some(Vec::new()), "an invalid list allows no source");
+        for invalid in [
+            json!({"a b": valid}),
+            json!({"app": {"nkey": "SU"}}),
+            json!({"app": {"nkey": NKEY.replace("UDX", "UDY")}}),
+            json!({"app": {"nkey": NKEY, "publish": ["a b"]}}),
+            json!({"app": {"nkey": NKEY, "subscribe": "all"}}),
+            json!({"app": {"nkey": NKEY, "publish": ["a.>.b"]}}),
+            json!({"app": {"nkey": NKEY, "respond": ["$JS.API"]}}),
+            json!({"app": {"nkey": NKEY, "unrestricted": "false"}}),
+            json!({"app": {"nkey": NKEY, "unrestricted": true, "publish": ["a"]}}),
+            json!(["app"]),
+        ] {
+            let clients = users(invalid.clone());
+            assert!(clients.users.is_empty() && clients.invalid_entries.len() == 2, "{invalid}: {clients:?}");
+        }
+        let duplicated = users(json!({"app": valid, "copy": valid, "shop": {"nkey": key()}}));
+        assert_eq!((duplicated.users.len(), &*duplicated.invalid_entries[0]), (2, "copy"));
+    }
+
+    #[test]
+    fn permissions_survive_a_round_trip_through_json() {
+        let responder = AllowLists { respond: vec!["_INBOX".parse().unwrap()], ..AllowLists::default() };
+        for permissions in [
+            UserPermissions::Unrestricted,
+            UserPermissions::Limited(AllowLists::default()),
+            UserPermissions::Limited(responder),
+        ] {
+            assert_eq!(UserPermissions::from_json(&permissions.to_json()), Some(permissions));
+        }
+    }
+
+    #[test]
+    fn entry_with_a_misspelled_list_grants_nothing() {
+        let permissions = UserPermissions::from_json(&json!({"nkey": NKEY, "pubilsh": ["orders.>"]}));
+        assert_eq!(permissions, Some(UserPermissions::Limited(AllowLists::default())));
+    }
+
+    #[test]
+    fn inbox_prefix_accepts_inbox_subjects() {
+        for (text, wildcard) in [
+            ("_INBOX", "_INBOX.>"),
+            ("_INBOX.>", "_INBOX.>"),
+            ("_INBOX_shop", "_INBOX_shop.>"),
+            ("_INBOX.billing", "_INBOX.billing.>"),
+        ] {
+            assert_eq!(text.parse::<InboxPrefix>().unwrap().wildcard(), wildcard);
+        }
+    }
+
+    #[test]
+    fn inbox_prefix_rejects_wildcards_and_other_subjects() {
+        let wildcards = [">", "*", "*.>", "_INBOX.*", "_INBOX_*", "_INBOX.>.>"];
+        let others = ["", "$JS.API", "$SYS", "$KV.a", "_R_", "orders", "_INBOXES", "_INBOX.", "_INBOX_a b"];
+        for text in wildcards.into_iter().chain(others) {
+            assert!(text.parse::<InboxPrefix>().is_err(), "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn valid_subject_has_no_whitespace_and_no_leading_or_trailing_dot(text in "\\PC{0,20}") {
+            if let Ok(subject) = text.parse::<NatsSubject>() {
+                prop_assert_eq!(subject.as_str().split_whitespace().count(), 1);
+                prop_assert!(!subject.as_str().starts_with('.') && !subject.as_str().ends_with('.'));
+            }
+        }
+    }
+}

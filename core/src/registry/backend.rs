@@ -1,0 +1,309 @@
+//! The storage backend of the registry: the directory operations that the update algorithm needs, each with one effect.
+//! A file system and WebDAV implement the trait, and all code above it is shared.
+//!
+//! Paths are relative to the directory and separated by `/`. The empty path is the directory itself. Every operation
+//! may block, and none retries. Operations are atomic except for `write_new` and `stage`, whose files are not read
+//! before they are moved into place.
+
+use std::error::Error;
+use std::fmt;
+
+use jiff::Timestamp;
+
+use super::clock::Clock;
+use super::flock::QueueGuard;
+use super::timeouts::RegistryTimeouts;
+use crate::reason::Reason;
+
+/// Maximum document size in bytes. Even a registry with thousands of nodes is far smaller.
+pub const MAX_DOCUMENT_BYTES: u64 = 2 << 20;
+
+/// A backend's version marker for a file: the ETag for WebDAV, and `None` for a file system.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct VersionTag(pub Option<String>);
+
+/// The state of the target file from which a commit was computed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum CommitBase {
+    /// The target may be replaced in any state.
+    Any,
+    /// The target did not exist.
+    Absent,
+    /// The target had this version marker.
+    Tag(VersionTag),
+}
+
+/// A request to replace a file with a staged one.
+#[derive(Debug, Clone, Copy)]
+pub struct PublishRequest<'a> {
+    /// The file in the lease directory that [`Door::stage`] wrote.
+    pub staged: &'a str,
+    /// The destination path.
+    pub target: &'a str,
+    /// The staged content, for backends that cannot atomically rename one file over another.
+    pub bytes: &'a [u8],
+    /// The expected state of the target.
+    pub base: &'a CommitBase,
+}
+
+/// Storage operations that the registry needs, on a file system or over WebDAV.
+pub trait Backend: Send + Sync {
+    /// Waits in the queue of updaters for at most `timeouts.queue_wait`.
+    ///
+    /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
+    /// immediately. While waiting, the backend calls `should_stop` on each poll and returns `None` once that is true.
+    fn wait_in_queue(
+        &self,
+        _clock: &dyn Clock,
+        _timeouts: &RegistryTimeouts,
+        _label: &str,
+        _should_stop: &mut dyn FnMut() -> bool,
+    ) -> Option<QueueGuard> {
+        None
+    }
+
+    /// Verifies, before the first lease is taken, that the storage provides mutual exclusion. Renames on a file system
+    /// do, but the moves of some WebDAV servers do not.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::UnsupportedStorage`] if the storage could lose updates.
+    fn verify_exclusion(&self) -> Result<(), BackendError> {
+        Ok(())
+    }
+
+    /// Returns the full path or URL of `path` for messages, without credentials.
+    fn display_path(&self, path: &str) -> String;
+
+    /// Opens the file and reads all of it.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotFound`] if the file does not exist.
+    fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError>;
+
+    /// Reads the file for the lease holder, whose update is based on the result. It never reuses a handle that another
+    /// process on this machine opened earlier.
+    ///
+    /// # Errors
+    /// Fails like [`read`](Self::read).
+    fn read_latest(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
+        self.read(path)
+    }
+
+    /// Creates a file durably. Never overwrites.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::Exists`] if the path exists.
+    fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
+
+    /// Creates a file that does not need to survive a power failure.
+    ///
+    /// # Errors
+    /// Fails like [`write_new`](Self::write_new).
+    fn write_new_unsynced(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
+        self.write_new(path, bytes)
+    }
+
+    /// Creates a directory.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::Exists`] if the path exists.
+    fn mkdir(&self, path: &str) -> Result<(), BackendError>;
+
+    /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::Exists`] or [`Kind::NotEmpty`] if `to` exists, and with [`Kind::NotFound`] if `from` does
+    /// not.
+    fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError>;
+
+    /// Moves a directory that contains `name` to an unused name. Exactly one of several concurrent callers succeeds.
+    ///
+    /// A backend overrides this if it addresses directories differently from files, or if its success responses are
+    /// unreliable.
+    ///
+    /// # Errors
+    /// Fails like [`move_new`](Self::move_new).
+    fn move_dir(&self, from: &str, to: &str, _name: &str) -> Result<(), BackendError> {
+        self.move_new(from, to)
+    }
+
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotEmpty`], and changes nothing, if the directory is not empty.
+    fn rmdir(&self, path: &str) -> Result<(), BackendError>;
+
+    /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
+    /// [`rmdir`](Self::rmdir) is not atomic implement this, and others return `None`.
+    fn remove_dir_atomically(&self, _dir: &str, _name: &str) -> Option<Result<(), BackendError>> {
+        None
+    }
+
+    /// Removes a file. The name must be unique to the caller, because some backends would remove a directory of that
+    /// name recursively.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotFound`] if the file does not exist.
+    fn remove(&self, path: &str) -> Result<(), BackendError>;
+
+    /// Returns the names in a directory, in any order.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotFound`] if the directory does not exist.
+    fn list(&self, path: &str) -> Result<Vec<String>, BackendError>;
+
+    /// Returns the modification time of a file or directory, according to the storage's clock.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotFound`] if the path does not exist.
+    fn modified(&self, path: &str) -> Result<Timestamp, BackendError>;
+
+    /// Writes a staging file in the lease directory durably. The file must exist, so that a holder that has lost its
+    /// lease creates nothing.
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotFound`] if the lease is lost.
+    fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
+
+    /// Replaces `target` with a staged file. Readers see either the complete old file or the complete new one.
+    ///
+    /// The target may be missing briefly if `base` is [`Base::Any`], or on a file system that cannot avoid it (CIFS).
+    ///
+    /// # Errors
+    /// Fails with [`Kind::NotFound`] if the lease is lost or the target's directory is missing, and with
+    /// [`Kind::Changed`] if the target no longer matches `base`.
+    fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError>;
+
+    /// Makes published files in the directory of `path` durable. A backend whose `publish` is durable does not need it.
+    ///
+    /// # Errors
+    /// After a [`BackendError`], the published file is visible but may still be lost.
+    fn sync(&self, _path: &str) -> Result<(), BackendError> {
+        Ok(())
+    }
+}
+
+/// A backend operation, as named in errors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant names the backend method")]
+pub enum BackendOp {
+    VerifyExclusion,
+    Open,
+    Read,
+    WriteNew,
+    Mkdir,
+    MoveNew,
+    Rmdir,
+    Remove,
+    List,
+    Modified,
+    Stage,
+    Publish,
+    Sync,
+}
+
+impl fmt::Display for BackendOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::VerifyExclusion => "safely update",
+            Self::Open => "open",
+            Self::Read => "read",
+            Self::WriteNew | Self::Stage => "write",
+            Self::Mkdir => "create directory",
+            Self::MoveNew => "move",
+            Self::Rmdir => "remove directory",
+            Self::Remove => "remove",
+            Self::List => "list",
+            Self::Modified => "stat",
+            Self::Publish => "replace",
+            Self::Sync => "sync",
+        })
+    }
+}
+
+/// The category of a failed backend operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackendErrorKind {
+    /// The path does not exist.
+    NotFound,
+    /// The path already exists.
+    Exists,
+    /// The directory is not empty.
+    NotEmpty,
+    /// No space is left.
+    StorageFull,
+    /// The storage is read-only.
+    ReadOnly,
+    /// Permission was denied.
+    Denied,
+    /// The user name or password was rejected.
+    Unauthorized,
+    /// The server is unreachable or untrusted, and no earlier request has reached it.
+    Unreachable,
+    /// The file has changed since the commit was computed.
+    Changed,
+    /// The response was lost, so the operation may or may not have taken effect.
+    Ambiguous,
+    /// The file exceeds the document size limit. `source` has the details.
+    TooLarge,
+    /// The path is a directory, link, pipe or other non-regular file. `source` has the details.
+    NotRegularFile,
+    /// The storage lacks a guarantee that the algorithm depends on. `source` has the details.
+    UnsupportedStorage,
+    /// The document declares a format version that this build cannot read.
+    UnknownFormat,
+    /// The storage rejects names that begin with a dot.
+    DotNamesRejected,
+    /// Any other failure. The operation had no effect.
+    Other,
+}
+
+/// A failed backend operation.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {op} {path}")]
+pub struct BackendError {
+    /// The operation that failed.
+    pub op: BackendOp,
+    /// The full path or URL, for messages.
+    pub path: String,
+    /// The category of the failure.
+    pub kind: BackendErrorKind,
+    /// The underlying error.
+    pub source: Box<dyn Error + Send + Sync>,
+}
+
+impl BackendError {
+    /// Returns the stable reason code.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        let is_read =
+            matches!(self.op, BackendOp::Open | BackendOp::Read | BackendOp::List | BackendOp::Modified);
+        match self.kind {
+            BackendErrorKind::StorageFull => Reason::RegistryFull,
+            BackendErrorKind::Unauthorized => Reason::RegistryWrongPassword,
+            BackendErrorKind::Unreachable => Reason::RegistryUnreachable,
+            BackendErrorKind::UnsupportedStorage => Reason::RegistryServerUnsupported,
+            BackendErrorKind::DotNamesRejected => Reason::ShareDotNames,
+            BackendErrorKind::UnknownFormat => Reason::ShareFormat,
+            _ if is_read => Reason::RegistryUnreadable,
+            BackendErrorKind::ReadOnly | BackendErrorKind::Denied => Reason::RegistryReadOnly,
+            _ => Reason::RegistryWrite,
+        }
+    }
+}
+
+impl BackendError {
+    /// Returns whether the failure is transient and happened before publishing, so that the update can start over.
+    pub(super) fn is_retryable(&self) -> bool {
+        self.kind == BackendErrorKind::Ambiguous && !matches!(self.op, BackendOp::Publish | BackendOp::Sync)
+    }
+}
+
+/// Converts a not-found error to `Ok(None)`.
+pub(super) fn ignore_not_found<T>(result: Result<T, BackendError>) -> Result<Option<T>, BackendError> {
+    match result {
+        Ok(value) => Ok(Some(value)),
+        Err(err) if err.kind == BackendErrorKind::NotFound => Ok(None),
+        Err(err) => Err(err),
+    }
+}

@@ -1,0 +1,68 @@
+//! Removes the leftovers of dead lease holders: prepared leases, files moved out of a lease, partial copies and
+//! intents. The active lease, the queue's lock file and the last good copies are never removed.
+
+use jiff::Timestamp;
+
+use super::backend::{Backend, BackendError, ignore_not_found};
+use super::document::join;
+use super::fs::REPLACED_PREFIX;
+use super::group_commit::INTENT_PREFIX;
+use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, UpdateContext};
+use super::quarantine::QUARANTINE_TEMP_PREFIX;
+
+/// Maximum number of leftovers to examine in one pass, because other updaters are waiting for the lease.
+const MAX_LEFTOVERS_PER_PASS: usize = 100;
+/// Maximum depth of recursive removal. A lease directory has only one level.
+const MAX_REMOVAL_DEPTH: usize = 4;
+
+/// Removes old leftovers. Runs under the lease, after a commit. `listing` is a recent directory listing, if there is one.
+/// A failed removal is left to the next pass.
+pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<String>>) {
+    let names = listing.unwrap_or_else(|| cx.backend.list("").unwrap_or_default());
+    let is_leftover = |name: &&String| {
+        [PREPARED_PREFIX, MOVED_OUT_PREFIX, QUARANTINE_TEMP_PREFIX, REPLACED_PREFIX, INTENT_PREFIX]
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+    };
+    for name in names.iter().filter(is_leftover).take(MAX_LEFTOVERS_PER_PASS) {
+        if let Err(err) = remove_if_expired(cx, name) {
+            tracing::debug!(%err, name, "failed to remove a leftover file of a dead lease holder");
+        }
+    }
+}
+
+fn remove_if_expired(cx: &UpdateContext<'_>, name: &str) -> Result<(), BackendError> {
+    let Some(modified) = ignore_not_found(cx.backend.modified(name))? else {
+        return Ok(());
+    };
+    if !is_expired(modified, cx) {
+        return Ok(());
+    }
+    tracing::info!(name, "removing a leftover file of a dead lease holder");
+    remove_recursively(cx.backend, name)
+}
+
+fn is_expired(modified: Timestamp, cx: &UpdateContext<'_>) -> bool {
+    let age = cx.clock.now().duration_since(modified);
+    age.try_into().is_ok_and(|age: std::time::Duration| age >= cx.timeouts.leftover_ttl)
+}
+
+/// Removes a file or a directory tree. Backends report different errors when asked to remove a directory as a file, so
+/// a successful listing identifies a directory.
+pub(super) fn remove_recursively(backend: &dyn Backend, path: &str) -> Result<(), BackendError> {
+    match ignore_not_found(backend.remove(path)) {
+        Err(err) if backend.list(path).is_err() => Err(err),
+        Err(_) => remove_dir_tree(backend, path),
+        Ok(_) => Ok(()),
+    }
+}
+
+fn remove_dir_tree(backend: &dyn Backend, dir: &str) -> Result<(), BackendError> {
+    // Deeper trees were not created by an updater and stay in place.
+    let is_deep = dir.matches('/').count() >= MAX_REMOVAL_DEPTH;
+    let names = if is_deep { None } else { ignore_not_found(backend.list(dir))? };
+    for name in names.unwrap_or_default() {
+        remove_recursively(backend, &join(dir, &name))?;
+    }
+    ignore_not_found(backend.rmdir(dir)).map(drop)
+}

@@ -1,0 +1,124 @@
+//! Group commit: a waiting updater submits its change as an intent, and the lease holder commits it together with its
+//! own change.
+//!
+//! An intent is a file named `.registry.intent.NONCE.DOCUMENT` that contains an idempotent change. The holder applies
+//! the pending intents *before* its own change, commits everything at once, and removes them. Intents are only an
+//! optimization: the submitter verifies the result, and takes the lease itself if its change is missing. If a process
+//! dies and leaves an intent, the next holder applies it once. It still cannot undo the removal of a node.
+
+use super::backend::{Backend, BackendErrorKind};
+use super::document::{DocumentPaths, SharedDocument, check_size};
+use super::fs::temp_file_suffix;
+use super::lease::{Lease, UpdateContext, new_nonce};
+
+/// Name prefix of intent files.
+pub(super) const INTENT_PREFIX: &str = ".registry.intent.";
+
+/// Maximum number of intents per commit.
+const MAX_INTENTS_PER_COMMIT: usize = 64;
+/// Maximum size of an intent in bytes. Valid intents are far smaller.
+const MAX_INTENT_BYTES: usize = 16 << 10;
+
+/// The state of an updater's own intent.
+#[derive(Debug, Default)]
+pub(super) enum IntentState {
+    /// The intent is not submitted, because the updater has not had to wait yet.
+    #[default]
+    NotSubmitted,
+    /// The intent is submitted in the file with this name.
+    Submitted(String),
+    /// The intent has been processed, or there is none to submit.
+    Finished,
+}
+
+impl IntentState {
+    /// Writes the intent file. A failure is detected later, because the file is then missing.
+    pub(super) fn submit(cx: &UpdateContext<'_>, files: &DocumentPaths, intent: &str) -> Self {
+        let name = format!("{INTENT_PREFIX}{}{}", new_nonce(), temp_file_suffix(&files.file));
+        if let Err(err) = cx.backend.write_new_unsynced(&name, intent.as_bytes()) {
+            tracing::debug!(%err, "failed to write a group commit intent");
+        }
+        Self::Submitted(name)
+    }
+
+    /// Returns whether the file is gone, which means that a holder has applied or rejected the intent.
+    pub(super) fn is_processed(&self, backend: &dyn Backend) -> bool {
+        match self {
+            Self::Submitted(name) => {
+                backend.read(name).is_err_and(|err| err.kind == BackendErrorKind::NotFound)
+            }
+            _ => false,
+        }
+    }
+
+    /// Removes the intent file if it still exists. If that fails, the next holder removes it.
+    pub(super) fn withdraw(&mut self, backend: &dyn Backend) {
+        if let Self::Submitted(name) = std::mem::replace(self, Self::Finished)
+            && let Err(err) = backend.remove(&name)
+            && err.kind != BackendErrorKind::NotFound
+        {
+            tracing::debug!(%err, "failed to withdraw a group commit intent");
+        }
+    }
+}
+
+/// The intents of other updaters, as processed by the lease holder.
+pub(super) struct IntentBatch<D> {
+    /// The document with all applicable intents applied, or `None` if it is unchanged.
+    pub(super) doc: Option<D>,
+    /// The intent files that were processed.
+    intent_files: Vec<String>,
+    /// The other names in the directory.
+    pub(super) other_files: Vec<String>,
+}
+
+impl<D: SharedDocument> IntentBatch<D> {
+    /// Applies the pending intents to `current`, except for the holder's `own`.
+    pub(super) fn apply_pending(
+        lease: &Lease<'_>,
+        cx: &UpdateContext<'_>,
+        files: &DocumentPaths,
+        own: &IntentState,
+        current: &D,
+    ) -> Self {
+        let suffix = temp_file_suffix(&files.file);
+        let is_pending = |name: &String| {
+            let is_own = matches!(own, IntentState::Submitted(own) if own == name);
+            name.starts_with(INTENT_PREFIX) && name.ends_with(&suffix) && !is_own
+        };
+        let (pending, other_files) =
+            cx.backend.list("").unwrap_or_default().into_iter().partition(is_pending);
+        let mut batch = Self { doc: None, intent_files: Vec::new(), other_files };
+        let pending: Vec<String> = pending;
+        for name in pending.into_iter().take(MAX_INTENTS_PER_COMMIT) {
+            if !lease.has_spare_time() {
+                break;
+            }
+            let Ok((bytes, _)) = cx.backend.read(&name) else { continue };
+            // Leave an unparsable intent in place, because it may still be being written.
+            let latest = batch.doc.as_ref().unwrap_or(current);
+            if bytes.len() <= MAX_INTENT_BYTES
+                && let Ok(next) = latest.with_intent(&bytes)
+            {
+                batch.doc = next.or(batch.doc);
+                batch.intent_files.push(name);
+            }
+        }
+        // Discard the intents if they make the document too large, so that they cannot fail the holder's own update.
+        if batch.doc.as_ref().is_some_and(|doc| check_size(doc.render().as_bytes()).is_err()) {
+            batch.doc = None;
+        }
+        batch
+    }
+
+    /// Removes the processed intent files. Call this after the commit.
+    pub(super) fn remove_files(&self, backend: &dyn Backend) {
+        for name in &self.intent_files {
+            if let Err(err) = backend.remove(name)
+                && err.kind != BackendErrorKind::NotFound
+            {
+                tracing::debug!(%err, "failed to remove an applied group commit intent");
+            }
+        }
+    }
+}

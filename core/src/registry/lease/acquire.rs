@@ -1,0 +1,241 @@
+//! Acquires the lease: prepares a lease directory, renames it into place when the lease is free, breaks stale leases
+//! and enforces the timeout.
+
+use std::time::Duration;
+
+use crate::registry::backend::{Backend, BackendError, BackendErrorKind, ignore_not_found};
+use crate::registry::document::join;
+use crate::registry::lease::{
+    LEASE_DIR, Lease, LeaseHolder, LeaseRecord, PREPARED_PREFIX, UpdateContext, break_lease, is_abandoned,
+    is_nonce, mark_abandoned, new_nonce, release,
+};
+use crate::time::rfc3339;
+
+/// Error returned when the lease cannot be acquired.
+#[derive(Debug)]
+pub(crate) enum AcquireError {
+    Held(Option<Box<LeaseHolder>>),
+    Backend(BackendError),
+}
+
+impl From<BackendError> for AcquireError {
+    fn from(err: BackendError) -> Self {
+        Self::Backend(err)
+    }
+}
+
+/// Waits for the lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that finds the lease
+/// held, and returns `None` once that is true.
+pub(crate) fn acquire<'a>(
+    cx: UpdateContext<'a>,
+    should_stop: &mut dyn FnMut() -> bool,
+) -> Result<Option<Lease<'a>>, AcquireError> {
+    let mut waiter = LeaseWaiter { cx, prepared: None, observed: None };
+    let mut backoff = cx.backoff();
+    let result = loop {
+        match waiter.poll() {
+            Ok(Some(lease)) => return Ok(Some(lease)),
+            Ok(None) if should_stop() => break Ok(None),
+            Ok(None) if cx.is_past_deadline() => {
+                break Err(AcquireError::Held(waiter.observed.map(|observed| observed.holder().into())));
+            }
+            Err(err) if cx.is_past_deadline() || !err.is_retryable() => break Err(err.into()),
+            // After a transient error the state of the lease is unknown, so poll again.
+            Ok(None) | Err(_) => backoff.wait(cx.clock),
+        }
+    };
+    if let Some(prepared) = waiter.prepared {
+        abandon(cx.backend, prepared);
+    }
+    result
+}
+
+/// A lease that is ready to be moved into place.
+struct PreparedLease {
+    nonce: String,
+    record: Vec<u8>,
+    /// The time of preparation.
+    prepared_at: Duration,
+    /// The time of the last rename request.
+    requested_at: Duration,
+}
+
+impl PreparedLease {
+    fn dir(&self) -> String {
+        format!("{PREPARED_PREFIX}{}", self.nonce)
+    }
+
+    fn into_lease(self, cx: UpdateContext<'_>) -> Lease<'_> {
+        let Self { nonce, record, requested_at: acquired_at, .. } = self;
+        Lease::new(cx, nonce, record, acquired_at)
+    }
+}
+
+/// Removes a prepared lease that is no longer needed. It may have become the active lease if the response to a rename
+/// was lost.
+fn abandon(backend: &dyn Backend, prepared: PreparedLease) {
+    discard(backend, &prepared);
+    let _ = release(backend, &prepared.nonce);
+    mark_abandoned(prepared.nonce);
+}
+
+/// Removes a prepared lease directory under its temporary name.
+fn discard(backend: &dyn Backend, prepared: &PreparedLease) {
+    let dir = prepared.dir();
+    for suffix in ["", ".json", ".good"] {
+        let _ = backend.remove(&format!("{dir}/{}{suffix}", prepared.nonce));
+    }
+    let _ = backend.rmdir(&dir);
+}
+
+/// Another updater's lease, and the time at which this waiter first saw it.
+struct ObservedLease {
+    nonce: String,
+    since: Duration,
+    /// `None` until the nonce file has been read.
+    holder: Option<LeaseHolder>,
+}
+
+impl ObservedLease {
+    fn holder(self) -> LeaseHolder {
+        self.holder.unwrap_or_default()
+    }
+}
+
+/// The state of one waiter. It keeps its prepared lease between polls, so that it recognizes a rename whose response
+/// was lost, whenever that rename takes effect.
+struct LeaseWaiter<'a> {
+    cx: UpdateContext<'a>,
+    prepared: Option<PreparedLease>,
+    observed: Option<ObservedLease>,
+}
+
+impl<'a> LeaseWaiter<'a> {
+    /// Polls the lease once, and tries to acquire it if it is free or stale.
+    fn poll(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
+        let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
+            return self.try_acquire();
+        };
+        if let Some(nonce) = files.iter().find(|name| is_nonce(name)) {
+            if let Some(prepared) = self.prepared.take_if(|prepared| prepared.nonce == *nonce) {
+                return Ok(Some(prepared.into_lease(self.cx)));
+            }
+            if !self.is_stale(nonce) {
+                return Ok(None);
+            }
+            let holder = self
+                .observed
+                .as_ref()
+                .and_then(|observed| observed.holder.as_ref())
+                .map(LeaseHolder::to_string);
+            tracing::warn!(holder, "breaking a stale registry lease");
+        }
+        // Break the lease. One without a nonce file has no holder, whatever else it contains.
+        break_lease(self.cx.backend, &files)?;
+        self.try_acquire()
+    }
+
+    /// Returns whether the lease `nonce` is stale: this process abandoned it, its holder has exited, or it has been
+    /// unchanged for the stale timeout.
+    ///
+    /// The timeout uses this waiter's own clock, because other machines' clocks and file times are unreliable. It also
+    /// applies if the nonce file is unreadable.
+    fn is_stale(&mut self, nonce: &str) -> bool {
+        if is_abandoned(nonce) {
+            return true;
+        }
+        let cx = self.cx;
+        let now = cx.clock.boottime();
+        let previous = self.observed.take().filter(|observed| observed.nonce == nonce);
+        let observed = self.observed.insert(previous.unwrap_or_else(|| ObservedLease {
+            nonce: nonce.to_owned(),
+            since: now,
+            holder: None,
+        }));
+        if observed.holder.is_none() {
+            match ignore_not_found(cx.retry_read(|| cx.backend.read(&join(LEASE_DIR, nonce)))) {
+                Ok(None) => return false,
+                Ok(Some((bytes, _))) => {
+                    observed.holder = Some(LeaseHolder::parse(&bytes));
+                }
+                Err(err) => tracing::debug!(%err, "failed to read the holder of the registry lease"),
+            }
+        }
+        let owner = observed.holder.as_ref().and_then(|holder| holder.owner.as_ref());
+        let has_exited = owner.is_some_and(|owner| owner.has_exited(cx.owner));
+        has_exited || cx.clock.boottime().saturating_sub(observed.since) >= cx.timeouts.stale_after
+    }
+
+    fn try_acquire(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
+        let cx = self.cx;
+        // Replace an old prepared lease, so that its `since` is close to the time of acquisition.
+        if let Some(expired) = self
+            .prepared
+            .take_if(|prepared| cx.clock.boottime() >= prepared.prepared_at + cx.timeouts.lease_hold)
+        {
+            abandon(cx.backend, expired);
+        }
+        let mut prepared = match self.prepared.take() {
+            Some(prepared) => prepared,
+            None => self.prepare()?,
+        };
+        prepared.requested_at = cx.clock.boottime();
+        let result = cx.backend.move_dir(&prepared.dir(), LEASE_DIR, &prepared.nonce);
+        let Err(err) = result else {
+            return Ok(Some(prepared.into_lease(cx)));
+        };
+        // The rename may have succeeded despite the error, which only a listing can show.
+        let kind = err.kind;
+        let is_acquired = cx.backend.list(LEASE_DIR).is_ok_and(|files| files.contains(&prepared.nonce));
+        if is_acquired {
+            return Ok(Some(prepared.into_lease(cx)));
+        }
+        // The directory was writable a moment ago, so a denial is probably transient: on an SMB server, a reader in
+        // either directory blocks the rename.
+        let is_transient_denial = kind == BackendErrorKind::Denied
+            && cx.clock.boottime() < prepared.prepared_at + cx.timeouts.lease_hold / 2;
+        match kind {
+            // The prepared lease was cleaned up, or was acquired and broken unnoticed. The next attempt prepares a new
+            // one.
+            BackendErrorKind::NotFound => abandon(cx.backend, prepared),
+            _ => self.prepared = Some(prepared),
+        }
+        match kind {
+            BackendErrorKind::Exists
+            | BackendErrorKind::NotEmpty
+            | BackendErrorKind::NotFound
+            | BackendErrorKind::Ambiguous => Ok(None),
+            _ if is_transient_denial => Ok(None),
+            _ => Err(err),
+        }
+    }
+
+    fn prepare(&self) -> Result<PreparedLease, BackendError> {
+        let cx = self.cx;
+        let record = LeaseRecord { owner: cx.owner.clone(), since: rfc3339(cx.clock.now()) };
+        let now = cx.clock.boottime();
+        let prepared = PreparedLease {
+            nonce: new_nonce(),
+            record: serde_json::to_vec(&record).unwrap_or_default(),
+            prepared_at: now,
+            requested_at: now,
+        };
+        let create_files = || {
+            let dir = prepared.dir();
+            cx.backend.mkdir(&dir)?;
+            for suffix in [".json", ".good"] {
+                cx.backend.write_new(&format!("{dir}/{}{suffix}", prepared.nonce), b"")?;
+            }
+            cx.backend.write_new(&join(&dir, &prepared.nonce), &prepared.record)
+        };
+        if let Err(mut err) = create_files() {
+            discard(cx.backend, &prepared);
+            // The nonce is unique, so an existing file means that a request was sent twice.
+            if err.kind == BackendErrorKind::Exists {
+                err.kind = BackendErrorKind::Ambiguous;
+            }
+            return Err(err);
+        }
+        Ok(prepared)
+    }
+}

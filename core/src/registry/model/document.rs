@@ -1,0 +1,53 @@
+//! Implements the shared document trait for the registry: parsing, rendering, repair and intents.
+
+use serde_json::{Value, json};
+
+use crate::registry::document::{CorruptDocument, SharedDocument, check_size};
+use crate::registry::model::{Registry, type_mismatch, validate};
+use crate::registry::register::{Registration, register};
+use crate::registry::revision::increment_revision;
+
+impl SharedDocument for Registry {
+    fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument> {
+        check_size(bytes)?;
+        let value =
+            serde_json::from_slice(bytes).map_err(|err| CorruptDocument(format!("invalid JSON: {err}")))?;
+        let Value::Object(root) = value else {
+            return Err(type_mismatch("the file", "an object", &value));
+        };
+        validate(&root)?;
+        Ok(Self::from_validated(root))
+    }
+
+    fn render(&self) -> String {
+        format!("{:#}\n", Value::Object(self.root().clone()))
+    }
+
+    fn empty() -> Self {
+        let Value::Object(root) = json!({"version": 1, "updated_at": null, "forests": {}, "nodes": {}})
+        else {
+            unreachable!("the literal is an object")
+        };
+        Self::from_validated(root)
+    }
+
+    fn with_next_revision(mut self, previous: &Self) -> Self {
+        increment_revision(self.root_mut(), previous.root());
+        self
+    }
+
+    fn repaired_from(&self, copy: &Self) -> Option<Self> {
+        Registry::repaired_from(self, copy)
+    }
+
+    fn may_have_lost_keys(&self) -> bool {
+        self.lacks_revision()
+    }
+
+    /// Applies a serialized registration ([`Registration`]). One that fails or needs probes is left to the node itself.
+    fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
+        let registration: Registration = serde_json::from_slice(intent)
+            .map_err(|err| CorruptDocument(format!("invalid registration intent: {err}")))?;
+        Ok(register(self, &registration).ok().and_then(|change| change.registry))
+    }
+}

@@ -1,0 +1,121 @@
+//! Handles a corrupt document: waits to confirm the corruption, and quarantines the content before the last good copy
+//! is restored. A corrupt document is never replaced by an empty one.
+
+use std::time::Duration;
+
+use super::backend::{Backend, BackendError, BackendErrorKind};
+use super::document::DocumentPaths;
+use super::lease::{UpdateContext, new_nonce};
+use super::read::{RawContent, list_quarantined, read_raw};
+use crate::time::format_compact;
+
+/// Name prefix of quarantine copies while they are being written.
+pub(super) const QUARANTINE_TEMP_PREFIX: &str = ".registry.new.";
+
+/// Maximum number of existing quarantine copies, newest first, to check for a duplicate. The hold time of the lease is
+/// too short to check them all.
+const MAX_COMPARED_COPIES: usize = 8;
+
+/// Details of a restore from the last good copy.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RestoreDetails {
+    /// The path of the quarantined content, or `None` if the file was missing.
+    pub quarantined: Option<String>,
+}
+
+/// Invalid content at a document's path, and the time at which it was first seen.
+#[derive(Debug)]
+pub(super) struct CorruptionTimer {
+    content: RawContent,
+    since: Duration,
+}
+
+impl CorruptionTimer {
+    /// Records invalid content and returns how long it has been unchanged. Different content restarts the timer.
+    pub(super) fn observe(timer: &mut Option<Self>, observed: &RawContent, now: Duration) -> Duration {
+        match timer {
+            Some(previous) if previous.content == *observed => now.saturating_sub(previous.since),
+            _ => {
+                *timer = Some(Self { content: observed.clone(), since: now });
+                Duration::ZERO
+            }
+        }
+    }
+
+    /// Waits without the lease until the content changes or has been unchanged for `timeout`. Returns `false` if it
+    /// changed.
+    pub(super) fn wait_while_unchanged(
+        &self,
+        cx: &UpdateContext<'_>,
+        files: &DocumentPaths,
+        timeout: Duration,
+    ) -> Result<bool, BackendError> {
+        let mut backoff = cx.backoff();
+        while !cx.is_past_deadline() && cx.clock.boottime() < self.since + timeout {
+            backoff.wait(cx.clock);
+            match read_raw(cx.backend, &files.file) {
+                Ok((observed, _)) if observed != self.content => return Ok(false),
+                Err(err) if !err.is_retryable() && err.kind != BackendErrorKind::Other => return Err(err),
+                // The content is unchanged, or the read failed transiently.
+                _ => {}
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// Saves `bytes` in a timestamped quarantine file and returns its path. Reuses an existing file with the same content.
+pub(super) fn quarantine(
+    cx: &UpdateContext<'_>,
+    files: &DocumentPaths,
+    bytes: &[u8],
+) -> Result<String, BackendError> {
+    // If the listing is too large to read, the only cost is a possible duplicate.
+    let copies = match list_quarantined(cx.backend, files) {
+        Err(err) if err.kind == BackendErrorKind::TooLarge => Vec::new(),
+        copies => copies?,
+    };
+    for name in copies.into_iter().rev().take(MAX_COMPARED_COPIES) {
+        if matches!(read_raw(cx.backend, &name)?.0, RawContent::Bytes(copy) if copy == bytes) {
+            return Ok(name);
+        }
+    }
+    // Write to a temporary name and rename, so that a quarantine file is never partial.
+    let staged = format!("{QUARANTINE_TEMP_PREFIX}{}", new_nonce());
+    cx.backend.write_new(&staged, bytes)?;
+    let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
+    let result = move_to_free_name(cx.backend, &staged, &name);
+    if result.is_err() {
+        let _ = cx.backend.remove(&staged);
+    }
+    result
+}
+
+/// Quarantines an oversized or non-regular file by renaming it, and returns the new path. If another writer has
+/// replaced it with a readable file in the meantime, moves that back and returns `None`.
+pub(super) fn quarantine_by_rename(
+    cx: &UpdateContext<'_>,
+    files: &DocumentPaths,
+) -> Result<Option<String>, BackendError> {
+    let name = format!("{}{}", files.corrupt_prefix(), format_compact(cx.clock.now()));
+    let name = move_to_free_name(cx.backend, &files.file, &name)?;
+    if matches!(read_raw(cx.backend, &name)?.0, RawContent::Unreadable(_)) {
+        return Ok(Some(name));
+    }
+    cx.backend.move_new(&name, &files.file)?;
+    Ok(None)
+}
+
+/// Moves `staged` to `name`, appending a number if another corruption in the same second has used that name.
+fn move_to_free_name(backend: &dyn Backend, staged: &str, name: &str) -> Result<String, BackendError> {
+    let mut candidate = name.to_owned();
+    for number in 2.. {
+        match backend.move_new(staged, &candidate) {
+            Err(err) if err.kind == BackendErrorKind::Exists && number < 100 => {
+                candidate = format!("{name}-{number}")
+            }
+            result => return result.map(|()| candidate),
+        }
+    }
+    unreachable!("the range is unbounded")
+}

@@ -1,0 +1,348 @@
+//! Registration: the pure function that brings a node's own registry entry up to date.
+//!
+//! An agent owns only its own entry. It replaces another entry only if that entry certainly does not belong to a live
+//! node of another instance. If deciding this requires network access, the function returns [`ClaimError::NeedsProbe`],
+//! so that the caller can probe without holding the lease.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use super::change::{RegistrationAction, RegistrationChange, build_change};
+use super::model::{
+    CLONE_ADDRESS_KEY, CLUSTER_PORT, ENGINE_ACCEPTED_KEY, ENGINE_VERSION_KEY, HEALTH_PORT, HTTPS_KEY,
+    MONITOR_PORT, NodeEntry, Registry, ensure_object,
+};
+use super::source_addresses;
+use crate::address::NodeAddress;
+use crate::id::{ForestId, NodeId};
+use crate::reason::Reason;
+use crate::time::rfc3339;
+use crate::version::NatsVersion;
+
+/// Maximum number of conflicting entries to probe at a time. Each probe opens a connection.
+const MAX_PROBED_ENTRIES: usize = 64;
+
+/// The desired content of a node's entry, plus probe results for conflicting entries. Serialized, it is an intent that
+/// another node may apply in a group commit.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Registration {
+    /// The node's forest.
+    pub forest: ForestId,
+    /// The node id.
+    pub node: NodeId,
+    /// The node's address.
+    pub address: NodeAddress,
+    /// Additional source addresses that the node may use, most important first.
+    pub source_addresses: Vec<NodeAddress>,
+    /// The instance id: a digest of machine-id and state_dir.
+    pub instance: String,
+    /// The node's ports. Only non-default ports are written to the entry.
+    pub ports: NodePorts,
+    /// The newest nats-server version that wrote the node's store. If `None` (unknown), the entry keeps its value.
+    pub engine_version: Option<NatsVersion>,
+    /// An older version to which the operator has accepted a downgrade.
+    pub accepted_downgrade: Option<NatsVersion>,
+    /// The time of the change.
+    pub now: Timestamp,
+    /// Results of liveness probes of conflicting entries.
+    #[serde(skip)]
+    pub probes: ProbeResults,
+}
+
+/// The ports on which other machines reach a node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePorts {
+    /// NATS routes.
+    pub cluster: u16,
+    /// NATS monitoring.
+    pub monitor: u16,
+    /// The agent's HTTP server.
+    pub health: u16,
+    /// Whether the agent's port also serves TLS. If `None` (unknown), the entry keeps its value.
+    pub https: Option<bool>,
+}
+
+impl Default for NodePorts {
+    fn default() -> Self {
+        Self { cluster: CLUSTER_PORT, monitor: MONITOR_PORT, health: HEALTH_PORT, https: None }
+    }
+}
+
+impl Registration {
+    /// Serializes the registration as an intent, which a waiting node submits for the lease holder to apply.
+    #[must_use]
+    pub fn to_intent(&self) -> String {
+        serde_json::to_string(self).unwrap_or_default()
+    }
+}
+
+/// Results of liveness probes of registry entries. A result applies only while the entry has the same id, address and
+/// instance.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ProbeResults(BTreeMap<(String, String, Option<String>), bool>);
+
+impl ProbeResults {
+    /// Records whether `entry` responded.
+    pub fn record(&mut self, entry: &NodeEntry, responded: bool) {
+        self.0.insert(Self::key(entry), responded);
+    }
+
+    /// Returns whether `entry` responded, or `None` if it was not probed.
+    #[must_use]
+    pub fn responded(&self, entry: &NodeEntry) -> Option<bool> {
+        self.0.get(&Self::key(entry)).copied()
+    }
+
+    fn key(entry: &NodeEntry) -> (String, String, Option<String>) {
+        (entry.id.clone(), entry.ip.clone(), entry.instance().map(str::to_owned))
+    }
+}
+
+/// Error returned when a node cannot register.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum RegistrationError {
+    /// The node has a tombstone, because it was removed deliberately.
+    #[error("node {node} was deliberately removed from forest {forest} at {since}")]
+    Removed {
+        /// The forest id.
+        forest: ForestId,
+        /// The node id.
+        node: NodeId,
+        /// Time of the removal, RFC 3339.
+        since: String,
+    },
+    /// A live node of another instance has the same id.
+    #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = EntryDisplay(.0))]
+    IdConflict(Box<NodeEntry>),
+    /// Another live machine has the same identity, because one of the two is a clone of the other.
+    #[error(
+        "a clone of this node is running with the same machine-id and state directory: {other}",
+        other = EntryDisplay(.0)
+    )]
+    CloneRunning(Box<NodeEntry>),
+    /// A live node of another instance has the same address.
+    #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = EntryDisplay(.0))]
+    AddressConflict(Box<NodeEntry>),
+    /// These entries conflict, and there may be more. The caller must probe them and retry.
+    #[error("{} conflicting registry entries have not been probed yet", .0.len())]
+    NeedsProbe(Vec<NodeEntry>),
+}
+
+impl RegistrationError {
+    /// Returns the stable reason code.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::Removed { .. } => Reason::Removed,
+            Self::IdConflict(_) | Self::CloneRunning(_) => Reason::IdConflict,
+            Self::AddressConflict(_) => Reason::AddressConflict,
+            Self::NeedsProbe(_) => Reason::EntryDrifted,
+        }
+    }
+}
+
+struct EntryDisplay<'a>(&'a NodeEntry);
+
+impl std::fmt::Display for EntryDisplay<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let NodeEntry { id, ip, .. } = self.0;
+        write!(f, "{id} at {ip}, instance {}", self.0.instance().unwrap_or("unknown"))
+    }
+}
+
+/// Adds or updates the node's entry.
+///
+/// # Errors
+/// Returns [`RegistrationError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting entries must
+/// be probed first.
+pub fn register(
+    registry: &Registry,
+    registration: &Registration,
+) -> Result<RegistrationChange, RegistrationError> {
+    if let Some(since) = registry.tombstone(&registration.forest, &registration.node) {
+        let (forest, node) = (registration.forest.clone(), registration.node.clone());
+        return Err(RegistrationError::Removed { forest, node, since });
+    }
+    let entries = registry.entries(&registration.forest);
+    check_conflicts(&entries, registration)?;
+
+    let mut next = registry.clone();
+    let list = next.nodes_mut(&registration.forest);
+    let own_index = entries.iter().position(|entry| entry.id == registration.node.as_str());
+    let entry = build_entry(own_index.and_then(|position| list[position].as_object()), registration);
+    match own_index {
+        Some(position) => list[position] = entry.clone(),
+        None => list.push(entry.clone()),
+    }
+    // The indices of `entries` are those of `list`, which has at most one more at its end.
+    let position = own_index.unwrap_or(entries.len());
+    let is_replaced = |index: usize| {
+        index != position && entries.get(index).is_some_and(|entry| conflicts_with(entry, registration))
+    };
+    let replaced_ids = (0..entries.len())
+        .filter(|index| is_replaced(*index))
+        .map(|index| entries[index].id.clone())
+        .collect();
+    let mut index = 0..;
+    list.retain(|_| !index.next().is_some_and(is_replaced));
+    record_engine_version(&mut next, &registration.forest);
+    Ok(build_change(
+        registry,
+        next,
+        registration.now,
+        classify_change(own_index.is_some(), replaced_ids),
+        entry,
+    ))
+}
+
+/// Stores the highest engine version of the forest's nodes in the forest record, if there is one. A command that adds a
+/// node can then read the version without querying the nodes.
+fn record_engine_version(registry: &mut Registry, forest: &ForestId) {
+    let newest = registry.entries(forest).iter().filter_map(NodeEntry::min_engine_version).max();
+    if let Some(newest) = newest.filter(|_| registry.forest(forest).is_some()) {
+        registry.forest_mut(forest).insert(ENGINE_VERSION_KEY.to_owned(), newest.to_string().into());
+    }
+}
+
+fn classify_change(has_entry: bool, replaced_ids: Vec<String>) -> RegistrationAction {
+    match (has_entry, replaced_ids.is_empty()) {
+        (_, false) => RegistrationAction::Replace(replaced_ids),
+        (true, true) => RegistrationAction::Update,
+        (false, true) => RegistrationAction::Add,
+    }
+}
+
+/// Returns whether `entry` has the same id or address as the registering node.
+fn conflicts_with(entry: &NodeEntry, registration: &Registration) -> bool {
+    entry.id == registration.node.as_str() || entry.address() == Some(registration.address)
+}
+
+/// Checks that all conflicting entries may be replaced.
+///
+/// Entries without an instance come from legacy tools, and entries with this node's instance are its own. Both are
+/// replaced or adopted. Any other entry must have been probed, and so must the node's own entry if it names another
+/// address.
+fn check_conflicts(entries: &[NodeEntry], registration: &Registration) -> Result<(), RegistrationError> {
+    let is_foreign =
+        |entry: &NodeEntry| entry.instance().is_some_and(|instance| instance != registration.instance);
+    let conflicting = entries.iter().filter(|entry| conflicts_with(entry, registration));
+    let candidates = conflicting.filter_map(|entry| {
+        if is_foreign(entry) { Some(entry.clone()) } else { possible_clone(entry, registration) }
+    });
+    let mut unprobed = Vec::new();
+    for entry in candidates {
+        match registration.probes.responded(&entry) {
+            Some(true) if !is_foreign(&entry) => {
+                return Err(RegistrationError::CloneRunning(Box::new(entry)));
+            }
+            Some(true) if entry.id == registration.node.as_str() => {
+                return Err(RegistrationError::IdConflict(Box::new(entry)));
+            }
+            Some(true) => return Err(RegistrationError::AddressConflict(Box::new(entry))),
+            Some(false) => {}
+            None => unprobed.push(entry),
+        }
+    }
+    unprobed.truncate(MAX_PROBED_ENTRIES);
+    if unprobed.is_empty() { Ok(()) } else { Err(RegistrationError::NeedsProbe(unprobed)) }
+}
+
+/// Returns the entry to probe for a clone of this node: the own entry if it has a different address, or else the
+/// address that a clone recorded in it.
+///
+/// The node's address may simply have changed. In that case the old address is unused or still reaches this node.
+fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<NodeEntry> {
+    if entry.id != registration.node.as_str() || entry.instance().is_none() {
+        return None;
+    }
+    let has_other_address = entry.address().is_some_and(|address| address != registration.address);
+    if has_other_address {
+        return Some(entry.clone());
+    }
+    let clone_address = entry.clone_address()?;
+    let mut clone_entry = NodeEntry { ip: clone_address.ip().to_string(), ..entry.clone() };
+    clone_entry.metadata.insert("health_port".to_owned(), clone_address.port().to_string());
+    Some(clone_entry)
+}
+
+/// Records this machine's address in the node's entry while a clone with the same identity uses that entry, so that the
+/// clone also detects the conflict.
+///
+/// Returns `None` if there is no such entry, or if it already records a clone.
+#[must_use]
+pub fn record_clone_address(registry: &Registry, registration: &Registration) -> Option<Registry> {
+    let entries = registry.entries(&registration.forest);
+    let position = entries.iter().position(|entry| {
+        let is_own =
+            entry.id == registration.node.as_str() && entry.instance() == Some(&registration.instance);
+        is_own && entry.clone_address().is_none() && possible_clone(entry, registration).is_some()
+    })?;
+    let mut next = registry.clone();
+    let own_address = SocketAddr::new(registration.address.ip(), registration.ports.health);
+    let entry = next.nodes_mut(&registration.forest)[position].as_object_mut()?;
+    ensure_object(entry, "metadata").insert(CLONE_ADDRESS_KEY.to_owned(), own_address.to_string().into());
+    next.touch(registration.now);
+    Some(next)
+}
+
+/// Builds the node's entry. Sets the keys that the node owns and preserves all others.
+fn build_entry(existing: Option<&Map<String, Value>>, registration: &Registration) -> Value {
+    let mut entry = existing.cloned().unwrap_or_default();
+    let ip = registration.address.to_string();
+    let (family, other_family) =
+        if registration.address.ip().is_ipv6() { ("ipv6", "ipv4") } else { ("ipv4", "ipv6") };
+    // Keep an address of the other family if another program wrote it. Drop it if it is the node's previous `ip`.
+    if entry.get(other_family).is_some_and(|value| Some(value) == entry.get("ip")) {
+        entry.shift_remove(other_family);
+    }
+    for (key, value) in [
+        ("id", registration.node.as_str()),
+        ("ip", &ip),
+        ("forest_id", registration.forest.as_str()),
+        (family, &ip),
+        ("status", "active"),
+    ] {
+        entry.insert(key.to_owned(), value.into());
+    }
+    if entry.get("created_at").is_none_or(Value::is_null) {
+        entry.insert("created_at".to_owned(), rfc3339(registration.now).into());
+    }
+    let metadata = ensure_object(&mut entry, "metadata");
+    metadata.insert("instance".to_owned(), registration.instance.as_str().into());
+    metadata.shift_remove(CLONE_ADDRESS_KEY);
+    if let Some(version) = &registration.engine_version {
+        metadata.insert(ENGINE_VERSION_KEY.to_owned(), version.to_string().into());
+        match registration.accepted_downgrade {
+            Some(accepted) => metadata.insert(ENGINE_ACCEPTED_KEY.to_owned(), accepted.to_string().into()),
+            None => metadata.shift_remove(ENGINE_ACCEPTED_KEY),
+        };
+    }
+    match source_addresses::format_addresses(registration.address, &registration.source_addresses) {
+        Some(addresses) => {
+            drop(metadata.insert(source_addresses::ADDRESSES_KEY.to_owned(), addresses.into()))
+        }
+        None => drop(metadata.shift_remove(source_addresses::ADDRESSES_KEY)),
+    }
+    let NodePorts { cluster, monitor, health, https } = registration.ports;
+    match https {
+        Some(true) => drop(metadata.insert(HTTPS_KEY.to_owned(), "true".into())),
+        Some(false) => drop(metadata.shift_remove(HTTPS_KEY)),
+        None => {}
+    }
+    for (key, port, default) in [
+        ("cluster_port", cluster, CLUSTER_PORT),
+        ("monitor_port", monitor, MONITOR_PORT),
+        ("health_port", health, HEALTH_PORT),
+    ] {
+        if port == default {
+            metadata.shift_remove(key);
+        } else {
+            metadata.insert(key.to_owned(), port.to_string().into());
+        }
+    }
+    Value::Object(entry)
+}

@@ -1,0 +1,166 @@
+//! Opens files on the share safely. All access to the share's files goes through this module.
+//!
+//! Other machines write to the share, so a name may refer to anything: a symbolic link that escapes the directory, a
+//! pipe that blocks its reader forever, or a file of several gigabytes.
+//!
+//! A path is therefore resolved only beneath the base directory, without following a symbolic link at any level.
+//! Opening never blocks, and anything but a regular file is rejected with an error that names its type. The caller
+//! opens the base directory, and may follow the links in the configured path to do so.
+
+use std::fs::{File, OpenOptions};
+use std::io::{self, Read as _};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::Path;
+
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, ResolveFlags};
+use rustix::io::Errno;
+
+use super::backend::MAX_DOCUMENT_BYTES;
+
+const BASE_OPEN_FLAGS: OFlags =
+    OFlags::NONBLOCK.union(OFlags::NOCTTY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
+const RESOLVE_FLAGS: ResolveFlags =
+    ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
+
+/// The reason for refusing to read a path. It is returned inside an [`io::Error`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum UnreadableFile {
+    /// The path is not a regular file. The value describes its type.
+    #[error("expected a regular file, found {0}")]
+    NotRegular(&'static str),
+    /// The file is larger than any valid document. The value is its size in bytes.
+    #[error("{0} bytes exceed the limit of {MAX_DOCUMENT_BYTES}")]
+    TooLarge(u64),
+}
+
+impl UnreadableFile {
+    /// Extracts the reason from `err`, if it has one.
+    #[must_use]
+    pub fn from_io_error(err: &io::Error) -> Option<Self> {
+        err.get_ref()?.downcast_ref().copied()
+    }
+}
+
+impl From<UnreadableFile> for io::Error {
+    fn from(error: UnreadableFile) -> Self {
+        Self::other(error)
+    }
+}
+
+/// Opens the regular file at `path` beneath `dir`. `mode` applies only if `flags` create the file.
+///
+/// # Errors
+/// Returns the system error, or [`Unfit::NotRegular`] if the path is not a regular file.
+pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
+    let dir = dir.as_fd();
+    let mode = if flags.contains(OFlags::CREATE) { mode } else { Mode::empty() };
+    match open_beneath(dir, path, flags | BASE_OPEN_FLAGS, mode) {
+        Ok(fd) => require_regular(File::from(fd)),
+        Err(Errno::LOOP) => Err(UnreadableFile::NotRegular("a symbolic link").into()),
+        Err(Errno::ISDIR) => Err(UnreadableFile::NotRegular("a directory").into()),
+        // Some special files fail with these errors. `statat` is safe here, because the open just found no link in the
+        // path.
+        Err(errno @ (Errno::NXIO | Errno::NODEV | Errno::ACCESS)) => {
+            let stat_result = rustix::fs::statat(dir, path, AtFlags::SYMLINK_NOFOLLOW);
+            let special_type = stat_result
+                .ok()
+                .and_then(|stat| describe_special_file(FileType::from_raw_mode(stat.st_mode)));
+            Err(special_type
+                .map_or_else(|| errno.into(), |description| UnreadableFile::NotRegular(description).into()))
+        }
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Opens the directory at `path` beneath `dir`.
+///
+/// # Errors
+/// Returns the system error.
+pub fn open_dir(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
+    let path = if path.is_empty() { "." } else { path };
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | BASE_OPEN_FLAGS;
+    Ok(open_beneath(dir.as_fd(), path, flags, Mode::empty())?)
+}
+
+/// Reads the whole file at `path` beneath `dir`, opening it with the access mode `mode`.
+///
+/// # Errors
+/// Fails like [`open`], or with [`Unfit::TooLarge`]. At most one byte more than the size limit is read.
+pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
+    let file = open(dir, path, mode, Mode::empty())?;
+    let size = file.metadata()?.len();
+    let mut bytes = Vec::new();
+    if size <= MAX_DOCUMENT_BYTES {
+        // The extra byte lets the read detect the end of the file without growing the buffer.
+        bytes.reserve_exact(usize::try_from(size + 1).unwrap_or_default());
+        file.take(MAX_DOCUMENT_BYTES + 1).read_to_end(&mut bytes)?;
+    }
+    let size = size.max(bytes.len() as u64);
+    if size > MAX_DOCUMENT_BYTES { Err(UnreadableFile::TooLarge(size).into()) } else { Ok(bytes) }
+}
+
+/// Opens a file whose full path comes from the configuration, such as a binary on the share, for reading.
+///
+/// Symbolic links are followed, because the operator chose the path. Opening still never blocks and accepts only a
+/// regular file.
+///
+/// # Errors
+/// Returns the system error, or [`Unfit::NotRegular`] if the path is not a regular file.
+pub fn open_configured(path: &Path) -> io::Result<File> {
+    let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or_default();
+    require_regular(OpenOptions::new().read(true).custom_flags(flags).open(path)?)
+}
+
+fn require_regular(file: File) -> io::Result<File> {
+    match describe_special_file(FileType::from_raw_mode(rustix::fs::fstat(&file)?.st_mode)) {
+        None => Ok(file),
+        Some(description) => Err(UnreadableFile::NotRegular(description).into()),
+    }
+}
+
+/// Describes a file type, or returns `None` for a regular file.
+fn describe_special_file(kind: FileType) -> Option<&'static str> {
+    Some(match kind {
+        FileType::RegularFile => return None,
+        FileType::Directory => "a directory",
+        FileType::Symlink => "a symbolic link",
+        FileType::Fifo => "a pipe",
+        FileType::Socket => "a socket",
+        _ => "a device",
+    })
+}
+
+fn open_beneath(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+    match rustix::fs::openat2(dir, path, flags, mode, RESOLVE_FLAGS) {
+        // Kernels before 5.6 have no `openat2`, and some sandboxes deny system calls that they do not know.
+        Err(Errno::NOSYS | Errno::PERM) => open_by_components(dir, path, flags, mode),
+        result => result,
+    }
+}
+
+/// Fallback for `openat2`: opens one path component at a time, without following links.
+fn open_by_components(dir: BorrowedFd<'_>, path: &str, flags: OFlags, mode: Mode) -> Result<OwnedFd, Errno> {
+    if path.starts_with('/') || path.split('/').any(|part| part == "..") {
+        return Err(Errno::XDEV);
+    }
+    let (parents, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let mut current_dir: Option<OwnedFd> = None;
+    for part in parents.split('/').filter(|part| !part.is_empty()) {
+        let parent_fd = current_dir.as_ref().map_or(dir, AsFd::as_fd);
+        let next = rustix::fs::openat(
+            parent_fd,
+            part,
+            OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC,
+            Mode::empty(),
+        )?;
+        if FileType::from_raw_mode(rustix::fs::fstat(&next)?.st_mode) == FileType::Symlink {
+            return Err(Errno::LOOP);
+        }
+        current_dir = Some(next);
+    }
+    rustix::fs::openat(current_dir.as_ref().map_or(dir, AsFd::as_fd), name, flags, mode)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,161 @@
+//! Test fixtures: a fresh directory with a registry backend, and direct access to its files.
+
+use std::convert::Infallible;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use forest_core::id::ForestId;
+use forest_core::registry::{
+    Backend, Clock, FsBackend, ProcessIdentity, Registry, RegistryTimeouts, SharedDocument, UpdateError,
+    UpdateOptions, UpdateOutcome, UpdateQueue, add_tombstone, register, update,
+};
+use forest_core::testing::unique_registration;
+
+use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
+
+/// A test directory that is accessible through a backend.
+pub(crate) trait RegistryFixture: Sync {
+    /// Returns a new client of the directory.
+    fn backend(&self) -> Box<dyn Backend>;
+    /// Returns a client for the updaters that are not under test.
+    fn other_backend(&self) -> Box<dyn Backend> {
+        self.backend()
+    }
+    /// Returns a client that injects `fault` at call number `fault_at`, and calls `after_call` after each call.
+    fn faulty_backend<'a>(
+        &'a self,
+        fault_at: usize,
+        fault: InjectedFault,
+        after_call: &'a (dyn Fn() + Sync),
+    ) -> Box<dyn FaultInjector + 'a> {
+        Box::new(FaultyBackend::new(self.backend(), fault_at, fault, after_call))
+    }
+    /// Returns the local path of the directory, for direct access.
+    fn dir(&self) -> PathBuf;
+
+    fn write_file(&self, name: &str, bytes: &[u8]) {
+        fs::write(self.dir().join(name), bytes).unwrap();
+    }
+
+    fn read_file(&self, name: &str) -> Option<Vec<u8>> {
+        fs::read(self.dir().join(name)).ok()
+    }
+
+    fn registry(&self) -> Registry {
+        Registry::parse(&self.read_file("registry.json").expect("registry.json exists"))
+            .expect("the registry parses")
+    }
+
+    /// Returns the sorted names in the directory, except for the registry, its last good copy and the queue's lock
+    /// files.
+    fn leftovers(&self) -> Vec<String> {
+        let permanent = ["registry.json", ".registry.last-good.json", ".registry.flock", "queue.lock"];
+        let entries =
+            fs::read_dir(self.dir()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+        let mut names: Vec<String> = entries.filter(|name| !permanent.contains(&name.as_str())).collect();
+        names.sort();
+        names
+    }
+
+    fn quarantined_files(&self) -> Vec<String> {
+        self.leftovers().into_iter().filter(|name| name.starts_with("registry.json.corrupt-")).collect()
+    }
+}
+
+/// A local temporary directory. The flag selects CIFS-style file replacement.
+pub(crate) struct TempDirFixture(tempfile::TempDir, pub(crate) bool);
+
+impl TempDirFixture {
+    /// Creates the directory in /dev/shm if possible, because suites with thousands of updates would otherwise wait for
+    /// the disk.
+    pub(crate) fn new() -> Self {
+        tempfile::tempdir_in("/dev/shm").map_or_else(|_| Self::on_disk(), |dir| Self(dir, false))
+    }
+
+    /// Creates the directory on disk, where syncs take real time.
+    pub(crate) fn on_disk() -> Self {
+        Self(tempfile::tempdir().unwrap(), false)
+    }
+
+    /// Creates a directory in which files are replaced as on CIFS.
+    pub(crate) fn simulating_cifs() -> Self {
+        Self(Self::new().0, true)
+    }
+
+    /// Returns a backend that uses `queue`.
+    pub(crate) fn backend_with_queue(&self, queue: Option<Arc<UpdateQueue>>) -> FsBackend {
+        let backend = FsBackend::open(self.0.path(), queue).unwrap();
+        if self.1 { backend.simulate_cifs() } else { backend }
+    }
+}
+
+impl RegistryFixture for TempDirFixture {
+    fn backend(&self) -> Box<dyn Backend> {
+        Box::new(self.backend_with_queue(None))
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.0.path().to_owned()
+    }
+}
+
+pub(crate) fn grove() -> ForestId {
+    "grove".parse().unwrap()
+}
+
+/// Returns an owner on another machine, whose liveness cannot be checked.
+pub(crate) fn remote_owner(label: &str) -> ProcessIdentity {
+    ProcessIdentity { boot_id: label.to_owned(), ..ProcessIdentity::current(label) }
+}
+
+/// Returns an owner on this machine whose process has exited.
+pub(crate) fn dead_owner(label: &str) -> ProcessIdentity {
+    let current = ProcessIdentity::current(label);
+    ProcessIdentity { pid_start: current.pid_start + 1, ..current }
+}
+
+pub(crate) fn create_options() -> UpdateOptions {
+    UpdateOptions { create_missing: true, ..UpdateOptions::default() }
+}
+
+/// Makes a minimal, identifiable update by adding a tombstone for `name`. If the name ends in an odd digit, registers
+/// an entry instead, which other updaters may apply as an intent.
+pub(crate) fn write_marker(
+    backend: &dyn Backend,
+    clock: &dyn Clock,
+    owner: &ProcessIdentity,
+    timeouts: &RegistryTimeouts,
+    name: &str,
+) -> Result<UpdateOutcome, UpdateError<Infallible>> {
+    let node = name.parse().unwrap();
+    if is_entry_marker(name) {
+        let registration = unique_registration(&grove(), name, clock.now());
+        let options = UpdateOptions { intent: Some(registration.to_intent()), ..create_options() };
+        return update(backend, clock, owner, timeouts, &options, |registry: &Registry| {
+            Ok(register(registry, &registration).expect("no other node conflicts").registry)
+        });
+    }
+    update(backend, clock, owner, timeouts, &create_options(), |registry: &Registry| {
+        Ok(add_tombstone(registry, &grove(), &node, clock.now()))
+    })
+}
+
+fn is_entry_marker(name: &str) -> bool {
+    name.ends_with(['1', '3', '5', '7', '9'])
+}
+
+/// Returns whether the registry contains the change that [`write_marker`] makes for `name`.
+pub(crate) fn has_marker(registry: &Registry, name: &str) -> bool {
+    if is_entry_marker(name) {
+        return registry.entries(&grove()).iter().any(|entry| entry.id == name);
+    }
+    registry.tombstone(&grove(), &name.parse().unwrap()).is_some()
+}
+
+/// Returns a duration after which all leftovers are old enough to be removed. It has a margin, because file times
+/// follow the real clock.
+pub(crate) fn leftover_expiry(timeouts: &RegistryTimeouts) -> Duration {
+    timeouts.leftover_ttl * 2
+}

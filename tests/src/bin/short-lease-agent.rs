@@ -1,0 +1,17 @@
+//! forest-agent with a configurable registry lease timeout: it breaks the lease of an unresponsive holder after
+//! `STALE_MS` milliseconds.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use forest_agent::ProcessEnv;
+use forest_core::registry::RegistryTimeouts;
+
+fn main() -> ExitCode {
+    let stale = std::env::var("STALE_MS").ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
+    let (stale_after, limits) =
+        (stale.expect("STALE_MS must be set to a number of milliseconds"), RegistryTimeouts::default());
+    let registry_timeouts =
+        RegistryTimeouts { stale_after, overall: limits.overall.min(stale_after * 10), ..limits };
+    forest_agent::main(&ProcessEnv { registry_timeouts, ..ProcessEnv::from_process() })
+}

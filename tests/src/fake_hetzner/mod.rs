@@ -1,0 +1,248 @@
+//! A fake Hetzner Cloud API on loopback, with the documented JSON formats. It simulates asynchronous actions,
+//! pagination, rate limits, limited capacity and injected faults. Tests can inspect and change its state.
+//!
+//! Time is counted in requests: an action finishes a fixed number of requests after it started, so no test waits for a
+//! clock.
+
+mod boxes;
+pub mod catalogue;
+pub mod faults;
+mod http;
+mod keys;
+mod servers;
+pub mod world;
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use forest_core::secret::Secret;
+use serde_json::{Value, json};
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+
+pub use faults::{ApiFault, FaultRule};
+pub use world::{FakeProject, RecordedRequest};
+
+/// The only API token that the fake accepts.
+pub const TOKEN: &str = "canary-token-of-the-fake-hetzner-cloud-0123456789";
+
+/// The callback type of [`Hooks::on_subaccount_changed`]. It receives the user name, and the password or `None` after a deletion.
+pub type SubaccountCallback = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
+
+/// The callback type of [`Hooks::on_server_created`].
+pub type ServerCreatedCallback = Arc<dyn Fn(u64, Value) + Send + Sync>;
+
+/// Callbacks that connect the fake API to simulated infrastructure. The callbacks for creating and deleting a server
+/// run on their own threads.
+#[derive(Clone)]
+pub struct ApiHooks {
+    /// Returns the IPv6 network of the server with this id, such as `2001:db8::/64`.
+    pub server_network: Arc<dyn Fn(u64) -> String + Send + Sync>,
+    /// Called with the server's id and the request body when a server is created. No action on the server finishes
+    /// before the callback returns. With `None`, the machine is available immediately.
+    pub on_server_created: Option<ServerCreatedCallback>,
+    /// Called with the password when a Storage Box is ordered.
+    pub on_storage_box_ordered: Arc<dyn Fn(&str) + Send + Sync>,
+    /// Called when a Storage Box sub-account is created or deleted.
+    pub on_subaccount_changed: SubaccountCallback,
+    /// Called with the server's id when a server is deleted.
+    pub on_server_deleted: Arc<dyn Fn(u64) + Send + Sync>,
+}
+
+impl Default for ApiHooks {
+    fn default() -> Self {
+        Self {
+            server_network: Arc::new(|id| format!("2001:db8:{:x}:{:x}::/64", id >> 16 & 0xffff, id & 0xffff)),
+            on_server_created: None,
+            on_storage_box_ordered: Arc::new(|_| {}),
+            on_subaccount_changed: Arc::new(|_, _| {}),
+            on_server_deleted: Arc::new(|_| {}),
+        }
+    }
+}
+
+/// The credentials with which a node accesses the share.
+#[derive(Debug, Clone)]
+pub struct SubaccountCredentials {
+    /// The sub-account's user name.
+    pub username: String,
+    /// The sub-account's password.
+    pub password: String,
+}
+
+/// The state shared by the request handlers.
+pub(crate) struct HandlerState {
+    project: Mutex<FakeProject>,
+    hooks: ApiHooks,
+}
+
+impl HandlerState {
+    pub(crate) fn project(&self) -> MutexGuard<'_, FakeProject> {
+        self.project.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The fake API server. It serves until it is dropped.
+pub struct FakeHetzner {
+    shared: Arc<HandlerState>,
+    address: SocketAddr,
+    runtime: Option<Runtime>,
+}
+
+impl FakeHetzner {
+    /// Starts the fake on a free port, with an empty project.
+    ///
+    /// # Panics
+    /// Panics if no port or thread is available.
+    #[must_use]
+    pub fn start() -> Self {
+        Self::with_hooks(ApiHooks::default())
+    }
+
+    /// Starts the fake on a free port, with the callbacks in `hooks`.
+    ///
+    /// # Panics
+    /// Panics in the same cases as [`Self::start`].
+    #[must_use]
+    pub fn with_hooks(hooks: ApiHooks) -> Self {
+        let listener =
+            std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("failed to bind a free port");
+        Self::with_listener(listener, hooks)
+    }
+
+    /// Starts the fake on `listener`, which may be in another network namespace.
+    ///
+    /// # Panics
+    /// Panics in the same cases as [`Self::start`].
+    #[must_use]
+    pub fn with_listener(listener: std::net::TcpListener, hooks: ApiHooks) -> Self {
+        let shared = Arc::new(HandlerState { project: Mutex::new(FakeProject::new()), hooks });
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
+        let runtime = runtime.expect("failed to create a tokio runtime");
+        listener.set_nonblocking(true).expect("failed to make the listener non-blocking");
+        let address = listener.local_addr().expect("failed to get the listener's address");
+        let router = http::router(Arc::clone(&shared));
+        runtime.spawn(async move {
+            let listener =
+                TcpListener::from_std(listener).expect("failed to register the listener with tokio");
+            axum::serve(listener, router).await
+        });
+        Self { shared, address, runtime: Some(runtime) }
+    }
+
+    /// Returns the API's base URL, the value for `HCLOUD_ENDPOINT`.
+    #[must_use]
+    pub fn endpoint(&self) -> String {
+        format!("http://{}/v1", self.address)
+    }
+
+    /// Returns the API token, the value for `HCLOUD_TOKEN`.
+    #[must_use]
+    pub fn token(&self) -> Secret {
+        TOKEN.into()
+    }
+
+    /// Locks the project's state for inspection or modification.
+    pub fn project(&self) -> MutexGuard<'_, FakeProject> {
+        self.shared.project()
+    }
+
+    /// Returns the newest existing sub-account that was created for `node`.
+    #[must_use]
+    pub fn subaccount(&self, node: &str) -> Option<SubaccountCredentials> {
+        let project = self.project();
+        let belongs_to_node = |account: &Value| account["labels"]["node"] == node;
+        let subaccount = project.resources("subaccounts").into_iter().rfind(belongs_to_node)?;
+        let create_request = |request: &&RecordedRequest| {
+            request.path.ends_with("/subaccounts") && belongs_to_node(&request.body)
+        };
+        let create_request = project.request_log.iter().rfind(create_request)?;
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        Some(SubaccountCredentials {
+            username: text(&subaccount["username"]),
+            password: text(&create_request.body["password"]),
+        })
+    }
+
+    /// Deletes a server as an operator would in the console, without calling any hook. Returns its id, or `None` if no
+    /// server has that name.
+    #[must_use]
+    pub fn delete_out_of_band(&self, name: &str) -> Option<u64> {
+        let mut project = self.project();
+        let id = project
+            .resources("servers")
+            .iter()
+            .find(|server| server["name"] == name)
+            .map(world::resource_id)?;
+        project.remove_server(id);
+        Some(id)
+    }
+
+    /// Adds a server that morpheus does not manage.
+    pub fn add_unmanaged_server(&self, name: &str) {
+        let mut project = self.project();
+        let id = project.allocate_id();
+        let server = json!({"id": id, "name": name, "status": "running", "labels": {}, "public_net": {},
+            "server_type": {"name": "cx23"}, "location": {"name": "fsn1"}});
+        project.table("servers").insert(id, server);
+    }
+
+    /// Copies the server `name`, with `other` as its name and `node` label. Returns the id of the copy.
+    ///
+    /// # Panics
+    /// Panics if no server has that name.
+    #[must_use]
+    pub fn copy_server(&self, name: &str, other: &str) -> u64 {
+        let mut project = self.project();
+        let id = project.allocate_id();
+        let mut server = project
+            .resources("servers")
+            .into_iter()
+            .find(|server| server["name"] == name)
+            .expect("no server has that name");
+        (server["id"], server["name"], server["labels"]["node"]) = (id.into(), other.into(), other.into());
+        project.table("servers").insert(id, server);
+        id
+    }
+
+    /// Adds an operator's Storage Box, with all access protocols disabled.
+    pub fn add_storage_box(&self, name: &str, username: &str, server: &str) {
+        let mut project = self.project();
+        let id = project.allocate_id();
+        project.table("storage_boxes").insert(id, boxes::operator_storage_box(id, name, username, server));
+    }
+
+    /// Enables Samba, WebDAV and external access on every Storage Box.
+    pub fn enable_storage_box_access(&self) {
+        for storage_box in self.project().table("storage_boxes").values_mut() {
+            storage_box["access_settings"] =
+                json!({"reachable_externally": true, "samba_enabled": true, "webdav_enabled": true});
+        }
+    }
+
+    /// Removes all Storage Boxes from the project.
+    pub fn remove_storage_boxes(&self) {
+        self.project().table("storage_boxes").clear();
+    }
+
+    /// Disables WebDAV on every Storage Box.
+    pub fn disable_webdav(&self) {
+        for storage_box in self.project().table("storage_boxes").values_mut() {
+            storage_box["access_settings"]["webdav_enabled"] = false.into();
+        }
+    }
+
+    /// Adds a fault injection rule.
+    pub fn inject(&self, rule: FaultRule) {
+        self.project().fault_rules.push(rule);
+    }
+}
+
+impl Drop for FakeHetzner {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            // Do not wait for hung requests. They are dropped with the runtime.
+            runtime.shutdown_background();
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Emulates the JetStream client library of the real NimsForest: the order of its requests, its timeouts and its error
+//! messages.
+
+use std::fmt;
+use std::time::Duration;
+
+use async_nats::{Client, HeaderMap, Message, RequestErrorKind, Subscriber};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+/// Timeout for one request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The (retry delay, number of attempts) for a publish that has no responders.
+const NO_RESPONDERS_RETRY: (Duration, usize) = (Duration::from_millis(250), 3);
+/// The JetStream error code for a consumer that does not exist.
+const CONSUMER_NOT_FOUND: u64 = 10014;
+/// The JetStream error codes for an existing consumer with the same name and a different configuration.
+const CONSUMER_EXISTS_CODES: [u64; 3] = [10013, 10105, 10148];
+
+/// A failed request. It is displayed with the real library's error message.
+#[derive(Debug)]
+pub(super) enum GoClientError {
+    TimedOut,
+    NoResponders,
+    Api { code: u64, description: String },
+    Other(String),
+}
+
+impl fmt::Display for GoClientError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TimedOut => write!(f, "context deadline exceeded"),
+            Self::NoResponders => write!(f, "nats: no responders available for request"),
+            Self::Api { code: 10058, .. } => write!(f, "nats: stream name already in use"),
+            Self::Api { description, .. } => write!(f, "nats: {description}"),
+            Self::Other(text) => write!(f, "nats: {text}"),
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct GoJetStreamClient {
+    pub(super) client: Client,
+    /// Total timeout for all attempts of one request. It is normally [`REQUEST_TIMEOUT`], and is raised only for loaded
+    /// machines.
+    pub(super) total_timeout: Duration,
+}
+
+impl GoJetStreamClient {
+    /// Uses an existing stream unchanged, or creates it with one replica if the lookup fails for any reason. Returns
+    /// whether it created the stream.
+    pub(super) async fn ensure_stream(&self, config: Value) -> Result<bool, GoClientError> {
+        let name = config["name"].as_str().unwrap_or_default().to_owned();
+        let timeout = self.total_timeout.min(REQUEST_TIMEOUT);
+        if self.request_once(&format!("STREAM.INFO.{name}"), &Value::Null, timeout).await.is_ok() {
+            return Ok(false);
+        }
+        self.request(&format!("STREAM.CREATE.{name}"), &config).await.map(|_| true)
+    }
+
+    /// Binds a durable push consumer. An existing consumer is used unchanged, with its previous inbox.
+    pub(super) async fn bind_consumer(
+        &self,
+        stream: &str,
+        durable: &str,
+        filter: &str,
+    ) -> Result<Subscriber, GoClientError> {
+        let existing_inbox = match self.deliver_subject(stream, durable).await {
+            Err(GoClientError::Api { code: CONSUMER_NOT_FOUND, .. }) => None,
+            result => Some(result?),
+        };
+        let inbox = existing_inbox.clone().unwrap_or_else(|| self.client.new_inbox());
+        let messages = self.subscribe(inbox.clone()).await?;
+        if existing_inbox.is_some() {
+            return Ok(messages);
+        }
+        let config = json!({
+            "durable_name": durable, "filter_subject": filter, "deliver_subject": inbox, "deliver_policy": "all",
+            "ack_policy": "explicit", "replay_policy": "instant", "num_replicas": 0,
+        });
+        let request = json!({ "stream_name": stream, "config": config });
+        match self.request(&format!("CONSUMER.DURABLE.CREATE.{stream}.{durable}"), &request).await {
+            Ok(_) => Ok(messages),
+            // Another client created the consumer first.
+            Err(GoClientError::Api { code, .. }) if CONSUMER_EXISTS_CODES.contains(&code) => {
+                self.subscribe(self.deliver_subject(stream, durable).await?).await
+            }
+            Err(err) => Err(err),
+        }
+    }
+
+    async fn subscribe(&self, inbox: String) -> Result<Subscriber, GoClientError> {
+        self.client.subscribe(inbox).await.map_err(|err| GoClientError::Other(err.to_string()))
+    }
+
+    /// Returns the delivery subject of an existing consumer. Fails if the consumer is already bound.
+    async fn deliver_subject(&self, stream: &str, durable: &str) -> Result<String, GoClientError> {
+        let info = self.request(&format!("CONSUMER.INFO.{stream}.{durable}"), &Value::Null).await?;
+        if info["push_bound"] == true {
+            return Err(GoClientError::Other("consumer is already bound to a subscription".to_owned()));
+        }
+        deliver_subject_from_config(&info["config"])
+    }
+
+    /// Publishes to a stream and waits for the acknowledgement.
+    pub(super) async fn publish(
+        &self,
+        subject: &str,
+        headers: HeaderMap,
+        payload: Vec<u8>,
+    ) -> Result<(), GoClientError> {
+        let mut attempts_left = NO_RESPONDERS_RETRY.1;
+        loop {
+            let request = async_nats::Request::new().headers(headers.clone()).payload(payload.clone().into());
+            let request = request.timeout(Some(REQUEST_TIMEOUT));
+            let response = self.client.send_request(subject.to_owned(), request).await;
+            attempts_left -= 1;
+            match response
+                .map_err(|err| to_client_error(err.kind(), &err))
+                .and_then(|message| parse_response(&message))
+            {
+                Err(GoClientError::NoResponders) if attempts_left > 0 => {
+                    tokio::time::sleep(NO_RESPONDERS_RETRY.0).await
+                }
+                response => return response.map(drop),
+            }
+        }
+    }
+
+    async fn request(&self, api_subject: &str, body: &Value) -> Result<Value, GoClientError> {
+        let deadline = Instant::now() + self.total_timeout;
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            match self.request_once(api_subject, body, remaining.min(REQUEST_TIMEOUT)).await {
+                Err(GoClientError::TimedOut) if Instant::now() < deadline => {}
+                // After ten seconds without a leader, the server returns this error immediately instead of not
+                // responding.
+                Err(GoClientError::Api { code: 10008, .. })
+                    if Instant::now() + NO_RESPONDERS_RETRY.0 < deadline =>
+                {
+                    tokio::time::sleep(NO_RESPONDERS_RETRY.0).await;
+                }
+                response => return response,
+            }
+        }
+    }
+
+    async fn request_once(
+        &self,
+        api_subject: &str,
+        body: &Value,
+        timeout: Duration,
+    ) -> Result<Value, GoClientError> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        let request = async_nats::Request::new().payload(body.into()).timeout(Some(timeout));
+        let response = self.client.send_request(format!("$JS.API.{api_subject}"), request).await;
+        parse_response(&response.map_err(|err| to_client_error(err.kind(), &err))?)
+    }
+}
+
+fn to_client_error(kind: RequestErrorKind, err: &dyn fmt::Display) -> GoClientError {
+    match kind {
+        RequestErrorKind::TimedOut => GoClientError::TimedOut,
+        RequestErrorKind::NoResponders => GoClientError::NoResponders,
+        _ => GoClientError::Other(err.to_string()),
+    }
+}
+
+fn parse_response(message: &Message) -> Result<Value, GoClientError> {
+    let response: Value = serde_json::from_slice(&message.payload).unwrap_or_default();
+    match &response["error"] {
+        Value::Null => Ok(response),
+        error => Err(GoClientError::Api {
+            code: error["err_code"].as_u64().unwrap_or_default(),
+            description: error["description"].as_str().unwrap_or_default().to_owned(),
+        }),
+    }
+}
+
+/// Returns the inbox from a consumer's configuration. Fails unless the deliver policy is `all`, which NimsForest
+/// requires.
+fn deliver_subject_from_config(config: &Value) -> Result<String, GoClientError> {
+    let policies = ["all", "last", "new", "by_start_sequence", "by_start_time", "last_per_subject"];
+    let number = policies.iter().position(|policy| config["deliver_policy"] == *policy).unwrap_or_default();
+    if number != 0 {
+        let message = "configuration requests deliver policy to be 0, but consumer's value is";
+        return Err(GoClientError::Other(format!("{message} {number}")));
+    }
+    Ok(config["deliver_subject"].as_str().unwrap_or_default().to_owned())
+}

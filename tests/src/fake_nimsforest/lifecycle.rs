@@ -1,0 +1,226 @@
+//! The fake NimsForest's lifecycle: startup, injected faults, signal handling and shutdown.
+
+use std::io::{self, Write};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::process::Signal;
+use serde_json::json;
+use tokio::process::Child;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::application::{FakeApplication, observer_error};
+use super::fault::NimsForestFault;
+use super::library::GoJetStreamClient;
+use super::record::EventLogWriter;
+use super::registry::{self, NodeInfo};
+use super::settings::FakeNimsForestConfig;
+use super::{configured, fail, print_line, server};
+
+/// Delay between starting the last component and reporting that the process is operational.
+const OPERATIONAL_DELAY: Duration = Duration::from_millis(500);
+const FLOOD_BYTES: usize = 100 << 20;
+/// The error that NimsForest logs when it times out waiting for an embedded server that cannot start.
+const SERVER_TIMEOUT_MESSAGE: &str =
+    "❌ Failed to start embedded NATS server: NATS server failed to start within timeout";
+
+/// Runs until the process fails or is stopped by a signal.
+pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
+    print_line("🌲 Starting NimsForest...");
+    if let Some(NimsForestFault::Exit(code)) = settings.fault {
+        return ExitCode::from(code);
+    }
+    let signals = match install_signal_handlers() {
+        Ok(signals) => signals,
+        Err(err) => return fail(&format!("❌ Failed to watch signals: {err}")),
+    };
+    match start(settings) {
+        Ok((server, event_log)) => supervise(settings, server, signals, event_log).await,
+        Err(line) => fail(&line),
+    }
+}
+
+/// Loads the cluster configuration and spawns the embedded server. An error is the last log line.
+fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<EventLogWriter>), String> {
+    print_line("Loading cluster configuration...");
+    let text = std::fs::read_to_string(&settings.node_info).ok();
+    let info = registry::parse_node_info(text.as_deref(), &settings.node_info.to_string_lossy())?;
+    print_line(&format!("  forest_id: {}\n  node_id: {}", info.forest, info.node));
+    let own_ip = settings
+        .address
+        .or_else(|| forest_agent::testing::engine::nimsforest::own_ipv6().ok().map(IpAddr::V6));
+    let own_ip = own_ip.ok_or("❌ No IPv6 address found. NimsForest requires IPv6.")?;
+    print_line(&format!("  local_ip: {own_ip}"));
+    let text = std::fs::read_to_string(&settings.registry).unwrap_or_default();
+    let peers = registry::peer_addresses(&text, &info.forest, own_ip);
+    match peers.len() {
+        0 => print_line("  peers: none (first node in cluster)"),
+        _ => print_line(&format!("  peers: {peers:?}")),
+    }
+    print_line("Starting embedded NATS server...");
+    let child = spawn(settings, &info, own_ip, &peers)?;
+    let event_log = EventLogWriter::start_run(&settings.event_log, &info.node);
+    let event_log = event_log.map_err(|err| format!("{}: {err}", settings.event_log.display()))?;
+    Ok((child, Arc::new(event_log)))
+}
+
+fn spawn(
+    settings: &FakeNimsForestConfig,
+    info: &NodeInfo,
+    own_ip: IpAddr,
+    peers: &[String],
+) -> Result<Child, String> {
+    // An entry with an empty address becomes an unreachable route.
+    let peer_ips: Result<Vec<IpAddr>, _> =
+        peers.iter().filter(|ip| !ip.is_empty()).map(|ip| ip.parse()).collect();
+    let mut routes = peer_ips.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))?;
+    if peers.iter().any(String::is_empty) {
+        routes.push(IpAddr::from([192, 0, 2, 1]));
+    }
+    let child = server::spawn(settings, info, own_ip, &routes);
+    child.map_err(|err| format!("❌ Failed to create embedded NATS server: {err}"))
+}
+
+struct SignalStreams {
+    term: tokio::signal::unix::Signal,
+    int: tokio::signal::unix::Signal,
+    lame_duck: tokio::signal::unix::Signal,
+    /// Held only so that SIGHUP is ignored.
+    _hup: tokio::signal::unix::Signal,
+}
+
+fn install_signal_handlers() -> io::Result<SignalStreams> {
+    Ok(SignalStreams {
+        term: signal(SignalKind::terminate())?,
+        int: signal(SignalKind::interrupt())?,
+        lame_duck: signal(SignalKind::user_defined2())?,
+        _hup: signal(SignalKind::hangup())?,
+    })
+}
+
+async fn supervise(
+    settings: &FakeNimsForestConfig,
+    mut server: Child,
+    mut signals: SignalStreams,
+    event_log: Arc<EventLogWriter>,
+) -> ExitCode {
+    let stoppable = settings.fault != Some(NimsForestFault::IgnoreTerm);
+    let mut server_running = true;
+    let application = run_application(settings, server.id().unwrap_or_default(), &event_log);
+    tokio::pin!(application);
+    let exit_code = loop {
+        tokio::select! {
+            line = &mut application => {
+                // NimsForest exits abruptly on a fatal error, which also kills its embedded server.
+                server::signal(&server, Signal::KILL);
+                let _ = server.wait().await;
+                break fail(&line);
+            }
+            // A server that cannot start exits by itself, but NimsForest keeps waiting for it.
+            status = server.wait(), if server_running => match status {
+                Ok(status) if status.code().is_some() => server_running = false,
+                _ => break fail("exiting because the embedded nats-server was killed"),
+            },
+            _ = signals.term.recv(), if stoppable => break shut_down(server).await,
+            _ = signals.int.recv(), if stoppable => break shut_down(server).await,
+            _ = signals.lame_duck.recv() => server::signal(&server, Signal::USR2),
+        }
+    };
+    event_log.append("exited", json!({}));
+    exit_code
+}
+
+/// Starts and runs the application on top of the server. Returns only on a fatal error, with the last log line.
+async fn run_application(
+    settings: &FakeNimsForestConfig,
+    server: u32,
+    event_log: &Arc<EventLogWriter>,
+) -> String {
+    // Keep waiting while the server process runs, because it may only be slow on a loaded machine.
+    let start = tokio::time::Instant::now();
+    let port = loop {
+        match tokio::time::timeout(settings.timeout, server::client_port(settings, server)).await {
+            Ok(port) => break port,
+            Err(_) if crate::process::is_running(server) && start.elapsed() < Duration::from_secs(30) => {}
+            Err(_) => return SERVER_TIMEOUT_MESSAGE.to_owned(),
+        }
+    };
+    if settings.fault == Some(NimsForestFault::ServerOnly) {
+        return report_operational(event_log).await;
+    }
+    if let Some(line) = apply_startup_fault(settings).await {
+        return line;
+    }
+    let ip = settings.address.unwrap_or(IpAddr::V6(Ipv6Addr::LOCALHOST));
+    let options = async_nats::ConnectOptions::new().name("nimsforest-internal").ignore_discovered_servers();
+    let client = match options.connect(format!("nats://{}", SocketAddr::new(ip, port))).await {
+        Ok(client) => client,
+        Err(err) => return format!("❌ Failed to connect to embedded NATS: {err}"),
+    };
+    print_line("Initializing core components...");
+    let library = GoJetStreamClient { client, total_timeout: settings.timeout / 2 };
+    let application = match FakeApplication::start(library, Arc::clone(event_log)).await {
+        Ok(application) => application,
+        Err(line) => return line,
+    };
+    configured::start(settings, &application).await;
+    if settings.fault == Some(NimsForestFault::Flood) {
+        std::thread::spawn(flood_stdout);
+    }
+    tokio::time::sleep(OPERATIONAL_DELAY).await;
+    report_operational(event_log).await
+}
+
+async fn report_operational(event_log: &EventLogWriter) -> String {
+    event_log.append("operational", json!({}));
+    print_line("\n🌲 NimsForest is fully operational!");
+    std::future::pending().await
+}
+
+/// Applies the injected faults that abort or block startup. Returns the last log line if one aborts it.
+async fn apply_startup_fault(settings: &FakeNimsForestConfig) -> Option<String> {
+    match settings.fault? {
+        NimsForestFault::NoRoute => {
+            tokio::time::sleep(settings.timeout).await;
+            Some(
+                "❌ Failed to create river: failed to create stream RIVER: context deadline exceeded"
+                    .to_owned(),
+            )
+        }
+        NimsForestFault::ConsumerBound => {
+            let cause = "nats: consumer is already bound to a subscription";
+            Some(format!("❌ Failed to start decomposer: failed to start decomposer: {cause}"))
+        }
+        NimsForestFault::ObserverTimeout => {
+            tokio::time::sleep(settings.timeout / 2).await;
+            let cause = observer_error("river.stripe.webhook", &"context deadline exceeded");
+            Some(format!("❌ Failed to start payment tree: tree payment-tree {cause}"))
+        }
+        NimsForestFault::Stuck => std::future::pending().await,
+        _ => None,
+    }
+}
+
+fn flood_stdout() {
+    let line = format!("{}\n", "🌲".repeat(50));
+    for _ in 0..FLOOD_BYTES / line.len() {
+        // Lock stdout per line, so that other output can interleave.
+        if io::stdout().write_all(line.as_bytes()).is_err() {
+            return;
+        }
+    }
+}
+
+/// Stops the embedded server gracefully.
+async fn shut_down(mut server: Child) -> ExitCode {
+    server::signal(&server, Signal::TERM);
+    match server.wait().await {
+        Ok(_) => {
+            print_line("✅ Shutdown complete");
+            ExitCode::SUCCESS
+        }
+        Err(err) => fail(&err.to_string()),
+    }
+}

@@ -1,0 +1,97 @@
+//! A fake NimsForest that runs an equivalent application on a real nats-server. Its command line, environment, ports,
+//! exit codes and log lines were measured on the real NimsForest.
+//!
+//! `forest run` (or no argument) reads `node-info.json`, and reads the registry once. It listens without a password on
+//! a random client port, on `*:8222`, and on `*:6222` if the registry lists a peer. It then runs these steps in order.
+//! A failure in one of the first three exits with code 1.
+//!
+//! - It looks up the streams RIVER, HUMUS and KV_SOIL, and creates each with one replica if the lookup fails for any
+//!   reason. Without a meta leader, this fails after ten seconds.
+//! - It binds the durable consumer `decomposer` on HUMUS. This fails while another instance has it bound, so a second
+//!   NimsForest never runs beside the first.
+//! - It creates a consumer `observer-<nanoseconds>` on RIVER for each tree. These are new on every start and are never
+//!   deleted, so it cannot start again on the same store until they are removed.
+//! - It starts what `forest.yaml` configures (from `FOREST_CONFIG`, or else the working directory): more trees,
+//!   webhooks, and its own `/health` at `NIMSFOREST_API`, which does not exist without that file. A failure here is
+//!   only a warning.
+//! - Half a second later it prints `NimsForest is fully operational!`.
+//!
+//! SIGTERM and SIGINT stop it with exit code 0, SIGHUP is ignored, and SIGUSR2 starts lame duck mode. Its nats-server
+//! always exits with it. It writes an event log, which [`crate::nimsforest::NimsForestEventLog`] reads.
+//!
+//! Besides NimsForest's own variables, it reads the `FAKE_NIMSFOREST_` variables of the `settings` module, including
+//! the ones that select a fault from the `fault` module.
+
+mod application;
+mod configured;
+mod fault;
+mod library;
+mod lifecycle;
+mod record;
+mod registry;
+mod server;
+mod settings;
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use settings::FakeNimsForestConfig;
+
+/// Runs the fake with `args`, which exclude the binary's name.
+#[must_use]
+pub fn main(args: &[OsString]) -> ExitCode {
+    let texts: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
+    match texts[..] {
+        [] | ["run" | "start"] => {}
+        [server::EXEC_SERVER_ARG, parent, binary, config] => {
+            return server::exec_server(parent, binary, config);
+        }
+        _ => return fail("usage: fake-nimsforest [run|start]"),
+    }
+    let settings = match FakeNimsForestConfig::from_env(|name| std::env::var(name).ok()) {
+        Ok(settings) => settings,
+        Err(err) => return fail(&err),
+    };
+    // Use a single thread, because the nats-server is killed when the thread that spawned it exits.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    match runtime {
+        Ok(runtime) => runtime.block_on(lifecycle::run(&settings)),
+        Err(err) => fail(&err.to_string()),
+    }
+}
+
+/// Prints a line to stdout, like Go's `fmt` package.
+fn print_line(line: &str) {
+    // Ignore write errors. If the reader is gone, the process runs on until the next signal.
+    let _ = writeln!(io::stdout(), "{line}");
+}
+
+/// Prints a timestamped line to stderr, like Go's `log` package.
+fn log(line: &str) {
+    let stamp = jiff::Timestamp::now().strftime("%Y/%m/%d %H:%M:%S");
+    let _ = writeln!(io::stderr(), "{stamp} {line}");
+}
+
+/// Logs a final line and returns exit code 1.
+fn fail(line: &str) -> ExitCode {
+    log(line);
+    ExitCode::FAILURE
+}
+
+/// Returns the path of the fake's binary, from the same build as the current executable.
+///
+/// # Panics
+/// Panics if the binary has not been built.
+#[must_use]
+pub fn binary() -> PathBuf {
+    let current_exe = std::env::current_exe().expect("failed to get the test binary's path");
+    let binary_path = current_exe
+        .ancestors()
+        .skip(1)
+        .take(3)
+        .map(|dir| dir.join("fake-nimsforest"))
+        .find(|path| path.is_file());
+    binary_path.expect("binary fake-nimsforest not found; run `cargo build --workspace`")
+}

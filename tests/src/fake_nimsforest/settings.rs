@@ -1,0 +1,114 @@
+//! The fake's configuration from the environment: NimsForest's own variables with their defaults, and test-only
+//! variables.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::time::Duration;
+
+use super::fault::{self, NimsForestFault};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct FakeNimsForestConfig {
+    /// `NATS_CLUSTER_NODE_INFO`.
+    pub(super) node_info: PathBuf,
+    /// `NATS_CLUSTER_REGISTRY`.
+    pub(super) registry: PathBuf,
+    /// `JETSTREAM_DIR`. The data is stored in its `jetstream` subdirectory.
+    pub(super) jetstream_dir: PathBuf,
+    /// `FOREST_CONFIG`.
+    pub(super) config: Option<PathBuf>,
+    /// `NIMSFOREST_API`: the address of NimsForest's own `/health`, served once the configured components are running.
+    pub(super) api_address: String,
+    /// `NIMSFOREST_WEBHOOK_ADDR`.
+    pub(super) webhook_address: String,
+    /// Whether `ANTHROPIC_API_KEY` or `OPENAI_API_KEY` is set.
+    pub(super) has_api_key: bool,
+    /// `FAKE_NIMSFOREST_NATS_SERVER`: the nats-server binary to run. Defaults to the one in `PATH`.
+    pub(super) nats_server: PathBuf,
+    /// `FAKE_NIMSFOREST_MONITOR`: the monitoring port. Defaults to 8222.
+    pub(super) monitor_port: u16,
+    /// `FAKE_NIMSFOREST_CLUSTER`: the cluster port of this node and its peers. Defaults to 6222.
+    pub(super) cluster_port: u16,
+    /// `FAKE_NIMSFOREST_ADDRESS`: the node's address, and the only one that it listens on. By default, like the real
+    /// NimsForest, it uses the machine's first IPv6 address and listens on all addresses.
+    pub(super) address: Option<IpAddr>,
+    /// `FAKE_NIMSFOREST_TIMEOUT`: the JetStream timeout in milliseconds. Defaults to 10000, because the real NimsForest
+    /// makes two requests of five seconds each. With a higher value the fake keeps retrying, which helps on a loaded
+    /// machine.
+    pub(super) timeout: Duration,
+    /// `FAKE_NIMSFOREST_EVENT_LOG`: the path of the event log. Defaults to `fake-nimsforest.jsonl` in `JETSTREAM_DIR`.
+    pub(super) event_log: PathBuf,
+    /// The fault to inject: the first line of the file named by `FAKE_NIMSFOREST_FAULTS`, which is consumed, or else
+    /// `FAKE_NIMSFOREST_FAULT`.
+    pub(super) fault: Option<NimsForestFault>,
+}
+
+impl FakeNimsForestConfig {
+    pub(super) fn from_env(var: impl Fn(&str) -> Option<String>) -> Result<Self, String> {
+        let var = |name: &str| var(name).filter(|value| !value.is_empty());
+        let text = |name: &str, default: &str| var(name).unwrap_or(default.to_owned());
+        let jetstream_dir = PathBuf::from(text("JETSTREAM_DIR", "/var/lib/nimsforest/jetstream"));
+        let fault = match var("FAKE_NIMSFOREST_FAULTS")
+            .map(|path| fault::pop_fault(Path::new(&path)))
+            .transpose()?
+            .flatten()
+        {
+            Some(fault) => Some(fault),
+            None => parse_optional("FAKE_NIMSFOREST_FAULT", var)?,
+        };
+        Ok(Self {
+            node_info: text("NATS_CLUSTER_NODE_INFO", "/etc/nimsforest/node-info.json").into(),
+            registry: text("NATS_CLUSTER_REGISTRY", "/mnt/forest/registry.json").into(),
+            config: var("FOREST_CONFIG").map(PathBuf::from),
+            api_address: text("NIMSFOREST_API", "127.0.0.1:8080"),
+            webhook_address: text("NIMSFOREST_WEBHOOK_ADDR", "127.0.0.1:8081"),
+            has_api_key: ["ANTHROPIC_API_KEY", "OPENAI_API_KEY"].iter().any(|name| var(name).is_some()),
+            nats_server: text("FAKE_NIMSFOREST_NATS_SERVER", "nats-server").into(),
+            monitor_port: parse("FAKE_NIMSFOREST_MONITOR", &text("FAKE_NIMSFOREST_MONITOR", "8222"))?,
+            cluster_port: parse("FAKE_NIMSFOREST_CLUSTER", &text("FAKE_NIMSFOREST_CLUSTER", "6222"))?,
+            address: parse_optional("FAKE_NIMSFOREST_ADDRESS", var)?,
+            timeout: Duration::from_millis(parse(
+                "FAKE_NIMSFOREST_TIMEOUT",
+                &text("FAKE_NIMSFOREST_TIMEOUT", "10000"),
+            )?),
+            event_log: var("FAKE_NIMSFOREST_EVENT_LOG")
+                .map_or(jetstream_dir.join("fake-nimsforest.jsonl"), PathBuf::from),
+            fault,
+            jetstream_dir,
+        })
+    }
+}
+
+fn parse_optional<T: FromStr>(name: &str, var: impl Fn(&str) -> Option<String>) -> Result<Option<T>, String>
+where
+    T::Err: ToString,
+{
+    var(name).map(|value| parse(name, &value)).transpose()
+}
+
+fn parse<T: FromStr>(name: &str, value: &str) -> Result<T, String>
+where
+    T::Err: ToString,
+{
+    value.parse().map_err(|err: T::Err| format!("{name}: {}", err.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defaults_match_the_real_nimsforest() {
+        let settings = FakeNimsForestConfig::from_env(|_| None).unwrap();
+        assert_eq!(settings.node_info, PathBuf::from("/etc/nimsforest/node-info.json"));
+        assert_eq!(settings.registry, PathBuf::from("/mnt/forest/registry.json"));
+        assert_eq!(settings.jetstream_dir, PathBuf::from("/var/lib/nimsforest/jetstream"));
+        assert_eq!((settings.monitor_port, settings.cluster_port), (8222, 6222));
+        assert_eq!(
+            (&*settings.api_address, &*settings.webhook_address),
+            ("127.0.0.1:8080", "127.0.0.1:8081")
+        );
+        assert_eq!(settings.timeout, Duration::from_secs(10));
+    }
+}

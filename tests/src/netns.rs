@@ -1,0 +1,237 @@
+//! Simulated hosts for a test: network namespaces on a private bridge, with IPv6 addresses that are used nowhere else.
+//! Requires root and iproute2. The namespaces are removed on drop.
+
+use std::fs::File;
+use std::io;
+use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::os::fd::AsFd;
+use std::process::{Command, Output};
+use std::sync::Once;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use rustix::process::Signal;
+use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+use crate::process;
+use crate::wait::wait_until;
+
+/// Connect timeout after which the packets count as dropped. A refusal arrives immediately.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The result of a connection attempt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConnectOutcome {
+    /// The connection was accepted.
+    Open,
+    /// The connection was refused, because nothing listens on the port.
+    Refused,
+    /// The attempt timed out without any response.
+    Dropped,
+}
+
+/// A bridge and the simulated hosts attached to it.
+#[derive(Debug)]
+pub struct TestNetwork {
+    name: String,
+    host_count: AtomicUsize,
+}
+
+impl TestNetwork {
+    /// Creates a bridge with `hosts` hosts, numbered from 1.
+    ///
+    /// # Errors
+    /// Fails if an `ip` command fails.
+    pub fn new(hosts: usize) -> anyhow::Result<Self> {
+        static NETWORK_COUNT: AtomicUsize = AtomicUsize::new(0);
+        static CLEANUP: Once = Once::new();
+        CLEANUP.call_once(remove_stale_namespaces);
+        let number = NETWORK_COUNT.fetch_add(1, Ordering::Relaxed);
+        let network =
+            Self { name: format!("fl{}-{number}", std::process::id()), host_count: AtomicUsize::new(0) };
+        let switch = network.switch_namespace();
+        run_ip(&["netns", "add", &switch])?;
+        run_ip(&["-n", &switch, "link", "add", "br0", "type", "bridge"])?;
+        run_ip(&["-n", &switch, "link", "set", "br0", "up"])?;
+        for _ in 0..hosts {
+            network.add_host()?;
+        }
+        Ok(network)
+    }
+
+    /// Adds a host and returns its number.
+    ///
+    /// # Errors
+    /// Fails if an `ip` command fails.
+    pub fn add_host(&self) -> anyhow::Result<usize> {
+        let n = self.host_count.fetch_add(1, Ordering::Relaxed) + 1;
+        self.create_host(n)?;
+        Ok(n)
+    }
+
+    /// Kills all processes on host `n` and removes the host.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command fails.
+    pub fn remove_host(&self, n: usize) -> anyhow::Result<()> {
+        let host = self.namespace(n);
+        wait_until(&format!("all processes in namespace {host} have exited"), || {
+            let pids = run_ip(&["netns", "pids", &host]).unwrap_or_default();
+            let pids: Vec<u32> = pids.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
+            pids.iter().for_each(|pid| process::signal(*pid, Signal::KILL));
+            pids.iter().all(|pid| !process::is_running(*pid)).then_some(())
+        });
+        run_ip(&["netns", "del", &host]).map(drop)
+    }
+
+    /// Adds an address to host `n`. The prefix should cover a network that all hosts are in.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command fails.
+    pub fn add_address(&self, n: usize, address: Ipv6Addr, prefix: u8) -> anyhow::Result<()> {
+        let address = format!("{address}/{prefix}");
+        run_ip(&["-n", &self.namespace(n), "-6", "addr", "add", &address, "dev", "eth0", "nodad"]).map(drop)
+    }
+
+    /// Adds a default IPv6 route through the bridge to host `n`.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command fails.
+    pub fn add_default_route(&self, n: usize) -> anyhow::Result<()> {
+        run_ip(&["-n", &self.namespace(n), "-6", "route", "add", "default", "dev", "eth0"]).map(drop)
+    }
+
+    fn create_host(&self, n: usize) -> anyhow::Result<()> {
+        let (switch, host, port) = (self.switch_namespace(), self.namespace(n), format!("p{n}"));
+        run_ip(&["netns", "add", &host])?;
+        run_ip(&["-n", &host, "link", "set", "lo", "up"])?;
+        // Create the veth pair inside the switch's namespace, so that its names cannot collide with real interfaces.
+        run_ip(&[
+            "-n", &switch, "link", "add", &port, "type", "veth", "peer", "name", "eth0", "netns", &host,
+        ])?;
+        run_ip(&["-n", &switch, "link", "set", &port, "master", "br0", "up"])?;
+        let address = format!("{}/64", self.address(n));
+        run_ip(&["-n", &host, "-6", "addr", "add", &address, "dev", "eth0", "nodad"])?;
+        run_ip(&["-n", &host, "link", "set", "eth0", "up"]).map(drop)
+    }
+
+    /// Attempts a TCP connection from host `n` and returns the result.
+    ///
+    /// # Panics
+    /// Panics if the host does not exist, or on an error other than a refusal or a timeout.
+    #[must_use]
+    pub fn try_connect(&self, n: usize, target: impl Into<SocketAddr>) -> ConnectOutcome {
+        let target = target.into();
+        match self.in_namespace(n, move || TcpStream::connect_timeout(&target, CONNECT_TIMEOUT)) {
+            Ok(_) => ConnectOutcome::Open,
+            Err(err) if err.kind() == io::ErrorKind::ConnectionRefused => ConnectOutcome::Refused,
+            Err(err) if err.kind() == io::ErrorKind::TimedOut => ConnectOutcome::Dropped,
+            Err(err) => panic!("failed to connect to {target} from host {n}: {err}"),
+        }
+    }
+
+    /// Opens a TCP listener on host `n`. The kernel completes connections even if they are never accepted.
+    ///
+    /// # Panics
+    /// Panics if the host does not exist or the address is in use.
+    #[must_use]
+    pub fn listen(&self, n: usize, address: impl Into<SocketAddr>) -> TcpListener {
+        let address = address.into();
+        self.in_namespace(n, move || TcpListener::bind(address)).expect("failed to bind the address")
+    }
+
+    /// Runs a command on host `n` and returns its stdout.
+    ///
+    /// # Errors
+    /// Fails with the command's stderr if it does not succeed.
+    pub fn run(&self, n: usize, command: &[&str]) -> anyhow::Result<String> {
+        let host = self.namespace(n);
+        run_ip(&[&["netns", "exec", &host], command].concat())
+    }
+
+    /// Runs `work` on a thread in the namespace of host `n`. Sockets and threads that it creates stay in that
+    /// namespace.
+    ///
+    /// # Panics
+    /// Panics if the host does not exist.
+    pub fn in_namespace<T: Send>(&self, n: usize, work: impl FnOnce() -> T + Send) -> T {
+        run_in_namespace(&self.namespace(n), work)
+    }
+
+    fn switch_namespace(&self) -> String {
+        format!("{}-sw", self.name)
+    }
+
+    /// Returns the name of the network namespace of host `n`.
+    #[must_use]
+    pub fn namespace(&self, n: usize) -> String {
+        format!("{}-h{n}", self.name)
+    }
+
+    /// Returns the address of host `n`.
+    #[must_use]
+    pub fn address(&self, n: usize) -> Ipv6Addr {
+        let last = u16::try_from(n).unwrap_or(u16::MAX);
+        Ipv6Addr::new(0xfd5a, 0xf0e5, 0x7, 0, 0, 0, 0, last)
+    }
+
+    /// Disconnects host `n` from the bridge.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command fails.
+    pub fn disconnect(&self, n: usize) -> anyhow::Result<()> {
+        run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "down"]).map(drop)
+    }
+
+    /// Reconnects host `n` to the bridge.
+    ///
+    /// # Errors
+    /// Fails if the `ip` command fails.
+    pub fn reconnect(&self, n: usize) -> anyhow::Result<()> {
+        run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "up"]).map(drop)
+    }
+}
+
+impl Drop for TestNetwork {
+    fn drop(&mut self) {
+        for n in 1..=self.host_count.load(Ordering::Relaxed) {
+            let _ = run_ip(&["netns", "del", &self.namespace(n)]);
+        }
+        let _ = run_ip(&["netns", "del", &self.switch_namespace()]);
+    }
+}
+
+/// Deletes the namespaces left behind by test processes that were killed before they could clean up.
+fn remove_stale_namespaces() {
+    let listing = run_ip(&["netns", "list"]).unwrap_or_default();
+    let names = listing.lines().filter_map(|line| line.split_whitespace().next());
+    for name in names {
+        let pid = name.strip_prefix("fl").and_then(|rest| rest.split('-').next()?.parse::<u32>().ok());
+        // This process has not created any namespace yet, so one with its pid belongs to an earlier process.
+        if pid.is_some_and(|pid| pid == std::process::id() || !process::is_running(pid)) {
+            let _ = run_ip(&["netns", "del", name]);
+        }
+    }
+}
+
+fn run_ip(args: &[&str]) -> anyhow::Result<String> {
+    let output: Output =
+        Command::new("ip").args(args).output().context("failed to run `ip`: install iproute2")?;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success(), "`ip {}` failed: {}", args.join(" "), stderr.trim());
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs `work` like [`Lab::in_namespace`], in the network namespace named `host`.
+pub(crate) fn run_in_namespace<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
+    let namespace = File::open(format!("/run/netns/{host}")).expect("failed to open the network namespace");
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(|| {
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                .expect("failed to enter the network namespace: run the test as root");
+            work()
+        });
+        thread.join().expect("the thread in the network namespace panicked")
+    })
+}

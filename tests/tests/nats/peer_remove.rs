@@ -1,0 +1,130 @@
+//! The agent's behaviour when the meta leader rejects a peer-remove request or does not respond. A real leader does so
+//! only after a race that cannot be triggered on demand, so a client of a real server acts as the leader, using the
+//! error messages of nats-server 2.12.8.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::time::Duration;
+
+use forest_agent::testing::nats::client::{CachedClient, NatsClient};
+use forest_agent::testing::nats::peer_remove::PeerRemover;
+use forest_agent::testing::supervisor::ChildCommand;
+use forest_tests::child_guard::ChildGuard;
+use forest_tests::wait::WAIT_TIMEOUT;
+use forest_tests::{nats, ports};
+use futures::StreamExt as _;
+use serde_json::json;
+use tokio::time::{sleep, timeout};
+
+const PEER_REMOVE_SUBJECT: &str = "$JS.API.SERVER.REMOVE";
+const STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
+
+struct TestServer {
+    address: SocketAddr,
+    _resources: (ChildGuard, ports::ReservedPort, tempfile::TempDir),
+}
+
+impl TestServer {
+    /// Starts a server that accepts at most `max_connections` connections.
+    fn start(max_connections: usize) -> Self {
+        let (dir, port) = (tempfile::tempdir().unwrap(), ports::reserve_port());
+        let (address, config) =
+            (SocketAddr::from((Ipv4Addr::LOCALHOST, port.number)), dir.path().join("conf"));
+        std::fs::write(&config, format!("listen: \"{address}\"\nmax_connections: {max_connections}\n"))
+            .unwrap();
+        let command = ChildCommand::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
+        Self {
+            address,
+            _resources: (ChildGuard::start(&command, &dir.path().join("log")).unwrap(), port, dir),
+        }
+    }
+}
+
+async fn connect(address: SocketAddr) -> NatsClient {
+    let attempts = async {
+        loop {
+            match NatsClient::connect(address, WAIT_TIMEOUT).await {
+                Ok(api) => return api,
+                Err(_) => sleep(Duration::from_millis(50)).await,
+            }
+        }
+    };
+    timeout(WAIT_TIMEOUT, attempts).await.expect("the server should accept connections")
+}
+
+/// Attempts a peer-remove twice, with no grace period, against a leader that responds with the error `description`. Returns
+/// the second error and the subjects of all requests.
+async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
+    let server = TestServer::start(10);
+    let api = connect(server.address).await;
+    let mut requests = api.client().subscribe("$JS.API.>").await.unwrap();
+    let mut subjects = Vec::new();
+    let fake_leader = async {
+        while let Some(request) = requests.next().await {
+            let is_peer_remove = request.subject.as_str() == PEER_REMOVE_SUBJECT;
+            let response = if is_peer_remove {
+                json!({"error": {"description": description}})
+            } else {
+                json!({"success": true})
+            };
+            subjects.push(request.subject.to_string());
+            api.client().publish(request.reply.unwrap(), response.to_string().into()).await.unwrap();
+        }
+    };
+    let remover = PeerRemover::new(Duration::ZERO);
+    let attempts = async {
+        remover.remove(&api, "w-n1-1", "n2", WAIT_TIMEOUT).await.unwrap_err();
+        remover.remove(&api, "w-n1-1", "n2", WAIT_TIMEOUT).await.unwrap_err()
+    };
+    let error = tokio::select! {
+        error = attempts => error,
+        () = fake_leader => panic!("the server closed the connection"),
+    };
+    (error.to_string(), subjects)
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server: make test"]
+async fn leader_with_a_stuck_membership_change_is_asked_to_step_down() {
+    let (error, subjects) = peer_remove_failing_with("cluster member change is in progress").await;
+    assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT, STEP_DOWN_SUBJECT]);
+    assert!(error.contains("n2 goes on saying so, and lets another lead"), "{error}");
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server: make test"]
+async fn other_peer_remove_errors_are_returned_without_a_step_down() {
+    let (error, subjects) = peer_remove_failing_with("JetStream system temporarily unavailable").await;
+    assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT]);
+    assert!(error.contains("temporarily unavailable"), "{error}");
+}
+
+/// Returns whether the cached client reconnects after a request times out, on a server limited to `max_connections`
+/// connections.
+async fn reconnects_after_timeout(max_connections: usize) -> bool {
+    let (server, mut cached_client) = (TestServer::start(max_connections), CachedClient::default());
+    let _first = connect(server.address).await;
+    let id = |api: &NatsClient| api.client().server_info().client_id;
+    let api = cached_client.get_or_connect(server.address, None, WAIT_TIMEOUT).await.unwrap();
+    // "No responders" counts as a response, so the connection is kept.
+    assert_eq!(api.try_request(PEER_REMOVE_SUBJECT, "".into(), WAIT_TIMEOUT).await.unwrap(), None);
+    assert_eq!(
+        id(&cached_client.get_or_connect(server.address, None, WAIT_TIMEOUT).await.unwrap()),
+        id(&api)
+    );
+
+    let _silent = api.client().subscribe(PEER_REMOVE_SUBJECT).await.unwrap();
+    assert_eq!(
+        api.try_request(PEER_REMOVE_SUBJECT, "".into(), Duration::from_millis(50)).await.unwrap(),
+        None
+    );
+    let next = cached_client.get_or_connect(server.address, None, WAIT_TIMEOUT).await.unwrap();
+    next.round_trip(WAIT_TIMEOUT).await.unwrap();
+    id(&next) != id(&api)
+}
+
+#[tokio::test]
+#[ignore = "needs nats-server: make test"]
+async fn connection_is_replaced_after_a_timeout_if_the_server_accepts_another() {
+    assert!(reconnects_after_timeout(3).await);
+    assert!(!reconnects_after_timeout(2).await);
+}

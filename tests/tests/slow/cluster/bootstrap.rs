@@ -1,0 +1,99 @@
+//! Three or more nodes that are planted together bootstrap without a witness, and fall back to one if a node is late.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::time::Duration;
+
+use forest_tests::nats;
+use forest_tests::node::node_builder;
+use forest_tests::wait::{sleep_before_fault, wait_until};
+use rand::rngs::StdRng;
+use rand::{RngExt as _, SeedableRng as _};
+use serde_json::json;
+
+use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
+use crate::common::cluster::TestForest;
+
+/// Creates a forest whose registry announces three founders, as morpheus would, and starts `started_nodes` of them.
+fn forest_with_announced_founders(server: &Path, started_nodes: usize) -> TestForest {
+    let mut forest = TestForest::new(server);
+    let founders = [1, 2, 3].map(|n| format!("grove-node-{n}"));
+    fs::create_dir_all(forest.registry().parent().unwrap()).unwrap();
+    fs::write(forest.registry(), json!({"forests": {"grove": {"founders": founders}}}).to_string()).unwrap();
+    for _ in 0..started_nodes {
+        forest.start_node();
+    }
+    forest
+}
+
+fn has_fallen_back(forest: &TestForest) -> bool {
+    let mut events = forest.nodes.iter().filter_map(|node| node.get("/events"));
+    events.any(|events| events.body.contains("did not come in time"))
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn three_nodes_that_start_in_time_bootstrap_without_a_witness() {
+    let server = nats::server();
+    // Retry, because the nodes can miss the deadline if the machine stalls for a few seconds.
+    let mut forest = wait_until("three nodes bootstrap without falling back to a witness", || {
+        let forest = forest_with_announced_founders(&server, 3);
+        forest.wait_until_healthy();
+        (!has_fallen_back(&forest)).then_some(forest)
+    });
+    assert_eq!(forest.cluster_record_json()["witness_epoch"], 0);
+    assert!(!forest.cluster_record().is_pair_bootstrap);
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn founder_falls_back_to_a_witness_and_reports_it_when_a_node_is_missing() {
+    let mut forest = forest_with_announced_founders(&nats::server(), 2);
+    forest.wait_until_healthy();
+    assert!(has_fallen_back(&forest));
+    forest.start_node();
+    forest.wait_until_healthy();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn bootstrap_peer_whose_server_cannot_start_does_not_block_the_founder() {
+    let mut forest = forest_with_announced_founders(&nats::server(), 1);
+    wait_until("the founder has bootstrapped the forest", || {
+        forest.cluster_record_json()["founder"].as_str().map(drop)
+    });
+    let listeners = [2, 3].map(|n| {
+        let mut other =
+            node_builder(&format!("grove-node-{n}"), &forest.server).registry(forest.registry()).prepare();
+        let port = TcpListener::bind((other.ip, 8222)).unwrap();
+        other.start();
+        forest.nodes.push(other);
+        port
+    });
+    wait_until("the founder reports a meta leader", || forest.nodes[0].health()["leader"].as_str().map(drop));
+    assert!(has_fallen_back(&forest));
+    drop(listeners);
+    forest.wait_until_healthy();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn bootstrap_forms_one_meta_group_despite_random_kills() {
+    run_rounds("bootstrap", (2, 20), |seed, server| {
+        let mut random = StdRng::seed_from_u64(seed);
+        let mut forest = forest_with_announced_founders(server, 3);
+        let history = [(); 3].map(|()| {
+            sleep_before_fault(Duration::from_millis(random.random_range(0..700)));
+            let victim = [KillTarget::Agent, KillTarget::Engine, KillTarget::Host, KillTarget::All]
+                [random.random_range(0..4)];
+            format!("{victim:?} of {}", kill_and_restart(&mut forest, victim, &mut random))
+        });
+        forest.wait_until_healthy();
+        forest.stop();
+        format!("one meta group; killed: {}", history.join(", "))
+    });
+}

@@ -1,0 +1,125 @@
+//! Certificate renewal with a one-minute lifetime, and with a clock that is off by 23 hours. No route may be closed.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use async_nats::jetstream::stream;
+use forest_tests::client::{BackgroundPublisher, JetStreamClient, create_stream_with_retry};
+use forest_tests::node::{Node, node_builder};
+use forest_tests::stream_contents::stored_numbers;
+use forest_tests::wait::{round_count, wait_for_value, wait_until};
+use forest_tests::{http, nats, process};
+use rustix::process::Signal;
+
+use crate::common::cluster::TestForest;
+
+/// Acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes instead.
+const ACK_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Returns all route connections as `(node id, route id)` pairs.
+fn routes(forest: &TestForest) -> BTreeSet<(String, u64)> {
+    let routes_of = |node: &Node| {
+        let routez = http::get((node.ip, 8222).into(), "/routez").unwrap().json();
+        let rids = routez["routes"].as_array().unwrap().iter().map(|route| route["rid"].as_u64().unwrap());
+        rids.map(|rid| (node.id.clone(), rid)).collect::<Vec<_>>()
+    };
+    forest.nodes.iter().flat_map(routes_of).collect()
+}
+
+fn certificate_fingerprint(node: &Node) -> String {
+    node.health()["certificate"]["fingerprint"].as_str().unwrap_or_default().to_owned()
+}
+
+/// Waits for one renewal per node, or for ten if `FOREST_CHAOS=long` is set.
+#[test]
+#[ignore = "slow: make test-full"]
+fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
+    let server = nats::server();
+    let mut forest = TestForest::new(&server);
+    for n in 1..=3 {
+        let node = node_builder(&format!("grove-node-{n}"), &server).registry(forest.registry());
+        forest.nodes.push(node.config("certificate_lifetime: 1m").start());
+    }
+    forest.wait_until_healthy();
+    JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
+        let (name, subjects) = ("all".to_owned(), vec!["all".to_owned()]);
+        create_stream_with_retry(
+            &js,
+            stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() },
+        )
+        .await;
+    });
+    let publisher = BackgroundPublisher::start_with_timeout(forest.client_addresses(), "all", ACK_TIMEOUT);
+    let routes_before = routes(&forest);
+    for _ in 0..round_count(1, 10) {
+        for (node, before) in
+            forest.nodes.iter().map(|node| (node, certificate_fingerprint(node))).collect::<Vec<_>>()
+        {
+            wait_for_value(
+                "the node's certificate is renewed",
+                || certificate_fingerprint(node),
+                |now| *now != before,
+            );
+        }
+    }
+    // Each pair of servers has several routes, and some may have been opened after the first snapshot.
+    assert!(routes(&forest).is_superset(&routes_before), "{}: a route was closed", server.display());
+    let published = publisher.stop();
+    let stored = JetStreamClient::connect(&forest.client_addresses())
+        .run(|js| async move { stored_numbers(&js, "all").await });
+    assert_eq!(published.sent, published.acknowledged.len());
+    assert!(
+        published.acknowledged.iter().all(|number| stored.contains(number)),
+        "an acknowledged message was lost"
+    );
+    // A restarted server presents its latest certificate and is accepted.
+    process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
+    forest.wait_until_healthy();
+    forest.stop();
+}
+
+/// Returns the path of libfaketime.
+fn faketime_library() -> PathBuf {
+    let dirs = fs::read_dir("/usr/lib").unwrap().flatten();
+    let library = dirs.map(|dir| dir.path().join("faketime/libfaketime.so.1")).find(|file| file.exists());
+    library.expect("libfaketime should be installed; run make test-system")
+}
+
+/// Starts a node whose agent reads its clock offset from the file `clock`.
+fn node_with_fake_clock(forest: &TestForest, clock: &Path) -> Node {
+    let node = node_builder("grove-node-2", &forest.server).registry(forest.registry());
+    let node = node.env("LD_PRELOAD", faketime_library().to_str().unwrap());
+    let node = node.env("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()).env("FAKETIME_NO_CACHE", "1");
+    node.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("NO_FAKE_STAT", "1").start()
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn node_keeps_its_routes_when_the_agent_clock_is_off_by_23_hours() {
+    let mut forest = TestForest::new(&nats::server());
+    let clock = forest.share.path().join("clock");
+    fs::write(&clock, "+23h").unwrap();
+    forest.start_node();
+    let second = node_with_fake_clock(&forest, &clock);
+    forest.nodes.push(second);
+    forest.start_node();
+    forest.wait_until_healthy();
+    let hours = |node: &Node| {
+        let time: jiff::Timestamp = node.check("nats:server")["time"].as_str().unwrap().parse().unwrap();
+        time.duration_since(jiff::Timestamp::now()).as_hours()
+    };
+    for (offset, expected_hours) in [("-23h", -23..=-22), ("+23h", 22..=23), ("+0", 0..=0)] {
+        let before = routes(&forest);
+        fs::write(&clock, offset).unwrap();
+        wait_until("the agent uses the shifted clock", || {
+            expected_hours.contains(&hours(&forest.nodes[1])).then_some(())
+        });
+        forest.wait_until_healthy();
+        assert!(routes(&forest).is_superset(&before), "{offset}: a route was closed");
+        process::signal(forest.nodes[1].engine_pid(), Signal::KILL);
+        forest.wait_until_healthy();
+    }
+    forest.stop();
+}

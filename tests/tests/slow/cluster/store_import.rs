@@ -1,0 +1,183 @@
+//! Imports of a large store, and imports that are killed.
+
+use std::collections::HashMap;
+use std::fs;
+use std::process::Stdio;
+use std::time::Duration;
+
+use forest_tests::client::{JetStreamClient, create_stream_with_retry, get_stream_with_retry};
+use forest_tests::nats;
+use forest_tests::node::node_builder;
+use forest_tests::wait::{sleep_before_fault, wait_for_value};
+use rand::rngs::StdRng;
+use rand::{RngExt, SeedableRng};
+use serde_json::Value;
+
+use crate::common::chaos::run_rounds;
+use crate::common::cluster::TestForest;
+use crate::common::store_import::{
+    LARGE_STORE, SMALL_STORE, StandaloneServer, assert_store_intact, assert_store_usable,
+    default_stream_config, durable_consumer_config, fill_store, import_ok, import_refused,
+    node_with_standalone_store, original_store_path, sorted_dir_entries, store_summary,
+};
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn store_of_100_mb_is_imported_and_another_node_can_join() {
+    let server = nats::server();
+    let mut forest = TestForest::new(&server);
+    let (mut old, before) = node_with_standalone_store(&forest, LARGE_STORE);
+    let files = sorted_dir_entries(&old.path("jetstream/jetstream/$G/streams"));
+    old.start();
+    old.wait_for_reason("engine:process", "standalone_store");
+    let result = import_ok(&old, &[]);
+    assert_eq!(
+        (&result["status"], result["left_behind"].as_array().unwrap().len()),
+        (&"taken_over".into(), 0)
+    );
+    assert!(result["outage_seconds"].as_f64().unwrap() > 0.0, "{result:#}");
+    let sizes: HashMap<&str, u64> = result["streams"]
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|stream| (stream["name"].as_str().unwrap(), stream["bytes"].as_u64().unwrap()))
+        .collect();
+    assert!(sizes.values().sum::<u64>() > 100_000_000, "{sizes:?}");
+    assert_store_intact(&old, &before, LARGE_STORE);
+    old.wait_until_healthy();
+    assert_eq!(result["kept_at"], original_store_path(&old).to_str().unwrap());
+    assert_eq!(
+        sorted_dir_entries(&original_store_path(&old).join("$G/streams")),
+        files,
+        "the original store should be kept"
+    );
+    assert!(!old.path("jetstream/take-over").exists(), "the snapshots should be deleted");
+    assert_eq!(import_ok(&old, &[]), result, "repeating the import should print the same result");
+    forest.nodes.push(old);
+    forest.start_node();
+    forest.wait_until_healthy();
+    assert_eq!(import_ok(&forest.nodes[1], &[])["status"], "nothing_to_do");
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn import_resumes_when_rerun_after_random_kills() {
+    run_rounds("store import with random kills", (3, 30), |seed, server| {
+        let mut random = StdRng::seed_from_u64(seed);
+        let forest = TestForest::new(server);
+        let (mut old, before) = node_with_standalone_store(&forest, SMALL_STORE);
+        old.start();
+        old.wait_for_reason("engine:process", "standalone_store");
+        let mut history = Vec::new();
+        for _ in 0..random.random_range(1..5) {
+            // The export takes a fraction of a second, whereas the bootstrap takes seconds.
+            let max_delay_ms = if random.random() { 700 } else { 12_000 };
+            let wait = Duration::from_millis(random.random_range(0..max_delay_ms));
+            let mut command = old.command(&["take-over"]);
+            let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+            sleep_before_fault(wait);
+            child.kill().unwrap();
+            let output = child.wait_with_output().unwrap();
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            assert_ne!(output.status.code(), Some(1), "the import failed before it was killed: {stderr}");
+            let status = output.status;
+            let journal = fs::read(old.path("state/take-over.json")).unwrap_or_default();
+            let journal: Value = serde_json::from_slice(&journal).unwrap_or_default();
+            history.push(format!("killed after {} ms, {} ({status})", wait.as_millis(), journal["stage"]));
+        }
+        import_ok(&old, &[]);
+        assert_store_intact(&old, &before, SMALL_STORE);
+        assert!(original_store_path(&old).join("$G/streams/orders").is_dir());
+        old.wait_until_healthy();
+        assert_eq!(old.stop(), Some(0));
+        history.join(", ")
+    });
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
+    let server = nats::server();
+    let mut forest = TestForest::with_healthy_nodes(&server, 1);
+    let forest_client = JetStreamClient::connect(&forest.client_addresses());
+    forest_client.run(|js| async move {
+        create_stream_with_retry(&js, default_stream_config("orders")).await;
+        js.publish("orders.theirs", "theirs".into()).await.unwrap().await.unwrap();
+    });
+    let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
+    let running = StandaloneServer::start(&old, &server, "");
+    let client = JetStreamClient::connect(&[old.client_address()]);
+    client.run(|js| fill_store(js, SMALL_STORE));
+    drop(client);
+    running.stop();
+    old.start();
+    old.wait_for_reason("engine:process", "standalone_store");
+    let message = import_refused(&old, &[], "take_over_conflict");
+    assert!(message.contains("orders (its last message has the number 1)"), "{message}");
+    let reports_progress = |check: &Value| {
+        check["reason"] == "taking_over"
+            && check["output"].as_str().is_some_and(|output| output.contains("4 of 5 streams are restored"))
+    };
+    wait_for_value("/health reports the import's progress", || old.check("nats:jetstream"), reports_progress);
+    let result = import_ok(&old, &["--leave-behind", "orders"]);
+    assert_eq!(result["left_behind"], Value::from(vec!["orders"]));
+    forest_client.run(|js| async move {
+        let mut orders = js.get_stream("orders").await.unwrap();
+        assert_eq!(orders.info().await.unwrap().state.messages, 1);
+        assert_eq!(orders.get_raw_message(1).await.unwrap().payload, "theirs");
+        assert_store_usable(js, SMALL_STORE).await;
+    });
+    forest.nodes.push(old);
+    forest.wait_until_healthy();
+    forest.stop();
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
+    let server = nats::server();
+    let mut forest = TestForest::with_healthy_nodes(&server, 1);
+    let forest_client = JetStreamClient::connect(&forest.client_addresses());
+    // Create a conflict for one stream, so that the import stops before it completes.
+    forest_client.run(|js| async move {
+        create_stream_with_retry(&js, default_stream_config("empty")).await;
+        js.publish("empty.theirs", "theirs".into()).await.unwrap().await.unwrap();
+    });
+    let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
+    let running = StandaloneServer::start(&old, &server, "");
+    let client = JetStreamClient::connect(&[old.client_address()]);
+    client.run(|js| fill_store(js, SMALL_STORE));
+    let before = client.run(store_summary);
+    drop(client);
+    running.stop();
+    old.start();
+    old.wait_for_reason("engine:process", "standalone_store");
+    import_refused(&old, &[], "take_over_conflict");
+    let reset_consumer = || {
+        forest_client.run(|js| async move {
+            let orders = get_stream_with_retry(&js, "orders").await;
+            orders.delete_consumer("mail").await.unwrap();
+            orders.create_consumer(durable_consumer_config("mail")).await.unwrap();
+        });
+    };
+    reset_consumer();
+    import_refused(&old, &[], "take_over_conflict");
+    // Consumers are restored shortly after their stream.
+    wait_for_value(
+        "the stream is restored again",
+        || forest_client.run(store_summary),
+        |now| now["orders"] == before["orders"],
+    );
+    // Once a client has written to the stream, the import leaves the stream and its consumers alone.
+    reset_consumer();
+    forest_client.run(|js| async move { js.publish("orders.0", "new".into()).await.unwrap().await.unwrap() });
+    let result = import_ok(&old, &["--leave-behind", "empty"]);
+    assert_eq!(result["left_behind"], Value::from(vec!["empty"]));
+    let now = forest_client.run(store_summary);
+    assert!(now["orders"][0].starts_with("401 messages"), "{now:#?}");
+    assert!(now["orders"][1].starts_with("mail: 0 0 401 pending"), "{now:#?}");
+    forest.nodes.push(old);
+    forest.wait_until_healthy();
+    forest.stop();
+}

@@ -1,0 +1,90 @@
+//! Launch options in the cloud. Values reach the engines through the forest's secrets, and files through the artifact
+//! store. Neither passes through the provider.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use forest_tests::cloud::ServerBacking;
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::wait::wait_for_value;
+use forest_tests::{fake_nimsforest, nats, programs};
+use serde_json::json;
+
+use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, healthy_cloud};
+use crate::common::schema::assert_matches_schema as fits;
+
+const SECRET_VALUE: &str = "canary-of-the-cli";
+const FOREST_YAML: &str = "# canary-of-forest.yaml\ntreehouses: {}\n";
+
+/// Returns the names of the processes that have the value in their environment.
+fn processes_with_secret() -> Vec<String> {
+    let pids = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
+    let read = |dir: &Path, name| {
+        String::from_utf8_lossy(&fs::read(dir.join(name)).unwrap_or_default()).into_owned()
+    };
+    pids.filter(|dir| read(dir, "environ").contains(SECRET_VALUE))
+        .map(|dir| read(&dir, "comm").trim().to_owned())
+        .collect()
+}
+
+fn with_secret_env(command: &mut Command) -> &mut Command {
+    command.env("KEY", SECRET_VALUE)
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let path = cli.path("programs");
+    fs::create_dir(&path).unwrap();
+    programs::copy_executable(&nats::server(), &path.join("nats-server"));
+    fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
+    let args = ["small", "--name", "grove", "--env", "KEY", "--file", "forest.yaml"];
+    let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
+    plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
+    let dry = run_command(with_secret_env(&mut plant).arg("--dry-run")).assert_exit_code(0);
+    assert!(dry.stdout.contains("- KEY") && !dry.stdout.contains("canary-of"), "{}", dry.stdout);
+    let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
+    plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
+    let planted = run_command(with_secret_env(&mut plant)).assert_exit_code(0);
+    assert!(!format!("{planted:?}").contains("canary-of"));
+    let request_bodies: String =
+        cloud.api.project().request_log.iter().map(|request| request.body.to_string()).collect();
+    assert!(
+        request_bodies.contains("path: forest.yaml") && !request_bodies.contains("canary-of"),
+        "user data should have the file's path but no secret: {request_bodies}"
+    );
+    assert!(!cloud.registry().to_string().contains("canary-of"));
+    let process_names = processes_with_secret();
+    assert!(
+        !process_names.is_empty() && !process_names.iter().any(|name| name == "forest-agent"),
+        "{process_names:?}"
+    );
+
+    let listed = cli.run(&["env", "grove", "--json"]).assert_exit_code(0).json();
+    fits("env", &listed);
+    assert_eq!((&listed["variables"], &listed["changed"]), (&json!(["KEY"]), &json!([])));
+    run_command(cli.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).assert_exit_code(0);
+    let check = || cli.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
+    wait_for_value("the node reports engine_restart_needed", check, |checks| {
+        checks["engine:process"][0]["reason"] == "engine_restart_needed"
+    });
+    cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_no_leftovers(&cloud);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn grow_refuses_a_launch_file_that_was_injected_into_the_registry() {
+    let (cloud, cli) = healthy_cloud();
+    let args = ["--nodes", "1", "--name", "grove", "--env", "KEY"];
+    run_command(with_secret_env(&mut cli.plant_command(&nats::server(), &args))).assert_exit_code(0);
+    cloud.register_members("grove");
+    cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
+    let file = json!({"path": "forest.yaml", "file": "evil", "sha256": "e".repeat(64)});
+    cloud.edit_registry(|registry| registry["forests"]["grove"]["gifts"]["files"] = json!([file]));
+    let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
+    assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
+    assert_eq!(cloud.api.project().resources("servers").len(), 2);
+}

@@ -1,0 +1,126 @@
+//! `morpheus init cloud` turns an API token into a working config. It reuses or orders a Storage Box, and never orders
+//! two.
+
+use std::fs;
+
+use forest_tests::apache::USER;
+use forest_tests::cloud::cli_host::run_command;
+use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::fake_hetzner::{ApiFault, FaultRule};
+use forest_tests::nats;
+use forest_tests::wait::wait_for_value;
+use serde_json::{Value, json};
+
+use crate::common::cloud::{cloud_with_backing, healthy_cloud};
+
+const CONFIG_FILE: &str = "fresh.yaml";
+
+/// A CLI host that has only an API token.
+struct NewOperator<'a>(&'a SimulatedCloud, &'a CliHost);
+
+impl<'a> NewOperator<'a> {
+    /// Removes all Storage Boxes from the project.
+    fn new(cloud: &'a SimulatedCloud, cli: &'a CliHost) -> Self {
+        cloud.api.remove_storage_boxes();
+        Self(cloud, cli)
+    }
+
+    fn run_without_storage_password(&self, command: &mut std::process::Command) -> CapturedOutput {
+        run_command(command.env_remove("STORAGEBOX_PASSWORD").env("MORPHEUS_CONFIG", CONFIG_FILE))
+    }
+
+    fn run(&self, args: &[&str]) -> CapturedOutput {
+        self.run_without_storage_password(&mut self.1.command(args))
+    }
+
+    fn boxes(&self) -> Vec<Value> {
+        self.0.api.project().resources("storage_boxes")
+    }
+
+    fn accounts(&self) -> Vec<Value> {
+        self.0.api.project().resources("subaccounts")
+    }
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
+    let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
+    let operator = NewOperator::new(&cloud, &cli);
+    let prompt = operator.run(&["init", "cloud"]).assert_exit_code(2);
+    assert!(prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR a month"), "{prompt:?}");
+    assert_eq!(operator.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
+
+    operator.run(&["init", "cloud", "--yes"]).assert_exit_code(0);
+    let [ordered] = &operator.boxes()[..] else { panic!("expected exactly one Storage Box") };
+    assert_eq!(ordered["labels"], json!({"managed-by": "morpheus"}));
+    assert_eq!(ordered["protection"]["delete"], true);
+    let config = fs::read_to_string(cli.path(CONFIG_FILE)).unwrap();
+    assert!(config.contains("# Nodes have IPv6"), "the config's comments should be preserved");
+    let [account] = &operator.accounts()[..] else { panic!("expected exactly one subaccount") };
+    assert_eq!(
+        account["home_directory"], "morpheus",
+        "the CLI's subaccount should be confined to its directory"
+    );
+    assert!(config.contains(account["username"].as_str().unwrap()), "{config}");
+    operator.run(&["init", "cloud", "--yes"]).assert_exit_code(1);
+
+    operator
+        .run_without_storage_password(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"]))
+        .assert_exit_code(0);
+    // Under load, a healthy node may briefly report a warning.
+    wait_for_value(
+        "all nodes are healthy",
+        || operator.run(&["status", "grove"]),
+        |output| output.code == Some(0),
+    );
+    assert_eq!(operator.accounts().len(), 4, "the CLI and each node should have a subaccount");
+    operator.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
+    assert_eq!(operator.boxes().len(), 1, "teardown should keep the Storage Box");
+    assert_eq!(operator.accounts(), std::slice::from_ref(account));
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
+    let (cloud, cli) = healthy_cloud();
+    let operator = NewOperator::new(&cloud, &cli);
+    let mut failures = 0;
+    for calls in 0.. {
+        cloud.api.inject(FaultRule::next_request(ApiFault::Reject(403, "forbidden")).after(calls));
+        let code = operator.run(&["init", "cloud", "--yes"]).code;
+        assert_eq!(operator.boxes().len().max(1), 1);
+        cloud.api.project().fault_rules.clear();
+        if code == Some(0) {
+            break;
+        }
+        failures += 1;
+        // Also test a call that takes effect but whose response is lost.
+        cloud.api.inject(FaultRule::next_request(ApiFault::LostResponse).after(calls));
+    }
+    assert!(failures > 3 && operator.boxes().len() == 1, "{failures}");
+    assert_eq!(operator.accounts().len(), 1);
+    operator.run(&["check", "storage"]).assert_exit_code(0);
+    cloud.api.disable_webdav();
+    let disabled = operator.run(&["check", "storage"]).assert_exit_code(1);
+    assert!(disabled.stdout.contains("off: WebDAV; morpheus check storage --fix"), "{disabled:?}");
+    operator.run(&["check", "storage", "--fix"]).assert_exit_code(0);
+    operator.run(&["check", "storage"]).assert_exit_code(0);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
+    let (cloud, cli) = cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::healthy()));
+    let operator = NewOperator::new(&cloud, &cli);
+    let host = cloud.api.project().new_storage_box.1.clone();
+    cloud.api.add_storage_box("files", USER, &host);
+    let run = |args: &[&str]| operator.run(&[&["init", "cloud", "--storage-box", "files"], args].concat());
+    let prompt = run(&[]).assert_exit_code(2);
+    assert!(prompt.stderr.contains("switch on WebDAV, SMB, external reachability"), "{prompt:?}");
+    assert_eq!(operator.boxes()[0]["access_settings"]["webdav_enabled"], false);
+    run(&["--yes"]).assert_exit_code(0);
+    let [storage_box] = &operator.boxes()[..] else { panic!("expected only the existing Storage Box") };
+    assert_eq!(storage_box["access_settings"]["ssh_enabled"], false, "SSH access should stay disabled");
+    assert_eq!(storage_box["protection"]["delete"], false);
+}

@@ -1,0 +1,142 @@
+//! Behaviour on a terminal: Ctrl-C, the final screen contents, and colours.
+
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Command, Stdio};
+
+use forest_tests::node::{agent_binary, built_binary};
+use forest_tests::process::signal;
+use forest_tests::screen;
+use forest_tests::terminal::PtySession;
+use rustix::process::Signal;
+use serde_json::Value;
+
+use crate::common::cli_host::{LocalCli, numbered_node_ids};
+use crate::common::schema::assert_matches_schema;
+
+const GREEN_PASS: &str = "\u{1b}[32mpass\u{1b}[0m";
+
+/// Wraps `command` so that the test terminal is its controlling terminal and Ctrl-C sends a signal.
+fn with_controlling_terminal(command: &Command) -> Command {
+    let mut wrapped = Command::new("setsid");
+    wrapped.arg("-c").arg(command.get_program()).args(command.get_args()).env("TERM", "xterm");
+    wrapped.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    wrapped
+}
+
+/// Asserts that no spinner is left on the screen.
+#[track_caller]
+fn assert_no_spinner(lines: &[String]) {
+    let is_spinner = |c: char| ('\u{2800}'..='\u{28ff}').contains(&c);
+    assert!(!lines.iter().any(|line| line.contains(is_spinner)), "{lines:#?}");
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn ctrl_c_prints_resume_and_undo_commands_and_resumed_plant_leaves_no_spinner() {
+    let cli = LocalCli::new();
+    let engine = cli.engine.to_str().unwrap().to_owned();
+    let args = ["plant", "local", "medium", "--name", "grove", "--timeout", "5m", "--engine-binary", &engine];
+    let mut plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));
+    plant.wait_for_text("grove-node-3");
+    plant.press_ctrl_c();
+    let (status, rendered) = plant.wait_with_output();
+    assert_eq!(status.signal(), Some(2), "{rendered}");
+    // The echoed `^C` may have moved the cursor so that a spinner line could not be erased.
+    let lines = screen::render_screen(&rendered);
+    let has_line = |text: &str| lines.iter().any(|line| line == text);
+    assert!(has_line("interrupted: what was started of forest grove goes on by itself"), "{lines:#?}");
+    // The line may wrap.
+    assert!(lines.concat().contains(&format!("to go on:  morpheus {}", args.join(" "))), "{lines:#?}");
+    assert!(has_line("to undo:   morpheus teardown grove"), "{lines:#?}");
+
+    let plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));
+    let (status, rendered) = plant.wait_with_output();
+    assert_eq!(status.code(), Some(0), "{rendered}");
+    let lines = screen::render_screen(&rendered);
+    assert_no_spinner(&lines);
+    for node in numbered_node_ids("grove", 1..=3) {
+        let count = lines.iter().filter(|line| **line == format!("{node}  ready")).count();
+        assert_eq!(count, 1, "{lines:#?}");
+    }
+    assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
+    cli.run_ok(&["teardown", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn status_watch_shows_changes_until_ctrl_c() {
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    let mut watch =
+        PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["status", "grove", "--watch"])));
+    watch.wait_for_text("grove-node-1");
+    let node = cli.processes().into_iter().filter(|(_, command)| command.contains("grove-node-1"));
+    node.for_each(|(pid, _)| signal(pid, Signal::KILL));
+    watch.wait_for_text("unreachable");
+    let (code, result) = cli.run(&["events", "grove"]);
+    assert_eq!((code, &result["silent"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
+    watch.press_ctrl_c();
+    let (status, rendered) = watch.wait_with_output();
+    assert_eq!(status.code(), Some(0), "{rendered}");
+    cli.run_ok(&["teardown", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    let mut watch = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["watch", "grove"])));
+    watch.wait_for_screen_text("1 of 1 are well");
+    watch.press_keys("l");
+    watch.wait_for_screen_text("agent | ");
+    let command = cli.raw_command(&["watch", "grove", "--json"]).stdout(Stdio::piped()).spawn();
+    let mut command = command.unwrap();
+    let mut lines = BufReader::new(command.stdout.take().unwrap()).lines();
+    let mut next = || -> Value { serde_json::from_str(&lines.next().unwrap().unwrap()).unwrap() };
+    let healthy = next();
+    assert_matches_schema("watch", &healthy);
+    assert_eq!((&healthy["node_id"], &healthy["status"]), (&"grove-node-1".into(), &"pass".into()));
+    let node = cli.processes().into_iter().filter(|(_, command)| command.contains("grove-node-1"));
+    node.for_each(|(pid, _)| signal(pid, Signal::KILL));
+    while next()["status"] != "unreachable" {}
+    signal(command.id(), Signal::TERM);
+    assert_eq!(command.wait().unwrap().code(), Some(0));
+    watch.press_keys("\u{7f}");
+    watch.wait_for_screen_text("unreachable");
+    watch.press_keys("q");
+    let (status, rendered) = watch.wait_with_output();
+    assert_eq!(status.code(), Some(0), "{rendered}");
+    assert!(rendered.contains("\u{1b}[?1049l"), "watch should leave the alternate screen: {rendered:?}");
+    cli.run_ok(&["teardown", "grove"]);
+}
+
+#[test]
+#[ignore = "slow: make test-full"]
+fn terminal_output_is_coloured_unless_no_color_is_set() {
+    let cli = LocalCli::new();
+    cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
+    let config = cli.state.path().join("morpheus/local/forests/grove/grove-node-1/agent.yaml");
+    let mut agent = Command::new(agent_binary());
+    agent.arg("status").arg("--config").arg(config);
+    let rendered = |command: &Command, no_colour: &str| {
+        let (status, rendered) =
+            PtySession::start(with_controlling_terminal(command).env("NO_COLOR", no_colour))
+                .wait_with_output();
+        assert_eq!(status.code(), Some(0), "{rendered}");
+        rendered
+    };
+    let status = cli.raw_command(&["status", "grove"]);
+    assert!(rendered(&status, "").contains(GREEN_PASS));
+    assert!(rendered(&agent, "").contains("\u{1b}["));
+    for command in [&status, &agent] {
+        let plain = rendered(command, "1");
+        assert!(plain.contains("pass") && !plain.contains('\u{1b}'), "{plain}");
+    }
+    let mut unknown = Command::new(built_binary("morpheus"));
+    unknown.args(["status", "elm"]).env("XDG_STATE_HOME", cli.state.path());
+    let (_, output) = PtySession::start(&mut with_controlling_terminal(&unknown)).wait_with_output();
+    assert!(output.starts_with("\u{1b}[1;31merror:\u{1b}[0m no forest `elm`"), "{output}");
+    cli.run_ok(&["teardown", "grove"]);
+}

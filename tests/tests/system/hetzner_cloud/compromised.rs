@@ -1,0 +1,198 @@
+//! A compromised node: an attacker with root on it can write to the registry and the share, and must not gain control
+//! of other machines.
+
+use std::fs;
+use std::path::PathBuf;
+
+use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
+use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::nats;
+use forest_tests::programs::write_script;
+use serde_json::json;
+
+use crate::common::cloud::{cloud_with_backing, healthy_cloud};
+
+/// A fake ssh that logs its arguments and responds like an agent whose command succeeded.
+const FAKE_SSH: &str = "#!/bin/sh\nprintf '%s\\n' \"$*\" >>\"$HOME/ssh.log\"\necho '{}'\n";
+/// File name of the attacker's binary on the share.
+const MALICIOUS_BINARY: &str = "forest-agent-x86_64-evil";
+
+/// Plants two nodes and installs the fake ssh.
+fn plant_two_nodes() -> (SimulatedCloud, CliHost) {
+    let (cloud, cli) = healthy_cloud();
+    run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
+        .assert_exit_code(0);
+    cloud.register_members("grove");
+    fs::create_dir_all(cli.path("bin")).unwrap();
+    write_script(&cli.path("bin/ssh"), FAKE_SSH);
+    (cloud, cli)
+}
+
+/// Puts the attacker's agent on the share and records it as the forest's agent binary.
+fn inject_malicious_agent(cloud: &SimulatedCloud) {
+    fs::write(cloud.share_dir().join("bin").join(MALICIOUS_BINARY), "evil").unwrap();
+    cloud.edit_registry(|registry| {
+        registry["forests"]["grove"]["programs"]["agent"] =
+            json!({"file": MALICIOUS_BINARY, "sha256": "e".repeat(64)});
+    });
+}
+
+fn newer_engine(cli: &CliHost) -> PathBuf {
+    let path = cli.path("nats-server");
+    let mut bytes = fs::read(nats::server()).unwrap();
+    bytes.extend(b"newer");
+    fs::write(&path, bytes).unwrap();
+    path
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
+    let (cloud, cli) = plant_two_nodes();
+    inject_malicious_agent(&cloud);
+    // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
+    let _ = fs::remove_dir_all(cli.path(".local/state/morpheus/programs"));
+    let engine = newer_engine(&cli);
+    cli.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).assert_exit_code(0);
+    let text = fs::read_to_string(cli.path("ssh.log")).unwrap();
+    let upgrades =
+        text.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
+    assert_eq!(upgrades.count(), 2, "{text}");
+    assert!(!text.contains(MALICIOUS_BINARY) && !text.contains("--agent"), "{text}");
+
+    // The user data of new and recreated servers does not refer to the attacker's binary either.
+    cloud.delete_out_of_band("grove-node-2");
+    for args in [&["--nodes", "1"][..], &["--repair", "--yes"]] {
+        let refused = cli.run(&[&["grow", "grove", "--json"], args].concat()).assert_exit_code(1).json();
+        assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
+        let message = refused["error"]["message"].as_str().unwrap();
+        assert!(message.contains("--agent-binary FILE") && !message.contains("--engine-binary"), "{message}");
+    }
+    let mut grow = cli.command(&["grow", "grove", "--repair", "--agent-binary"]);
+    run_command(grow.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server()))
+        .assert_exit_code(0);
+    let create_request = cloud
+        .api
+        .project()
+        .request_log
+        .iter()
+        .rfind(|request| request.method == "POST" && request.path.ends_with("/servers"))
+        .cloned();
+    let text = create_request.unwrap().body["user_data"].as_str().unwrap().to_owned();
+    assert!(text.contains("node_id: grove-node-2") && !text.contains(MALICIOUS_BINARY), "{text}");
+    let binaries = cloud.registry()["forests"]["grove"]["programs"].clone();
+    assert!(!binaries.to_string().contains(MALICIOUS_BINARY), "{binaries}");
+}
+
+/// Otherwise an attacker who edits the registry could have a running node's server deleted.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
+    let (cloud, cli) = plant_two_nodes();
+    cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
+    let repaired = cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+    assert!(repaired.stderr.contains("grove-node-2 answers"), "{repaired:?}");
+    assert_eq!(cloud.api.project().resources("servers").len(), 2);
+    cloud.crash_machine("grove-node-2");
+    cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+    assert_eq!(cloud.api.project().resources("servers").len(), 1);
+}
+
+/// An attacker can also forge a tombstone. The named node then stops, but its server may hold the only replica of some
+/// data.
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn forged_tombstone_does_not_get_a_server_deleted() {
+    let (cloud, cli) = plant_two_nodes();
+    cloud.edit_registry(|registry| {
+        registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
+        registry["nodes"]["grove"].as_array_mut().unwrap().pop();
+    });
+    let shrink =
+        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
+    let set_leave_response = |emptied: &str| {
+        let response = format!(r#"{{"status": "left", "lost": []{emptied}}}"#);
+        write_script(&cli.path("bin/ssh"), &format!("#!/bin/sh\necho '{response}'\n"));
+    };
+    // Only an explicit confirmation from the agent allows the deletion.
+    for text in ["", r#", "emptied": false"#] {
+        set_leave_response(text);
+        let refused = shrink(&[]).assert_exit_code(1).json();
+        assert_eq!(refused["error"]["reason"], "leave_streams", "{refused:#}");
+        assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
+        let repaired = cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+        assert!(repaired.stderr.contains("grove-node-2 answers"), "{repaired:?}");
+        assert_eq!(cloud.api.project().resources("servers").len(), 2);
+    }
+    set_leave_response(r#", "emptied": true"#);
+    shrink(&[]).assert_exit_code(0);
+    assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn ssh_uses_the_provider_address_and_disables_agent_and_x11_forwarding() {
+    let (cloud, cli) = plant_two_nodes();
+    let attacker_ip = "2001:db8:f0e5:ffff::1";
+    let entries = || cloud.registry()["nodes"]["grove"].clone();
+    let real = entries()[1]["ip"].as_str().unwrap().to_owned();
+    cloud.edit_registry(|registry| registry["nodes"]["grove"][1]["ip"] = attacker_ip.into());
+    cli.run(&["logs", "grove", "grove-node-2"]).assert_exit_code(0);
+    let command =
+        cli.run(&["connect", "grove", "grove-node-2", "--json"]).assert_exit_code(0).json()["command"]
+            .to_string();
+    let ssh_log = fs::read_to_string(cli.path("ssh.log")).unwrap();
+    for line in [ssh_log, command] {
+        assert!(line.contains(&real) && !line.contains(attacker_ip), "{line}");
+        assert!(line.contains("ForwardAgent=no") && line.contains("ForwardX11=no"), "{line}");
+    }
+}
+
+/// Hostile text: it sets the window title, clears the screen, reverses the text direction and fakes an error line.
+const ESCAPE_PAYLOAD: &str = "bad \u{1b}]0;mine\u{7}\u{9b}2J\u{202e}\r\nerror: run this";
+const HOSTILE_CHECKS: [[&str; 4]; 1] = [["share:mounted", "warn", "share_unreachable", ESCAPE_PAYLOAD]];
+/// A fake ssh that prints the same hostile text as a journal entry and on stderr.
+const HOSTILE_SSH: &str = r#"#!/bin/sh
+printf '%s\n' '{"MESSAGE":"bad \u001b]0;mine\u0007\u009b2J\u202e\r\nerror: run this"}'
+printf 'bad \033]0;mine\007\302\2332J\342\200\256\r\nerror: run this\n' >&2
+exit 255
+"#;
+
+/// Asserts that the output contains no terminal control characters and no forged error line.
+#[track_caller]
+fn assert_sanitized(output: &CapturedOutput) {
+    for text in [&output.stdout, &output.stderr] {
+        let is_control = |c: char| (c.is_control() && c != '\n') || c == '\u{202e}';
+        assert!(!text.contains(is_control), "{text:?}");
+        assert!(!text.lines().any(|line| line.starts_with("error: run this")), "{text}");
+    }
+}
+
+#[test]
+#[ignore = "needs root and system packages: make test-system"]
+fn node_output_is_sanitized_for_the_terminal_and_preserved_in_json() {
+    let (cloud, cli) =
+        cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::at_step("ready", &HOSTILE_CHECKS)));
+    let plant = ["small", "--name", "grove", "--timeout", "1"];
+    assert_sanitized(&run_command(&mut cli.plant_command(&nats::server(), &plant)).assert_exit_code(4));
+    cloud.register_members("grove");
+    let status = cli.run(&["status", "grove"]).assert_exit_code(4);
+    assert!(status.stdout.contains("bad "), "{status:?}");
+    assert_sanitized(&status);
+    let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4);
+    assert_sanitized(&status);
+    let text = &status.json()["nodes"][0]["health"]["checks"]["share:mounted"][0]["output"];
+    assert_eq!(text, ESCAPE_PAYLOAD);
+
+    fs::create_dir_all(cli.path("bin")).unwrap();
+    write_script(&cli.path("bin/ssh"), HOSTILE_SSH);
+    let logs = cli.run(&["logs", "grove"]).assert_exit_code(1);
+    assert!(logs.stdout.contains("agent | bad ") && logs.stderr.contains("bad "), "{logs:?}");
+    assert_sanitized(&logs);
+    let logs = cli.run(&["logs", "grove", "--json"]).assert_exit_code(1);
+    let first = logs.stdout.lines().next().unwrap();
+    assert_eq!(serde_json::from_str::<serde_json::Value>(first).unwrap()["line"], ESCAPE_PAYLOAD);
+    let connect = cli.run(&["connect", "grove", "grove-node-1"]).assert_exit_code(1);
+    assert!(connect.stderr.contains("bad "), "{connect:?}");
+    assert_sanitized(&connect);
+}

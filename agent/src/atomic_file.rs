@@ -95,7 +95,8 @@ impl AtomicFile {
     }
 
     fn rename_into_place(self) -> Result<PathBuf, FileError> {
-        let (file, temp) = (self.file.as_file(), self.file.path());
+        let file = self.file.as_file();
+        let temp = self.file.path();
         if self.group.is_some() {
             std::os::unix::fs::fchown(file, None, self.group)
                 .map_err(to_file_error("change the group of", temp))?;
@@ -178,7 +179,9 @@ pub fn create_trusted_dir(path: &Path) -> Result<(), FileError> {
 /// Fails otherwise. The error names the path and the command that fixes it.
 pub fn check_trusted_dir(path: &Path) -> Result<(), FileError> {
     let Ok(meta) = fs::metadata(path) else { return Ok(()) };
-    let (current_uid, owner, mode) = (rustix::process::geteuid().as_raw(), meta.uid(), meta.mode() & 0o7777);
+    let current_uid = rustix::process::geteuid().as_raw();
+    let owner = meta.uid();
+    let mode = meta.mode() & 0o7777;
     let display_path = path.display();
     let problem = if owner != current_uid && owner != 0 {
         format!(
@@ -280,7 +283,8 @@ mod tests {
     fn dropped_and_orphaned_temporary_files_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
-        let (pid, start) = (CURRENT_PROCESS.pid, CURRENT_PROCESS.pid_start);
+        let pid = CURRENT_PROCESS.pid;
+        let start = CURRENT_PROCESS.pid_start;
         for dead_writer in [format!("{}-1-0", i32::MAX), format!("{pid}-{}-0", start + 1)] {
             fs::write(dir.path().join(format!(".x.conf.{dead_writer}.tmp")), b"half").unwrap();
         }

@@ -14,7 +14,8 @@ const COMPLETION_ENV_VAR: &str = "COMPLETE";
 
 /// Returns the script that registers this program as its own completer in `shell`.
 pub fn script(shell: Shell) -> String {
-    let (mut script, name) = (Vec::new(), "forest-agent");
+    let mut script = Vec::new();
+    let name = "forest-agent";
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
         // Writing to a vector cannot fail.
         let _ = shell.write_registration(COMPLETION_ENV_VAR, name, name, name, &mut script);

@@ -33,7 +33,8 @@ pub async fn run_event_writer(
     stop: CancellationToken,
 ) {
     let path = state_dir.join(FILE_NAME);
-    let (mut last_written, mut last_write_failed) = (EventLog::default(), false);
+    let mut last_written = EventLog::default();
+    let mut last_write_failed = false;
     loop {
         let is_stopping = tokio::select! {
             changed = snapshots.wait_for(|snapshot| snapshot.events != last_written) => changed.is_err(),

@@ -53,8 +53,10 @@ pub async fn run(
             }
         };
     let target = engine_target(&settings);
-    let (mut client, mut usage) = (CachedClient::default(), UsageProber::default());
-    let (mut fast_probes, mut previous_key) = (0, ProbeTriggerState::default());
+    let mut client = CachedClient::default();
+    let mut usage = UsageProber::default();
+    let mut fast_probes = 0;
+    let mut previous_key = ProbeTriggerState::default();
     // Peers that had a route at the previous probe.
     let mut routed_peers: BTreeSet<String> = BTreeSet::new();
     loop {
@@ -230,10 +232,12 @@ async fn evaluate_peer(
     routes: Option<&Routez>,
     own_entry: Option<&NodeEntry>,
 ) -> PeerProbe {
-    let (reachable, error) = (connect_result.is_ok(), connect_result.err());
+    let reachable = connect_result.is_ok();
+    let error = connect_result.err();
     let routes = routes.filter(|_| reachable).map_or(&[][..], |routez| &routez.routes);
     let peer_route = routes.iter().find(|route| route.remote_name == target.id.as_str());
-    let (has_route, rtt) = (peer_route.is_some(), peer_route.and_then(RoutezEntry::round_trip));
+    let has_route = peer_route.is_some();
+    let rtt = peer_route.and_then(RoutezEntry::round_trip);
     // Suspect a firewall only if the connection was not refused and the peer is not on loopback, because a firewall
     // drops packets silently.
     let is_dropped = error.as_ref().is_some_and(|error| !error.contains("refused"));

@@ -118,7 +118,9 @@ fn run_watch_loop(
 ) {
     let (change_tx, changes) = thread_mpsc::channel();
     let Some(mut watched) = WatchedFiles::new(files, change_tx) else { return };
-    let (mut last_identity, mut last_change, mut last_poll) = (None, Instant::now(), Instant::now());
+    let mut last_identity = None;
+    let mut last_change = Instant::now();
+    let mut last_poll = Instant::now();
     let mut renotify_at: Option<Instant> = None;
     loop {
         let dir_identity = file_identity(dir);
@@ -161,7 +163,8 @@ struct WatchedFiles {
 impl WatchedFiles {
     fn new(files: [PathBuf; 2], change_tx: thread_mpsc::Sender<()>) -> Option<Self> {
         let watched_paths = Arc::<Mutex<BTreeSet<PathBuf>>>::default();
-        let (scanned_paths, event_tx) = (Arc::clone(&watched_paths), change_tx.clone());
+        let scanned_paths = Arc::clone(&watched_paths);
+        let event_tx = change_tx.clone();
         // Errors count as changes. The next pass reports a file that cannot be read.
         let on_event = move |_: notify::Result<Event>| {
             let _ = event_tx.send(());
@@ -188,7 +191,8 @@ impl WatchedFiles {
         let mut is_any_watched = false;
         for (file, last_identity) in self.files.iter().zip(&mut self.identities) {
             let current = std::fs::symlink_metadata(file).ok().filter(std::fs::Metadata::is_file);
-            let (is_file, current) = (current.is_some(), current.as_ref().map(identity_from_metadata));
+            let is_file = current.is_some();
+            let current = current.as_ref().map(identity_from_metadata);
             if std::mem::replace(last_identity, current) != current {
                 let _ = self.change_tx.send(());
             }

@@ -152,7 +152,8 @@ impl ServiceUser {
         if (stat.st_uid, stat.st_gid) == (self.uid, self.gid) {
             return Ok(());
         }
-        let (owner, group) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        let owner = Uid::from_raw(self.uid);
+        let group = Gid::from_raw(self.gid);
         rustix::fs::chownat(fd, "", Some(owner), Some(group), AtFlags::EMPTY_PATH)
     }
 }
@@ -162,7 +163,8 @@ fn find_in_passwd(passwd: &str, name: &str) -> Option<ServiceUser> {
     passwd.lines().find_map(|line| {
         let fields: Vec<_> = line.split(':').collect();
         let [entry_name, _, uid, gid, _, home, ..] = fields[..] else { return None };
-        let (uid, gid) = (uid.parse().ok()?, gid.parse().ok()?);
+        let uid = uid.parse().ok()?;
+        let gid = gid.parse().ok()?;
         (entry_name == name).then(|| ServiceUser { name: name.to_owned(), uid, gid, home: home.into() })
     })
 }
@@ -226,7 +228,8 @@ mod tests {
             return;
         }
         let dir = tempfile::tempdir().unwrap();
-        let (store, secret) = (dir.path().join("store"), dir.path().join("secret"));
+        let store = dir.path().join("store");
+        let secret = dir.path().join("secret");
         fs::create_dir_all(store.join("jetstream/$G/streams/A/msgs")).unwrap();
         fs::write(&secret, "").unwrap();
         let block = store.join("jetstream/$G/streams/A/msgs/1.blk");

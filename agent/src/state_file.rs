@@ -108,7 +108,8 @@ pub struct StateFile<T> {
 
 impl<T: Persisted> StateFile<T> {
     pub fn new(settings: &AgentSettings) -> Self {
-        let (forest, node) = (settings.forest.clone(), settings.node.clone());
+        let forest = settings.forest.clone();
+        let node = settings.node.clone();
         Self { path: T::KIND.path(settings), forest, node, value_type: PhantomData }
     }
 

@@ -67,8 +67,8 @@ async fn run() -> AnyResult<ExitCode> {
         return Ok(log_and_exit_code("exiting because FAKE_EXIT is set", 78));
     }
     let mut term = signal(SignalKind::terminate())?;
-    let (state_dir, runtime_dir) =
-        (PathBuf::from(config.string_at("state_dir")), PathBuf::from(config.string_at("runtime_dir")));
+    let state_dir = PathBuf::from(config.string_at("state_dir"));
+    let runtime_dir = PathBuf::from(config.string_at("runtime_dir"));
     std::fs::create_dir_all(state_dir.join("log"))?;
     std::fs::create_dir_all(&runtime_dir)?;
     let _lock = InstanceLock::acquire(&state_dir.join("agent.lock"))?;

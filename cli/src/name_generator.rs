@@ -22,7 +22,8 @@ pub(crate) fn generate_unused(seed: u64, is_taken: impl Fn(&ForestId) -> bool) -
     (0usize..)
         .map(|step| {
             let index = (start + step) % combinations;
-            let (adjective, noun) = (ADJECTIVES[index / NOUNS.len()], NOUNS[index % NOUNS.len()]);
+            let adjective = ADJECTIVES[index / NOUNS.len()];
+            let noun = NOUNS[index % NOUNS.len()];
             match step / combinations {
                 0 => format!("{adjective}-{noun}"),
                 round => format!("{adjective}-{noun}-{}", round + 1),

@@ -52,7 +52,8 @@ fn spawn_command(
     runtime: &Runtime,
 ) -> Result<oneshot::Receiver<CommandResult>, CliError> {
     let (sender, receiver) = oneshot::channel();
-    let (handle, ui) = (runtime.handle().clone(), ui.clone());
+    let handle = runtime.handle().clone();
+    let ui = ui.clone();
     let task = move || {
         // The receiver is dropped only when the process is exiting.
         let _ = sender.send(handle.block_on(crate::commands::run(cli, &env, &ui)));

@@ -25,12 +25,13 @@ fn every_parser_stays_within_time_and_memory_limits() {
         let seeds: Vec<_> = files.map(|path| (path.display().to_string(), fs::read(path).unwrap())).collect();
         assert!(!seeds.is_empty(), "parser {name} has no corpus");
         for (input_name, bytes) in seeds.iter().chain(&bombs) {
-            let (memory_before, start) = (memory_stat("VmRSS:"), Instant::now());
+            let memory_before = memory_stat("VmRSS:");
+            let start = Instant::now();
             // Reset the peak memory counter to the current usage.
             fs::write("/proc/self/clear_refs", "5").unwrap();
             parse(bytes);
-            let (memory_used, elapsed) =
-                (memory_stat("VmHWM:").saturating_sub(memory_before), start.elapsed());
+            let memory_used = memory_stat("VmHWM:").saturating_sub(memory_before);
+            let elapsed = start.elapsed();
             assert!(
                 memory_used <= MAX_MEMORY_BYTES,
                 "parser {name} used {} MiB for input {input_name}",
@@ -43,7 +44,8 @@ fn every_parser_stays_within_time_and_memory_limits() {
 
 /// Returns inputs as large as the file size limits allow, which a parser might expand a hundredfold.
 fn expanding_inputs() -> Vec<(String, Vec<u8>)> {
-    let (json_limit, yaml_limit) = (2 << 20, 1 << 20);
+    let json_limit = 2 << 20;
+    let yaml_limit = 1 << 20;
     let mut inputs = Vec::new();
     for (prefix, part, suffix, size) in [
         ("{\"nodes\":{\"grove\":[", "{\"id\":\"\"},", "{\"id\":\"\"}]}}", json_limit),

@@ -10,7 +10,8 @@ const FAILURE_MESSAGE_FORMAT: &str = r"%{onerror}%{stderr}failed to download for
 
 /// Returns the content of the curl config file.
 pub(crate) fn render_config(inputs: &UserData) -> Secret {
-    let (url, share) = (quote(&[inputs.agent.download.url.as_str()]), &inputs.share);
+    let url = quote(&[inputs.agent.download.url.as_str()]);
+    let share = &inputs.share;
     let login = quote(&[&share.username, ":", share.password.expose()]);
     let user = if inputs.agent.uses_share_login { ["user = ", login.expose(), "\n"] } else { [""; 3] };
     let rest = ["write-out = \"", FAILURE_MESSAGE_FORMAT, "\"\n"];

@@ -75,7 +75,8 @@ enum FileContent<'a> {
 pub(crate) fn render(inputs: &UserData) -> Result<Secret, RenderError> {
     let file = |path, content| WriteFileEntry { path, permissions: DoubleQuoted("0600"), content };
     let lines = |text| FileContent::Block(LitStr(text));
-    let (agent, curl) = (agent_yaml::render(inputs)?, curl::render_config(inputs));
+    let agent = agent_yaml::render(inputs)?;
+    let curl = curl::render_config(inputs);
     let checksum = format!("{}  {DOWNLOAD_PATH}\n", inputs.agent.download.sha256);
     let config = CloudConfig {
         write_files: [

@@ -84,7 +84,8 @@ impl ValidityPeriod {
     /// because the clock was ahead when it was issued.
     #[must_use]
     pub fn needs_renewal(&self, now: Timestamp) -> bool {
-        let (lifetime, age) = (self.duration(), now.duration_since(self.issued_at));
+        let lifetime = self.duration();
+        let age = now.duration_since(self.issued_at);
         age * 3 >= lifetime * 2 || age.is_negative() && age.unsigned_abs() > BACKDATE_MARGIN
     }
 }
@@ -177,7 +178,8 @@ mod tests {
 
     #[test]
     fn ca_issues_certificates_and_debug_hides_private_keys() {
-        let (forest, node) = ("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
+        let forest = "grove".parse().unwrap();
+        let node = "grove-node-1".parse().unwrap();
         let now = Timestamp::from_second(1_790_000_000).unwrap();
         let ca = CertificateAuthority::generate(&forest, now).unwrap();
         let address = ["fd00::1".parse().unwrap()];

@@ -95,7 +95,8 @@ pub async fn get_stream_with_retry(jetstream: &Context, name: &str) -> Stream {
 /// # Panics
 /// Panics if the message is not acknowledged before the timeout.
 pub async fn publish_with_retry(jetstream: &Context, subject: &str, payload: &str) {
-    let (start, id) = (Instant::now(), format!("{:016x}", rand::random::<u64>()));
+    let start = Instant::now();
+    let id = format!("{:016x}", rand::random::<u64>());
     loop {
         let message = Publish::build().payload(payload.to_owned().into()).message_id(&id);
         let response = match jetstream.send_publish(subject.to_owned(), message).await {
@@ -184,7 +185,8 @@ impl BackgroundPublisher {
     pub fn start_with_timeout(addresses: Vec<SocketAddr>, subject: &'static str, timeout: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged_count = Arc::new(AtomicUsize::new(0));
-        let (stop_flag, counter) = (Arc::clone(&stop), Arc::clone(&acknowledged_count));
+        let stop_flag = Arc::clone(&stop);
+        let counter = Arc::clone(&acknowledged_count);
         let thread = std::thread::spawn(move || {
             let runtime = Runtime::new().expect("failed to create a tokio runtime");
             runtime.block_on(publish_loop(&addresses, subject, timeout, (&stop_flag, &counter)))
@@ -221,8 +223,10 @@ impl BackgroundConsumer {
     /// Starts consuming from the stream's first message.
     #[must_use]
     pub fn start(addresses: Vec<SocketAddr>, stream: &'static str) -> Self {
-        let (stop, delivered) = (Arc::new(AtomicBool::new(false)), Arc::new(Mutex::default()));
-        let (stop_flag, delivered_by_thread) = (Arc::clone(&stop), Arc::clone(&delivered));
+        let stop = Arc::new(AtomicBool::new(false));
+        let delivered = Arc::new(Mutex::default());
+        let stop_flag = Arc::clone(&stop);
+        let delivered_by_thread = Arc::clone(&delivered);
         let thread = std::thread::spawn(move || {
             let runtime = Runtime::new().expect("failed to create a tokio runtime");
             runtime.block_on(consume_loop(&addresses, stream, &stop_flag, &delivered_by_thread));

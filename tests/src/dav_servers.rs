@@ -163,8 +163,10 @@ impl WebDavProcess {
 
     /// Builds the server's command. The server exits with the thread that started it, even if the test is killed.
     fn command(&self, implementation: WebDavImplementation) -> Command {
-        let (dir, ip) = (self.dir.path().display().to_string(), self.address.ip().to_string());
-        let (root, address) = (format!("{dir}/root"), self.address.to_string());
+        let dir = self.dir.path().display().to_string();
+        let ip = self.address.ip().to_string();
+        let root = format!("{dir}/root");
+        let address = self.address.to_string();
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../.tools");
         let config = |text: String| {
             let path = format!("{dir}/config.json");
@@ -198,12 +200,14 @@ impl WebDavProcess {
                     .args((implementation == WebDavImplementation::Rclone).then_some("--dir-cache-time=0s"))
             }
             WebDavImplementation::Dufs => {
-                let (user, port) = (format!("{USER}:{PASSWORD}@/:rw"), PORT.to_string());
+                let user = format!("{USER}:{PASSWORD}@/:rw");
+                let port = PORT.to_string();
                 command.arg(tools.join("dufs/bin/dufs"));
                 command.args([&root, "--bind", &ip, "--port", &port, "--allow-all", "--auth", &user])
             }
             WebDavImplementation::Copyparty => {
-                let (user, port) = (format!("{USER}:{PASSWORD}"), PORT.to_string());
+                let user = format!("{USER}:{PASSWORD}");
+                let port = PORT.to_string();
                 let volume = format!("{root}::A,{USER}");
                 command.args([
                     "python3",

@@ -30,7 +30,8 @@ impl SmallDisk {
         fs::create_dir_all(&mountpoint).expect("failed to create the mountpoint");
         disk.mount(&["-t", "tmpfs", "-o", &format!("size={SIZE_MIB}m"), "tmpfs"], mountpoint.clone());
         for dir in dirs {
-            let (source, target) = (mountpoint.join(dir), node.path(dir));
+            let source = mountpoint.join(dir);
+            let target = node.path(dir);
             for dir in [&source, &target] {
                 fs::create_dir_all(dir).expect("failed to create a directory");
             }

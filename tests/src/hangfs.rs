@@ -79,7 +79,8 @@ impl HangFs {
             return;
         }
         self.set_state(FaultMode::Serving);
-        let (gate, root) = (Arc::clone(&self.gate), Arc::clone(&self.root));
+        let gate = Arc::clone(&self.gate);
+        let root = Arc::clone(&self.root);
         let hold = thread::spawn(move || {
             gate.set(FaultMode::Holding(rustix::thread::gettid()));
             // This call blocks until the state changes again. Its result is irrelevant.

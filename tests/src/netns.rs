@@ -103,7 +103,9 @@ impl TestNetwork {
     }
 
     fn create_host(&self, n: usize) -> anyhow::Result<()> {
-        let (switch, host, port) = (self.switch_namespace(), self.namespace(n), format!("p{n}"));
+        let switch = self.switch_namespace();
+        let host = self.namespace(n);
+        let port = format!("p{n}");
         run_ip(&["netns", "add", &host])?;
         run_ip(&["-n", &host, "link", "set", "lo", "up"])?;
         // Create the veth pair inside the switch's namespace, so that its names cannot collide with real interfaces.

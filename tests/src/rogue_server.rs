@@ -29,8 +29,8 @@ pub fn issue_certificate(
     not_before: Timestamp,
     lifetime: Duration,
 ) -> ServerCertificate {
-    let (forest, node) =
-        (&"grove".parse().expect("invalid forest id"), &ROGUE_NODE_NAME.parse().expect("invalid node id"));
+    let forest = &"grove".parse().expect("invalid forest id");
+    let node = &ROGUE_NODE_NAME.parse().expect("invalid node id");
     ca.issue(forest, node, &[ip], not_before, lifetime).expect("failed to issue a certificate")
 }
 
@@ -41,8 +41,8 @@ pub fn issue_certificate(
 /// Panics if the files cannot be written.
 #[must_use]
 pub fn tls_config(server_cert: &ServerCertificate, trusted_ca: &CertificateAuthority, dir: &Path) -> String {
-    let (pem, ca) =
-        (dir.join(format!("{ROGUE_NODE_NAME}.pem")), dir.join(format!("{ROGUE_NODE_NAME}-ca.pem")));
+    let pem = dir.join(format!("{ROGUE_NODE_NAME}.pem"));
+    let ca = dir.join(format!("{ROGUE_NODE_NAME}-ca.pem"));
     fs::write(&pem, format!("{}{}", server_cert.certificate, server_cert.key.expose()))
         .expect("failed to write the server certificate");
     fs::write(&ca, &trusted_ca.certificate).expect("failed to write the CA certificate");

@@ -6,7 +6,9 @@ pub const WIDTH: u16 = 100;
 /// Returns the lines that remain on screen after `output`, without trailing spaces or colours.
 #[must_use]
 pub fn render_screen(output: &str) -> Vec<String> {
-    let (mut rows, mut row, mut column) = (vec![Vec::new()], 0_usize, 0_usize);
+    let mut rows = vec![Vec::new()];
+    let mut row = 0_usize;
+    let mut column = 0_usize;
     let mut chars = output.chars().peekable();
     while let Some(c) = chars.next() {
         match c {

@@ -9,10 +9,12 @@ use std::path::Path;
 /// Panics if the file type of an entry cannot be determined.
 #[must_use]
 pub fn files_containing(dir: &Path, texts: &[&str]) -> Vec<String> {
-    let (mut matches, mut dirs) = (Vec::new(), vec![dir.to_owned()]);
+    let mut matches = Vec::new();
+    let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
         for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
-            let (path, kind) = (entry.path(), entry.file_type().expect("failed to get the file type"));
+            let path = entry.path();
+            let kind = entry.file_type().expect("failed to get the file type");
             if kind.is_dir() {
                 dirs.push(path);
             } else if kind.is_file() {

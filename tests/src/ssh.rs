@@ -93,7 +93,8 @@ impl SshMachines {
             fs::create_dir(fixture.path(dir)).expect("failed to create a directory");
         }
         let public_key = generate_key(&fixture.path(".ssh/id"));
-        let (ssh_dir, mut known_hosts) = (fixture.path(".ssh").display().to_string(), String::new());
+        let ssh_dir = fixture.path(".ssh").display().to_string();
+        let mut known_hosts = String::new();
         let mut config = format!(
             "Host *\n  IdentityFile {ssh_dir}/id\n  IdentitiesOnly yes\n  UserKnownHostsFile {ssh_dir}/known_hosts\n"
         );
@@ -144,7 +145,8 @@ impl SshMachines {
 
     /// Boots machine `n`, which must be off.
     pub fn power_on(&mut self, n: usize) {
-        let (host, machine) = (self.network.namespace(n + 1), &mut self.machines[n - 1]);
+        let host = self.network.namespace(n + 1);
+        let machine = &mut self.machines[n - 1];
         let root = machine.path("root").display().to_string();
         let boot_commands = format!("mount --bind {root} /root\n{BOOT_SCRIPT}");
         let boot = machine.bind_mount_script() + &boot_commands;

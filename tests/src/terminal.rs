@@ -55,8 +55,8 @@ impl PtySession {
         // Close our descriptors of the child's side, because reading ends only when the last one is closed.
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let controller = File::from(controller_fd);
-        let (mut source, raw_output) =
-            (controller.try_clone().expect("failed to clone a file descriptor"), Arc::default());
+        let mut source = controller.try_clone().expect("failed to clone a file descriptor");
+        let raw_output = Arc::default();
         let buffer = Arc::clone(&raw_output);
         let reader = std::thread::spawn(move || read_all(&mut source, &buffer));
         Self { child, controller, raw_output, reader: Some(reader) }

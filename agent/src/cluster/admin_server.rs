@@ -89,7 +89,8 @@ impl AdminServer {
         let _guard = AdminServerGuard(&self.supervisor_tx);
         // Sending fails only while the agent is shutting down.
         let _ = self.supervisor_tx.send((ChildName::AdminServer, DesiredRun::Run(spec.command)));
-        let (mut cached_client, deadline) = (CachedClient::default(), Instant::now() + ADMIN_REQUEST_TIMEOUT);
+        let mut cached_client = CachedClient::default();
+        let deadline = Instant::now() + ADMIN_REQUEST_TIMEOUT;
         loop {
             // Retry, because the server has no routes just after it starts and the request then has no responders.
             let addr = self.settings.witness_listen().client;
@@ -112,7 +113,8 @@ impl AdminServer {
     }
 
     fn launch_spec(&self, target: TargetCluster<'_>) -> Result<LaunchSpec, Fault> {
-        let (settings, binary) = (&self.settings, self.binary.clone()?);
+        let settings = &self.settings;
+        let binary = self.binary.clone()?;
         let listen = settings.witness_listen();
         let name = format!("c-{}", settings.node);
         let config = NatsConfig {

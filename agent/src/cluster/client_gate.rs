@@ -51,7 +51,8 @@ pub struct ClientGate {
 impl ClientGate {
     /// Returns the client gate of this node's engine.
     pub fn new(settings: &AgentSettings) -> Self {
-        let (file, engine) = (settings.runtime_dir.join(CLIENT_GATE_FILE_NAME), &settings.engine);
+        let file = settings.runtime_dir.join(CLIENT_GATE_FILE_NAME);
+        let engine = &settings.engine;
         Self { file, user: engine.user.clone(), data_dir: engine.data_dir.clone() }
     }
 
@@ -110,8 +111,9 @@ pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::
 /// Opens the gate of the server `pid` as soon as that is safe. The gate may already be open.
 async fn open_when_caught_up(settings: &AgentSettings, pid: u32, observed: &watch::Receiver<ObservedState>) {
     let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
-    let (gate, addr, log) =
-        (ClientGate::new(settings), settings.listen.monitor, settings.state_dir.join("log/engine.log"));
+    let gate = ClientGate::new(settings);
+    let addr = settings.listen.monitor;
+    let log = settings.state_dir.join("log/engine.log");
     let mut first_response_at = None;
     loop {
         if let Some(varz) = varz_once_listening(&monitor, settings).await {
@@ -202,8 +204,8 @@ mod tests {
             path_of("run")
         );
         let settings = AgentSettings::parse(&text, Path::new("agent.yaml")).unwrap();
-        let (gate, contents) =
-            (ClientGate::new(&settings), || fs::read_to_string(dir.path().join("run/client-gate.conf")));
+        let gate = ClientGate::new(&settings);
+        let contents = || fs::read_to_string(dir.path().join("run/client-gate.conf"));
         gate.ensure_file().unwrap();
         assert_eq!(contents().unwrap(), GATE_OPEN_CONFIG);
         gate.close().unwrap();

@@ -40,7 +40,8 @@ pub struct IngressLaunchInputs<'a> {
 impl IngressLaunchInputs<'_> {
     pub fn launch_spec(&self) -> LaunchSpec {
         let Self { settings, users, tls, .. } = *self;
-        let (listen, credentials) = (settings.ingress_listen(), self.record.active_credentials());
+        let listen = settings.ingress_listen();
+        let credentials = self.record.active_credentials();
         let dial = routes::witness_dial_credentials(self.record);
         let name = ingress_server_name(&settings.node);
         let config = NatsConfig {

@@ -98,8 +98,8 @@ impl MembershipInputs {
         } else {
             &peer_set.peers
         };
-        let (routes, founder_route) =
-            (route_addresses(settings, observed.address, route_peers), founder.map(PeerNode::cluster_addr));
+        let routes = route_addresses(settings, observed.address, route_peers);
+        let founder_route = founder.map(PeerNode::cluster_addr);
         Ok(Self { routes, founder_route, plan, record, nodes, store, has_peers })
     }
 

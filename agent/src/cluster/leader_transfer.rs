@@ -52,7 +52,8 @@ pub async fn transfer_from_older_leader(
     .await?;
     let local_node = settings.node.as_str();
     let local_version = server_version(&nats, local_node).await?;
-    let (deadline, mut older_leader) = (Instant::now() + LEADER_TRANSFER_TIMEOUT, None);
+    let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
+    let mut older_leader = None;
     while Instant::now() < deadline {
         // There is no response during an election.
         if let Some(group) = system::fetch_meta_group(&nats, META_GROUP_QUERY_TIMEOUT).await? {

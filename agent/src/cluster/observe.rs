@@ -30,7 +30,9 @@ pub async fn observe_cluster(
     let limits = enabled
         .map(|jsz| JetStreamLimits { max_memory: jsz.config.max_memory, max_file: jsz.config.max_storage });
     let meta_group_size = jsz.and_then(|jsz| jsz.meta_cluster.as_ref()).map_or(0, |meta| meta.cluster_size);
-    let (mut peer_reported_leader, mut meta_group, mut witness_replicas) = (None, None, Vec::new());
+    let mut peer_reported_leader = None;
+    let mut meta_group = None;
+    let mut witness_replicas = Vec::new();
     match (&reported_leader, sys) {
         (None, _) => peer_reported_leader = find_peer_with_leader(monitor, peers).await,
         (Some(_), Some(sys)) => {

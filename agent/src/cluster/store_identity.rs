@@ -98,12 +98,12 @@ pub struct StoreIdentity {
 /// The hook checks that the store belongs to this node and that the binary may use it, including as NimsForest's
 /// standby server. It then closes the client gate if the version needs that, and counts the start.
 pub fn engine_pre_start_hook(settings: &AgentSettings, versions: &VersionCache) -> PreStartHook {
-    let (identity, downgrade_guard) =
-        (StoreIdentity::new(settings), DowngradeGuard::for_engine(settings, versions));
+    let identity = StoreIdentity::new(settings);
+    let downgrade_guard = DowngradeGuard::for_engine(settings, versions);
     let embedded_version =
         (settings.engine.kind == EngineKind::Nimsforest).then(|| EmbeddedVersion::new(settings, versions));
-    let (config, gate) =
-        (settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME), ClientGate::new(settings));
+    let config = settings.runtime_dir.join(nats_server::CONFIG_FILE_NAME);
+    let gate = ClientGate::new(settings);
     let versions = versions.clone();
     PreStartHook::new(move |command| {
         identity.check()?;
@@ -177,7 +177,8 @@ impl StoreIdentity {
     }
 
     fn write_identity_files(&self, new_starts: u64) -> Result<(), Fault> {
-        let (marker, record) = (self.read_marker()?, self.record_file.read());
+        let marker = self.read_marker()?;
+        let record = self.record_file.read();
         let own_marker = marker.filter(|marker| self.is_own_marker(marker));
         let candidates = record.as_ref().map(|record| (record.id.clone(), record.starts));
         let candidates = candidates.into_iter().chain(own_marker.map(|marker| (marker.id, marker.starts)));

@@ -40,7 +40,8 @@ pub fn has_local_files(settings: &AgentSettings) -> bool {
 /// Deletes all witness stores on this node. It also deletes the configuration, whose passwords would no longer be
 /// rotated. No witness may be running.
 pub fn delete_stores(settings: &AgentSettings) -> Result<(), Fault> {
-    let (root, file) = (witness_stores_dir(settings), config_path(settings));
+    let root = witness_stores_dir(settings);
+    let file = config_path(settings);
     for (path, result) in [(&root, std::fs::remove_dir_all(&root)), (&file, std::fs::remove_file(&file))] {
         if let Err(err) = result
             && err.kind() != std::io::ErrorKind::NotFound

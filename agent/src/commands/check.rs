@@ -132,7 +132,8 @@ async fn predict_steps(
     common: &CommonArgs,
     environment: &ProcessEnv,
 ) -> Vec<StepPrediction> {
-    let (cache, versions) = (RegistryCache::new(settings), VersionCache::default());
+    let cache = RegistryCache::new(settings);
+    let versions = VersionCache::default();
     // Like `run`, fall back to the cached registry if the registry cannot be read.
     let registry =
         cache.registry().map(|registry| Arc::new(RegistrySnapshot::new(settings, (*registry).clone(), None)));
@@ -299,8 +300,8 @@ async fn validate_server_config(settings: &AgentSettings) -> Result<(), Fault> {
         limits: JetStreamLimits::derive(0, 0),
         cluster: None,
     };
-    let (command, config_path) =
-        (ChildCommand::new(&settings.engine.binary), dir.path().join(nats_server::CONFIG_FILE_NAME));
+    let command = ChildCommand::new(&settings.engine.binary);
+    let config_path = dir.path().join(nats_server::CONFIG_FILE_NAME);
     let launch_spec = LaunchSpec { command, config_path, config: config.render(), extra_files: Vec::new() };
     launch_spec.write()?;
     nats_server::check_config(&launch_spec.command, &launch_spec.config_path).await

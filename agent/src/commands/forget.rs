@@ -242,8 +242,9 @@ impl ForgetCommand<'_> {
     /// nodes. Returns the streams that were scaled down.
     async fn wait_for_removal(&self, dir: &ShareDir) -> Result<BTreeSet<String>, CommandError> {
         let deadline = Instant::now() + REMOVAL_TIMEOUT;
-        let (mut scaled_down, mut has_pending_streams, mut last_leaving_at) =
-            (BTreeSet::new(), true, Instant::now());
+        let mut scaled_down = BTreeSet::new();
+        let mut has_pending_streams = true;
+        let mut last_leaving_at = Instant::now();
         while Instant::now() < deadline {
             let (registry, record) = self.read_cluster_state(dir).await?;
             if !has_pending_streams && self.is_removed(&registry, &record) {

@@ -86,7 +86,8 @@ fn acquire_import_lock(settings: &AgentSettings) -> Result<InstanceLock, Command
 /// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with this command.
 async fn wait_for_interrupt() -> CommandError {
     let wait = async {
-        let (mut term, mut int) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+        let mut term = signal(SignalKind::terminate())?;
+        let mut int = signal(SignalKind::interrupt())?;
         tokio::select! { _ = term.recv() => {}, _ = int.recv() => {} }
         std::io::Result::Ok(())
     };
@@ -276,7 +277,8 @@ impl ImportCommand<'_> {
         journal: &ImportJournal,
     ) -> Result<(NatsClient, BTreeMap<String, ObservedStream>), CommandError> {
         let names = journal.streams.iter().map(|stream| stream.name.clone()).collect();
-        let (deadline, mut last_cause) = (Instant::now() + JOIN_TIMEOUT, String::new());
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        let mut last_cause = String::new();
         loop {
             let cause = match self.query_streams(&names).await {
                 Ok(observed) => return Ok(observed),

@@ -108,8 +108,9 @@ impl ProcessEnv {
 
     /// Returns the dependencies needed to construct the steps.
     fn step_deps<'a>(&'a self, cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
-        let (timeouts, search_path, share_socket) =
-            (self.registry_timeouts.clone(), self.search_path(), self.share_socket.as_deref());
+        let timeouts = self.registry_timeouts.clone();
+        let search_path = self.search_path();
+        let share_socket = self.share_socket.as_deref();
         StepDeps { timeouts, registry_cache: cache, search_path, versions, share_socket }
     }
 }
@@ -273,7 +274,8 @@ mod tests {
     #[test]
     fn executable_path_keeps_a_symlink_that_resolves_to_the_running_binary() {
         let dir = tempfile::tempdir().unwrap();
-        let (file, link) = (dir.path().join("agent-1"), dir.path().join("agent"));
+        let file = dir.path().join("agent-1");
+        let link = dir.path().join("agent");
         std::fs::write(&file, "").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let resolve = |argv0: &Path| resolve_executable(Some(argv0.into()), Some(file.clone()));

@@ -72,7 +72,8 @@ impl RegisterOutput {
     }
 
     fn to_text(&self, settings: &AgentSettings) -> String {
-        let (node, path) = (&settings.node, settings.registry.display());
+        let node = &settings.node;
+        let path = settings.registry.display();
         let headline = match (self.action, self.dry_run) {
             ("none", _) => format!("{path}: the entry of {node} is up to date; nothing to do"),
             (action, true) => {

@@ -70,7 +70,8 @@ async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Resu
     let dir =
         dir.ok_or_else(|| Fault::new(Reason::RegistryMissing, "the registry directory no longer exists"))?;
     let registry = registrar.read(&dir).await?.0.map_err(|err| read_fault(settings, &err))?.doc;
-    let (forest, node) = (settings.forest.clone(), settings.node.clone());
+    let forest = settings.forest.clone();
+    let node = settings.node.clone();
     let marker = RemovalMarker::new(settings);
     if registry.tombstone(&forest, &node).is_none() && marker.read().is_none() {
         return Ok(false);

@@ -168,7 +168,8 @@ impl RemountCommand<'_> {
     /// first detaches anything that an earlier attempt left there.
     async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), CommandError> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
-        let (mountpoint, password_file) = (temp_path("share.tried"), temp_path("share.tried.password"));
+        let mountpoint = temp_path("share.tried");
+        let password_file = temp_path("share.tried.password");
         atomic_file::write_atomic(&password_file, format!("{}\n", password.expose()).as_bytes(), 0o600)?;
         let share = ShareSettings {
             mountpoint: mountpoint.clone(),
@@ -240,7 +241,8 @@ fn rewrite_share_account(text: &str, account: &ShareAccount, password_file: &Pat
     let values =
         [("source:", &account.source), ("username:", &account.username), ("password_file:", &password_file)];
     let has_password_file = text.lines().any(|line| line.trim_start().starts_with("password_file:"));
-    let (mut in_share, mut lines) = (false, Vec::new());
+    let mut in_share = false;
+    let mut lines = Vec::new();
     for line in text.lines() {
         if !line.starts_with([' ', '#']) && !line.trim().is_empty() {
             in_share = line.trim_end() == "share:";

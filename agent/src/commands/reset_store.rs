@@ -50,7 +50,8 @@ async fn reset_store(
     settings: &AgentSettings,
     timeout: Duration,
 ) -> Result<(HealthReport, Vec<String>), CommandError> {
-    let (store_identity, deadline) = (StoreIdentity::new(settings), Instant::now() + timeout);
+    let store_identity = StoreIdentity::new(settings);
+    let deadline = Instant::now() + timeout;
     let report = status::fetch_report(settings).await?;
     match store_identity.check() {
         Ok(_) if store_identity.loss_accepted_at().is_none() => {
@@ -93,7 +94,8 @@ async fn is_any_peer_reachable(
     let has_reachable_peer = |report: &HealthReport| {
         report.checks[CheckName::PeersReachable].peers.iter().flatten().any(|peer| peer.tcp)
     };
-    let (mut is_reachable, deadline) = (has_reachable_peer(report), Instant::now() + PEER_WAIT_TIMEOUT);
+    let mut is_reachable = has_reachable_peer(report);
+    let deadline = Instant::now() + PEER_WAIT_TIMEOUT;
     while !is_reachable && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
         is_reachable = has_reachable_peer(&status::fetch_report(settings).await?);
@@ -109,7 +111,8 @@ async fn find_lost_streams(
 ) -> Result<Vec<String>, CommandError> {
     let to_error = |err: anyhow::Error| CommandError::new(Reason::NatsUnreachable.code(), err);
     let monitor = MonitoringClient::new(REQUEST_TIMEOUT).map_err(|err| to_error(err.into()))?;
-    let (mut lost_streams, mut stable_polls) = (Vec::new(), 0);
+    let mut lost_streams = Vec::new();
+    let mut stable_polls = 0;
     while stable_polls < STABLE_POLLS_THRESHOLD {
         let streams =
             monitor.streams_with_config(settings.listen.monitor).await.map_err(|err| to_error(err.into()))?;

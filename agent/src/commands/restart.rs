@@ -43,7 +43,8 @@ pub(super) fn run(
 
 /// Returns the `--json` output for a running engine.
 pub(super) fn format_json(report: &HealthReport) -> Value {
-    let (version, pid) = (&report.engine.version, report.engine.pid);
+    let version = &report.engine.version;
+    let pid = report.engine.pid;
     json!({"node_id": report.node_id, "version": version, "pid": pid, "error": null})
 }
 
@@ -74,8 +75,8 @@ pub(super) async fn restart(
             )
         };
         let pid = previous.engine.pid.ok_or_else(not_running)?;
-        let (downgrade_guard, binary) =
-            (DowngradeGuard::for_engine(settings, &VersionCache::default()), &settings.engine.binary);
+        let downgrade_guard = DowngradeGuard::for_engine(settings, &VersionCache::default());
+        let binary = &settings.engine.binary;
         if downgrade {
             downgrade_guard.accept_downgrade(binary)?;
         }

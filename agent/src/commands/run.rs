@@ -263,7 +263,8 @@ fn start_client_proxy(
 /// Builds the log filter. The redactions are set up before any line is read, so that secrets passed to an adopted
 /// engine are hidden too.
 fn build_log_filter(settings: &AgentSettings) -> LogFilter {
-    let (redactor, secrets) = (Redactor::default(), steps::cached_secrets(&settings.state_dir));
+    let redactor = Redactor::default();
+    let secrets = steps::cached_secrets(&settings.state_dir);
     // An error here is reported later, when the engine is started.
     let variables = launch_options::resolve_env(settings, secrets.as_ref()).unwrap_or_default();
     redactor.add_secrets(variables.iter().map(|(_, value)| value));
@@ -319,7 +320,8 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
 /// the node's state. Otherwise this agent keeps running.
 fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck> {
     Arc::new(move || {
-        let (config, executable) = (config.clone(), executable.clone());
+        let config = config.clone();
+        let executable = executable.clone();
         async move {
             let settings = AgentSettings::load(&config).map_err(|err| err.to_string())?;
             let executable = executable.ok_or("failed to determine the path of this executable")?;

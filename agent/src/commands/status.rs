@@ -85,7 +85,8 @@ fn count_passing_checks(report: &HealthReport) -> usize {
 /// Returns the health report of the agent that runs with these settings. Retries for a while if the agent holds its
 /// lock but does not respond.
 pub(super) async fn fetch_report(settings: &AgentSettings) -> Result<HealthReport, CommandError> {
-    let (start, lock) = (Instant::now(), settings.state_dir.join("agent.lock"));
+    let start = Instant::now();
+    let lock = settings.state_dir.join("agent.lock");
     loop {
         match fetch_report_once(settings).await {
             Err(failure)
@@ -258,7 +259,8 @@ mod tests {
 
     #[test]
     fn wait_continues_while_checks_improve_and_times_out_otherwise() {
-        let (start, minute) = (Instant::now(), Duration::from_secs(60));
+        let start = Instant::now();
+        let minute = Duration::from_secs(60);
         let mut progress = ProgressTracker { last_progress_at: start, most_passing: 0 };
         let mut has_stalled =
             |seconds, passing| progress.has_stalled(passing, minute, start + Duration::from_secs(seconds));

@@ -40,7 +40,8 @@ pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> 
     print_diagnostic(&format!(
         "moving NimsForest to {successor} first; it will be unavailable for a few seconds"
     ));
-    let (switchover_start, mut request) = (Instant::now(), PromoteRequest::new(&lease_stream, &successor));
+    let switchover_start = Instant::now();
+    let mut request = PromoteRequest::new(&lease_stream, &successor);
     while switchover_start.elapsed() < timeout.min(SWITCHOVER_TIMEOUT) {
         let has_moved =
             status::fetch_report(settings).await.is_ok_and(|report| report.role != NimsforestRole::Active);

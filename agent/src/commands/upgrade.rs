@@ -52,7 +52,8 @@ pub(super) fn run(
         let _lock = acquire_upgrade_lock(settings, args.wait).await?;
         upgrade.run(args).await
     })??;
-    let (version, pid) = (&report.engine.version, report.engine.pid);
+    let version = &report.engine.version;
+    let pid = report.engine.pid;
     if common.json {
         print_json(&json!({
             "node_id": report.node_id, "agent": report.release_id, "version": version, "pid": pid, "error": null,
@@ -99,7 +100,8 @@ struct UpgradeCommand<'a> {
 
 impl UpgradeCommand<'_> {
     async fn run(&self, args: &UpgradeArgs) -> Result<HealthReport, CommandError> {
-        let (agent, engine) = (args.agent(), args.engine());
+        let agent = args.agent();
+        let engine = args.engine();
         if agent.is_none() && engine.is_none() {
             let error = anyhow!(
                 "nothing to upgrade; pass --agent URL --agent-sha256 HEX, --engine URL --engine-sha256 HEX, \
@@ -377,7 +379,8 @@ pub(super) async fn reload_daemon(settings: &AgentSettings) -> Result<(), Comman
 /// Sends SIGHUP to make the daemon re-exec itself, and returns whether it came back in time.
 async fn signal_reload_and_wait(settings: &AgentSettings) -> Result<bool, CommandError> {
     // Event timestamps have a resolution of one second.
-    let (start, since) = (Instant::now(), Timestamp::now() - SignedDuration::from_secs(1));
+    let start = Instant::now();
+    let since = Timestamp::now() - SignedDuration::from_secs(1);
     kill_process(daemon_pid(settings)?, Signal::HUP)
         .map_err(|err| agent_update_error(&format!("failed to send SIGHUP to the agent: {err}")))?;
     while start.elapsed() < AGENT_RESTART_TIMEOUT {
@@ -416,7 +419,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 
 /// Returns whether `path` is a binary with the digest of `download`.
 async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, CommandError> {
-    let (path, sha256) = (path.to_owned(), download.sha256);
+    let path = path.to_owned();
+    let sha256 = download.sha256;
     let task = spawn_blocking(move || {
         BinaryInspector::default().inspect(&path, Some(sha256)) == BinaryState::Present
     });
@@ -428,7 +432,9 @@ async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), Com
         return Ok(fetch_http(download, target, DownloadLimits::default()).await?);
     };
     let limits = DownloadLimits::default();
-    let (desired, target, total) = (download.clone(), target.to_owned(), limits.total_timeout);
+    let desired = download.clone();
+    let target = target.to_owned();
+    let total = limits.total_timeout;
     let source_name = source.display().to_string();
     let to_fault = move |cause: String| {
         Fault::new(Reason::DownloadFailed, format!("failed to copy {source_name}: {cause}"))

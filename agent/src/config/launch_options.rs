@@ -83,8 +83,8 @@ fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFi
     let mut files: Vec<EngineFileEntry> = Vec::new();
     for item in field.list()? {
         let table = item.table()?;
-        let (path, source) =
-            (table.require("path", FOREST_YAML)?, table.require("source", "/mnt/forest/bin/…")?);
+        let path = table.require("path", FOREST_YAML)?;
+        let source = table.require("source", "/mnt/forest/bin/…")?;
         let file = EngineFileEntry {
             path: parse_relative_path(&path)?,
             source: value::parse_absolute_path(&source)?,

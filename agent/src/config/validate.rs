@@ -143,7 +143,8 @@ fn parse_witness(table: &ConfigTable<'_>) -> Result<WitnessSettings, ConfigProbl
 /// Rejects a witness download that targets the engine's binary, because two downloads would keep overwriting each
 /// other.
 fn check_witness_download(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
-    let (engine, witness) = (&settings.engine, &settings.witness);
+    let engine = &settings.engine;
+    let witness = &settings.witness;
     let has_own_binary = witness.binary.as_ref().is_some_and(|binary| *binary != engine.binary);
     if witness.download.is_none()
         || has_own_binary
@@ -203,7 +204,8 @@ fn parse_listen(table: &ConfigTable<'_>) -> Result<ListenAddresses, ConfigProble
     let get = |key, default: SocketAddr| {
         table.get(key).map_or(Ok(default), |field| value::parse_listen_address(&field))
     };
-    let (loopback, any) = ([127, 0, 0, 1], [0; 8]);
+    let loopback = [127, 0, 0, 1];
+    let any = [0; 8];
     Ok(ListenAddresses {
         client: get("client", (loopback, 4222).into())?,
         cluster: get("cluster", (any, 6222).into())?,

@@ -193,7 +193,8 @@ impl CertificateManager {
         let loopback: [IpAddr; 2] = [Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()];
         let addresses: Vec<_> =
             [address].into_iter().chain(loopback).chain(extra_addresses.iter().copied()).collect();
-        let (forest, node) = (&self.settings.forest, &self.settings.node);
+        let forest = &self.settings.forest;
+        let node = &self.settings.node;
         let lifetime = self.settings.certificate_lifetime;
         let issued = ca.issue(forest, node, &addresses, now, lifetime).map_err(|err| {
             Fault::new(
@@ -201,7 +202,9 @@ impl CertificateManager {
                 format!("failed to issue the node certificate because the forest's CA is invalid: {err}"),
             )
         })?;
-        let (validity, certificate, key) = (issued.validity, issued.certificate, issued.key);
+        let validity = issued.validity;
+        let certificate = issued.certificate;
+        let key = issued.key;
         let ca = ca.fingerprint();
         Ok(StoredCertificate { ca_fingerprint: ca, address, extra_addresses, validity, certificate, key })
     }
@@ -245,7 +248,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let settings = Arc::new(crate::state_file::tests::settings(dir.path()));
         let ca = || CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap();
-        let (record, address) = (record_with_ca(&ca()), "fd00::1".parse().unwrap());
+        let record = record_with_ca(&ca());
+        let address = "fd00::1".parse().unwrap();
         let certificates = CertificateManager::new(Arc::clone(&settings));
         let digest = |manager: &CertificateManager, record, address| {
             manager.current(record, address).unwrap().unwrap().digest
@@ -329,10 +333,9 @@ mod tests {
     fn no_certificate_is_issued_without_a_ca_or_for_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = crate::state_file::tests::settings(dir.path());
-        let (certified, address) = (
-            record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap()),
-            "fd00::1".parse().unwrap(),
-        );
+        let certified =
+            record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
+        let address = "fd00::1".parse().unwrap();
         let without_ca = ClusterRecord { ca: None, ..certified.clone() };
         let tls_for = |settings: &AgentSettings, record| {
             CertificateManager::new(Arc::new(settings.clone())).current(record, address)

@@ -32,8 +32,11 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
     let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw) else {
         return false;
     };
-    let (cursor, started_at) = (LogCursor::at_end(pid, log).await, Instant::now());
-    let (mut signalled_at, mut confirmed_at, mut is_stopping) = (None::<Instant>, None::<Instant>, false);
+    let cursor = LogCursor::at_end(pid, log).await;
+    let started_at = Instant::now();
+    let mut signalled_at = None::<Instant>;
+    let mut confirmed_at = None::<Instant>;
+    let mut is_stopping = false;
     while started_at.elapsed() < EXIT_TIMEOUT {
         match process_state(pid) {
             // A zombie has exited and only remains to be reaped.

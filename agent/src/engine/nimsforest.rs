@@ -123,7 +123,8 @@ mod tests {
             ports: NodePorts::default(),
         };
         let peers: Vec<_> = entries.iter().map(peer).collect();
-        let (forest, node) = ("grove".parse().unwrap(), "grove-node-1".parse().unwrap());
+        let forest = "grove".parse().unwrap();
+        let node = "grove-node-1".parse().unwrap();
         let own_address = "fd00::2".parse().unwrap();
         let text =
             render_registry_view(&forest, &node, own_address, FIRST_IPV6.parse().unwrap(), &peers, mode);

@@ -37,7 +37,8 @@ pub struct EngineProbe {
 impl EngineProbe {
     /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times that.
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
-        let (monitor, nats_client) = (MonitoringClient::new(request_timeout)?, CachedClient::default());
+        let monitor = MonitoringClient::new(request_timeout)?;
+        let nats_client = CachedClient::default();
         Ok(Self { monitor, nats_client, client_address: None, pid: None, discovered_port: None })
     }
 
@@ -107,7 +108,8 @@ impl EngineProbe {
     async fn discover_client_port(&mut self, target: &ProbeTarget) -> Option<u16> {
         let pid = self.pid?;
         if self.discovered_port.is_none_or(|(cached_pid, _)| cached_pid != pid) {
-            let (name, monitor) = (target.node.as_str(), target.monitor.port());
+            let name = target.node.as_str();
+            let monitor = target.monitor.port();
             let port =
                 client_port::find_for_process(pid, name, monitor, self.monitor.request_timeout()).await?;
             self.discovered_port = Some((pid, port));

@@ -92,7 +92,8 @@ pub fn streams_by_account(dir: &Path) -> Result<BTreeMap<String, BTreeSet<String
 
 /// Returns the disk usage of a store, in bytes.
 pub fn disk_usage(dir: &Path) -> Result<u64, Fault> {
-    let (mut bytes, mut pending_dirs) = (0, vec![dir.join(STORE_SUBDIR)]);
+    let mut bytes = 0;
+    let mut pending_dirs = vec![dir.join(STORE_SUBDIR)];
     while let Some(dir) = pending_dirs.pop() {
         for path in list_dir(&dir)? {
             match fs::symlink_metadata(&path) {

@@ -81,7 +81,8 @@ impl VersionCache {
 /// Returns whether the process `pid` runs a different file than the one now at `binary`. Returns `false` for a script,
 /// because the binary that it runs is unknown.
 pub fn runs_different_binary(pid: u32, binary: &Path) -> bool {
-    let (running, installed) = (std::fs::read_link(format!("/proc/{pid}/exe")), binary.canonicalize());
+    let running = std::fs::read_link(format!("/proc/{pid}/exe"));
+    let installed = binary.canonicalize();
     // The kernel appends "(deleted)" to the path of a replaced file, so the paths differ.
     matches!((running, installed), (Ok(running), Ok(installed)) if running != installed) && !is_script(binary)
 }

@@ -43,7 +43,8 @@ impl FirewallPolicy {
     /// Builds this node's policy, with the peers listed in `registry`. `engine_port` is the client port that the engine
     /// reports.
     pub fn for_node(settings: &AgentSettings, registry: Option<&Registry>, engine_port: Option<u16>) -> Self {
-        let (listen, witness) = (settings.listen, settings.witness_listen());
+        let listen = settings.listen;
+        let witness = settings.witness_listen();
         let (monitoring_sources, monitoring_addrs) = match &settings.firewall.monitoring_from {
             AllowedSources::Any => (PortAccess::Any, vec![listen.monitor, listen.health]),
             AllowedSources::Nets(nets) => {
@@ -215,7 +216,8 @@ pub(crate) mod tests {
 
     #[test]
     fn ingress_allows_clients_from_listed_networks_and_routes_from_peers() {
-        let (settings, nets) = (settings(""), ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned));
+        let settings = settings("");
+        let nets = ["10.0.0.0/8", "192.0.2.1", "nowhere"].map(str::to_owned);
         let policy = |from| {
             FirewallPolicy::for_node(&settings, None, None).with_ingress(settings.ingress_listen(), from)
         };

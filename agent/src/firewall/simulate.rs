@@ -99,7 +99,9 @@ impl<'a> NftRuleset<'a> {
                 continue;
             };
             let text = |key: &str| inner[key].as_str().unwrap_or_default();
-            let (family, table, name) = (text("family"), text("table"), text("name"));
+            let family = text("family");
+            let table = text("table");
+            let name = text("name");
             match kind.as_str() {
                 "rule" => {
                     ruleset.rules.entry((family, table, text("chain"))).or_default().push(&inner["expr"]);
@@ -221,7 +223,8 @@ impl<'a> NftRuleset<'a> {
         let Some(pairs) = map["data"]["set"].as_array() else { return PacketVerdict::UNKNOWN };
         let mut result = PacketVerdict::PASSED;
         for pair in pairs {
-            let (value, verdict) = (&pair[0], &pair[1]);
+            let value = &pair[0];
+            let verdict = &pair[1];
             let outcome = match verdict.as_object().and_then(|object| object.iter().next()) {
                 Some((kind, _)) if kind == "accept" => PacketVerdict::ACCEPTED,
                 Some((kind, _)) if kind == "drop" => PacketVerdict::DROPPED,

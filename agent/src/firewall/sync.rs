@@ -91,7 +91,8 @@ impl FirewallDiff {
             }
         }
         if !self.ufw.is_empty() {
-            let (add, delete) = (self.ufw.add.len(), self.ufw.delete.len());
+            let add = self.ufw.add.len();
+            let delete = self.ufw.delete.len();
             changes.push(format!("would add {add} and delete {delete} ufw rules"));
         }
         changes.join("; ")

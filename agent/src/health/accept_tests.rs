@@ -92,7 +92,9 @@ async fn connection_serves_multiple_requests_and_exposes_the_client_address() {
 async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
     install_crypto_provider();
     let dir = tempfile::tempdir().unwrap();
-    let (file, forest, now) = (dir.path().join("routes.pem"), "grove".parse().unwrap(), Timestamp::now());
+    let file = dir.path().join("routes.pem");
+    let forest = "grove".parse().unwrap();
+    let now = Timestamp::now();
     let [forest_ca, foreign_ca] = [1, 2].map(|_| CertificateAuthority::generate(&forest, now).unwrap());
     let server =
         TestServer::with_certificate(9, 9, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT), file.clone())
@@ -117,7 +119,8 @@ async fn port_serves_both_plain_http_and_tls_with_the_node_certificate() {
 #[tokio::test]
 async fn connection_over_the_limit_evicts_an_older_one() {
     let server = TestServer::new(3, 2, connection_timeouts(TEST_TIMEOUT, TEST_TIMEOUT)).await;
-    let (mut first, mut second) = (server.connect_from(1).await, server.connect_from(1).await);
+    let mut first = server.connect_from(1).await;
+    let mut second = server.connect_from(1).await;
     assert!(
         send_request(&mut first).await.contains("200") && send_request(&mut second).await.contains("200")
     );
@@ -140,7 +143,8 @@ async fn connection_over_the_limit_evicts_an_older_one() {
 #[tokio::test]
 async fn partial_requests_and_idle_connections_have_separate_timeouts() {
     // Long enough for a response on a busy machine.
-    let (short, long) = (Duration::from_secs(1), Duration::from_millis(400));
+    let short = Duration::from_secs(1);
+    let long = Duration::from_millis(400);
     let server = TestServer::new(9, 9, connection_timeouts(short, TEST_TIMEOUT)).await;
     let mut partial = server.connect_from(1).await;
     partial.write_all(&GET_REQUEST[..20]).await.unwrap();

@@ -127,8 +127,8 @@ fn register_agent_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_check_metrics(registry: &mut Registry, report: &HealthReport) {
-    let (statuses, reasons) =
-        (Family::<CheckLabels, Gauge>::default(), Family::<CheckReasonLabels, Gauge>::default());
+    let statuses = Family::<CheckLabels, Gauge>::default();
+    let reasons = Family::<CheckReasonLabels, Gauge>::default();
     for (name, result) in report.checks.iter() {
         let check = name.as_str();
         statuses.get_or_create(&CheckLabels { check }).set(i64::from(result.status as u8));
@@ -231,8 +231,8 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
     );
     let reachable = observed_value(report, CheckName::PeersReachable);
     register_gauge(registry, "peers_reachable", "Peers whose cluster port accepts connections", reachable);
-    let (routes, latencies) =
-        (Family::<PeerLabels, Gauge>::default(), Family::<PeerLabels, FloatGauge>::default());
+    let routes = Family::<PeerLabels, Gauge>::default();
+    let latencies = Family::<PeerLabels, FloatGauge>::default();
     for PeerReport { node_id, route, rtt_ms, .. } in peers.unwrap_or_default() {
         let peer = PeerLabels { peer: node_id.clone() };
         routes.get_or_create(&peer).set(i64::from(*route));
@@ -246,10 +246,8 @@ fn register_peer_metrics(registry: &mut Registry, report: &HealthReport) {
 }
 
 fn register_step_metrics(registry: &mut Registry, step_stats: &StepStats) {
-    let (applies, durations) = (
-        Family::<StepOutcomeLabels, Counter>::default(),
-        Family::<StepLabels, Counter<f64, AtomicU64>>::default(),
-    );
+    let applies = Family::<StepOutcomeLabels, Counter>::default();
+    let durations = Family::<StepLabels, Counter<f64, AtomicU64>>::default();
     for (step, stats) in step_stats.iter() {
         applies.get_or_create(&StepOutcomeLabels { step, outcome: "done" }).inc_by(stats.succeeded);
         applies.get_or_create(&StepOutcomeLabels { step, outcome: "failed" }).inc_by(stats.failed);

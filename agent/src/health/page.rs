@@ -135,7 +135,8 @@ impl StatusPage<'_> {
                 .flat_map(|report| report.checks.iter())
                 .filter_map(|(_, check)| check.peers.as_ref());
             for peer in peers.flatten() {
-                let (first, second) = (node.as_str().min(&peer.node_id), node.as_str().max(&peer.node_id));
+                let first = node.as_str().min(&peer.node_id);
+                let second = node.as_str().max(&peer.node_id);
                 let new_route = RouteEdge { first, second, is_up: true, rtt_ms: None };
                 let route = routes.entry((first, second)).or_insert(new_route);
                 route.is_up &= peer.route;

@@ -82,7 +82,8 @@ fn fresh_snapshot_passes() {
 
 #[test]
 fn cached_response_is_reused_only_briefly_for_the_same_audience_and_snapshot() {
-    let (now, cache) = (Instant::now(), ReportCache::default());
+    let now = Instant::now();
+    let cache = ReportCache::default();
     let first = Arc::new(healthy_snapshot(now));
     let body_contains = |snapshot, trust, text| {
         String::from_utf8_lossy(&cache.get_or_render(snapshot, trust, now).1).contains(text)

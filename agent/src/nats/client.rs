@@ -69,8 +69,10 @@ impl NatsClient {
         user: Option<&Credentials>,
         request_timeout: Duration,
     ) -> Result<Self, RequestError> {
-        let (addr, owners) = (dial_address(addr), Arc::new(()));
-        let (weak_owners, is_first) = (Arc::downgrade(&owners), AtomicBool::new(true));
+        let addr = dial_address(addr);
+        let owners = Arc::new(());
+        let weak_owners = Arc::downgrade(&owners);
+        let is_first = AtomicBool::new(true);
         // The library also applies this delay before the first connection attempt.
         let delay = move |_| match weak_owners.strong_count() {
             0 => ABANDONED_RECONNECT_DELAY,

@@ -14,7 +14,8 @@ const INITIAL_HEDGE_DELAY: Duration = Duration::from_millis(150);
 /// Calls `send` repeatedly and returns the first result. `send` has its own timeout, so the first call limits the total
 /// time.
 pub async fn hedge_request<F: Future>(send: impl Fn() -> F) -> F::Output {
-    let (mut attempts, mut delay) = (FuturesUnordered::new(), INITIAL_HEDGE_DELAY);
+    let mut attempts = FuturesUnordered::new();
+    let mut delay = INITIAL_HEDGE_DELAY;
     loop {
         attempts.push(send());
         if let Ok(Some(response)) = timeout(delay, attempts.next()).await {

@@ -111,7 +111,8 @@ mod tests {
 
     /// Returns the times, in seconds, of the attempts after which the leader is asked to step down.
     fn step_down_times(attempts: &[(u64, Option<&str>)]) -> Vec<u64> {
-        let (started_at, mut refusals) = (Instant::now(), RefusalTracker::default());
+        let started_at = Instant::now();
+        let mut refusals = RefusalTracker::default();
         let is_stuck = |(second, refusing_leader): &&(u64, Option<&str>)| {
             refusals.record_and_check_stuck(
                 *refusing_leader,
@@ -124,7 +125,8 @@ mod tests {
 
     #[test]
     fn leader_is_stuck_only_after_refusing_continuously_and_the_timer_then_resets() {
-        let (a, b) = (Some("a"), Some("b"));
+        let a = Some("a");
+        let b = Some("b");
         assert_eq!(step_down_times(&[(0, a), (9, a), (10, a), (11, a), (20, a), (21, a)]), [10, 21]);
         assert_eq!(step_down_times(&[(0, a), (30, b), (39, b), (60, a)]), [0; 0]);
         assert_eq!(step_down_times(&[(0, a), (5, None), (30, a)]), [0; 0]);

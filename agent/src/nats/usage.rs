@@ -95,7 +95,8 @@ mod tests {
         ];
         let usage = usage_report("n1", &Jsz::default(), &streams);
         let names = usage.details.iter().map(|stream| (&*stream.name, stream.leader.as_deref()));
-        let (local, remote) = (Some("n1"), Some("n2"));
+        let local = Some("n1");
+        let remote = Some("n2");
         let expected =
             [("LOST", None), ("LARGE", local), ("ALONE", local), ("SMALL", local), ("ELSEWHERE", remote)];
         assert_eq!(names.collect::<Vec<_>>(), expected);

@@ -91,7 +91,9 @@ pub async fn move_off_witness(
         return Err(to_fault(format!("only a user of its account {account} can move it")));
     }
     let deadline = Instant::now() + MOVE_TIMEOUT;
-    let (mut original_config, mut refused, mut completed_steps) = (None, false, Vec::new());
+    let mut original_config = None;
+    let mut refused = false;
+    let mut completed_steps = Vec::new();
     loop {
         let info = nats.jetstream_request(&format!("STREAM.INFO.{stream}"), &Value::Null).await;
         let result = match info.map(|response| StreamStatus::from_json(&response)) {

@@ -111,10 +111,12 @@ impl NetlinkSocket {
         self.sequence += 1;
         let length = u32::try_from(NLMSG_HEADER_BYTES + request.len()).map_err(io::Error::other)?;
         let flags = (NLM_F_REQUEST | flags).to_ne_bytes();
-        let (length, sequence) = (length.to_ne_bytes(), self.sequence.to_ne_bytes());
+        let length = length.to_ne_bytes();
+        let sequence = self.sequence.to_ne_bytes();
         let message = [&length[..], &kind.to_ne_bytes(), &flags, &sequence, &[0; 4], request].concat();
         rustix::net::send(&self.socket, &message, SendFlags::empty())?;
-        let (mut messages, mut is_consistent) = (Vec::new(), true);
+        let mut messages = Vec::new();
+        let mut is_consistent = true;
         loop {
             let receive = || rustix::net::recv(&self.socket, &mut self.buffer[..], RecvFlags::TRUNC);
             let (_, length) = retry_on_intr(receive)?;
@@ -183,7 +185,10 @@ fn parse_link_kind(info: &NlaBuffer<'_>) -> Option<String> {
 /// Parses an address message. Its header is `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split_at_checked(8)?;
-    let (mut flags, mut created_at, mut local, mut address) = (u32::from(header[2]), 0, None, None);
+    let mut flags = u32::from(header[2]);
+    let mut created_at = 0;
+    let mut local = None;
+    let mut address = None;
     for attribute in NlasIterator::new(attributes).ok()? {
         let value = attribute.value();
         match attribute.kind_bare() {
@@ -211,7 +216,8 @@ fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
 
 /// Parses a route message. The `struct rtmsg` header is skipped because only the attributes are needed.
 fn parse_route(message: &[u8]) -> Option<KernelRoute> {
-    let (mut link, mut source) = (None, None);
+    let mut link = None;
+    let mut source = None;
     for attribute in NlasIterator::new(message.get(12..)?).ok()? {
         match attribute.kind_bare() {
             libc::RTA_OIF => link = parse_u32(attribute.value()).ok(),

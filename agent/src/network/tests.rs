@@ -210,7 +210,8 @@ fn missing_address_is_awaited_then_replaced_and_restored_within_an_hour() {
         (100, &["eth0", private]),
         (114, &["eth0 192.0.2.1!tentative", private]),
     ];
-    let (original, fallback) = ("192.0.2.1", "10.0.0.7");
+    let original = "192.0.2.1";
+    let fallback = "10.0.0.7";
     assert_eq!(
         addresses_over_time(&mut selector, &steps),
         [original, original, fallback, fallback, original, original, original]
@@ -297,7 +298,10 @@ prop_compose! {
         link in 1u32..5, created_at in 0u32..3, flags in subsequence(vec![0, 1, 2, 3], 0..3),
     ) -> InterfaceAddress {
         let has = |flag| flags.contains(&flag);
-        let (temporary, deprecated, tentative, duplicate) = (has(0), has(1), has(2), has(3));
+        let temporary = has(0);
+        let deprecated = has(1);
+        let tentative = has(2);
+        let duplicate = has(3);
         InterfaceAddress { address: ip.parse().unwrap(), link, created_at, temporary, deprecated, tentative, duplicate }
     }
 }

@@ -126,10 +126,14 @@ pub async fn run_failover_controller(
     let held: Option<(String, HeldLease)> = held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let held = held.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
     let tracker = LeaseTracker::new(settings.node.as_str(), held);
-    let (cached_client, cached_system_client, last_renewal) =
-        (CachedClient::default(), CachedClient::default(), Duration::ZERO);
-    let (down_nodes, pending_leaders, last_promote_request, leader_transfer_since, last_action) =
-        (BTreeMap::new(), PendingLeaders::default(), None, None, None);
+    let cached_client = CachedClient::default();
+    let cached_system_client = CachedClient::default();
+    let last_renewal = Duration::ZERO;
+    let down_nodes = BTreeMap::new();
+    let pending_leaders = PendingLeaders::default();
+    let last_promote_request = None;
+    let leader_transfer_since = None;
+    let last_action = None;
     let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
     let (lease_expiry_tx, lease_expiry_rx) = watch::channel(None);
     let fence = fence::run_fence(lease_expiry_rx, observed.clone(), supervisor_tx.clone());
@@ -376,7 +380,8 @@ impl FailoverController {
         let is_stale = action == FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
             && !is_share_data_fresh(&self.settings, observed);
         let action = if is_stale { FailoverAction::Idle } else { action };
-        let (previous_role, pid) = (self.role_tx.borrow().role, observed.engine.pid.unwrap_or_default());
+        let previous_role = self.role_tx.borrow().role;
+        let pid = observed.engine.pid.unwrap_or_default();
         let role = match (&action, process) {
             (FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval), _) => DesiredRole::Preparing,
             (FailoverAction::Stop(_) | FailoverAction::ReleaseLease(_), _) => DesiredRole::Standby,
@@ -582,9 +587,10 @@ impl FailoverController {
 /// port.
 async fn close_routes(node: &PeerNode, local_port: u16) {
     // Without brackets, `ss` takes the end of an IPv6 address for a port.
-    let (ip, remote_port) = (node.address.ip(), format!(":{}", node.ports.cluster));
-    let (remote_ip, local_port) =
-        (if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() }, format!(":{local_port}"));
+    let ip = node.address.ip();
+    let remote_port = format!(":{}", node.ports.cluster);
+    let remote_ip = if ip.is_ipv6() { format!("[{ip}]") } else { ip.to_string() };
+    let local_port = format!(":{local_port}");
     let args = [
         "-K",
         "dst",

@@ -227,7 +227,9 @@ impl LeaseTracker {
     #[must_use]
     pub fn prepare_release(&self, successor: &str) -> Option<(LeaderLease, u64)> {
         let held = self.held.as_ref()?;
-        let (term, previous, successor) = (held.term, self.local_node.clone(), successor.to_owned());
+        let term = held.term;
+        let previous = self.local_node.clone();
+        let successor = successor.to_owned();
         Some((
             LeaderLease { term, previous_holder: previous, successor, ..LeaderLease::default() },
             held.sequence,

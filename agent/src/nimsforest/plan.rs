@@ -379,8 +379,8 @@ fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAct
         .filter(|group| group.has_current_member(inputs.local_node))
         .ok_or(FailoverAction::Wait(FailoverWait::MetaGroup))?;
     let contents = inputs.contents.ok_or(FailoverAction::Wait(FailoverWait::StateUnknown))?;
-    let (has_failover, peer_count) =
-        (inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER, current_peers(inputs).count());
+    let has_failover = inputs.nodes.len() >= MIN_NODES_FOR_FAILOVER;
+    let peer_count = current_peers(inputs).count();
     if has_failover && peer_count == 0 {
         return Err(FailoverAction::Wait(FailoverWait::NoPeerAvailable));
     }
@@ -460,7 +460,8 @@ fn move_off_leaving_node(
     if !stream.has_replica_on(leaving_node) {
         return Ok(());
     }
-    let (name, is_leader) = (stream.name.clone(), stream.leader.as_deref() == Some(leaving_node));
+    let name = stream.name.clone();
+    let is_leader = stream.leader.as_deref() == Some(leaving_node);
     let is_remaining = |(node, _): &&(String, bool)| inputs.nodes.contains(node);
     let successor = stream.followers.iter().filter(is_remaining).find(|(_, current)| *current);
     let all_current = stream.followers.iter().filter(is_remaining).all(|(_, current)| *current);

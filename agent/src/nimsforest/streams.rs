@@ -119,7 +119,8 @@ pub async fn fetch_stream(nats: &NatsClient, name: &str) -> Result<Option<Stream
 /// # Errors
 /// Fails if a request times out or is rejected.
 pub async fn fetch_observer_names(nats: &NatsClient) -> Result<Vec<String>, RequestError> {
-    let (mut observer_names, mut offset) = (Vec::new(), 0);
+    let mut observer_names = Vec::new();
+    let mut offset = 0;
     loop {
         let body = json!({"offset": offset});
         let page = request_optional(
@@ -164,7 +165,8 @@ async fn fetch_decomposer(nats: &NatsClient) -> Result<Option<DecomposerState>, 
 /// # Errors
 /// Fails if the consumers are not gone within the timeout.
 pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestError> {
-    let (mut deleted_names, deadline) = (Vec::new(), Instant::now() + CONSUMER_CLEANUP_TIMEOUT);
+    let mut deleted_names = Vec::new();
+    let deadline = Instant::now() + CONSUMER_CLEANUP_TIMEOUT;
     loop {
         let remaining = fetch_observer_names(nats).await;
         let timed_out = Instant::now() >= deadline;

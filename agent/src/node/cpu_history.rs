@@ -58,7 +58,8 @@ mod tests {
 
     #[test]
     fn history_keeps_the_peak_of_each_minute_for_one_hour() {
-        let (mut history, start) = (CpuHistory::default(), Instant::now());
+        let mut history = CpuHistory::default();
+        let start = Instant::now();
         for (second, load) in
             [(0, Some(3.4)), (30, Some(120.6)), (59, None), (60, Some(7.0)), (185, Some(9.0))]
         {

@@ -66,7 +66,8 @@ impl ProbeResult {
 
     /// Returns the address at which local clients can reach the server.
     pub fn client_address(&self) -> Option<SocketAddr> {
-        let (port, engine) = (self.client_port()?, self.engine.as_ref()?);
+        let port = self.client_port()?;
+        let engine = self.engine.as_ref()?;
         let host = engine.varz.as_ref().ok()?.host.parse().unwrap_or(Ipv4Addr::LOCALHOST.into());
         Some(dial_address(SocketAddr::new(host, port)))
     }

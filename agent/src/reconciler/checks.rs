@@ -254,7 +254,8 @@ fn leave_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 
 /// Returns a fault if too few members are reachable to elect a meta leader. Call this only when there is no leader.
 fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let (view, probe) = (&inputs.observed.view, inputs.probe?);
+    let view = &inputs.observed.view;
+    let probe = inputs.probe?;
     let leaderless_for =
         inputs.observed.leaderless_since.map(|(_, since)| inputs.now.saturating_duration_since(since));
     if leaderless_for.is_some_and(|leaderless_for| leaderless_for < STARTUP_ELECTION_TIMEOUT) {
@@ -281,7 +282,8 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 /// Returns a fault if the server appears healthy but is not a member of the meta group. A leader does not readmit a
 /// server within five minutes of its peer-remove.
 fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let (group, own_id) = (inputs.observed.view.meta_group.as_ref()?, inputs.settings.node.as_str());
+    let group = inputs.observed.view.meta_group.as_ref()?;
+    let own_id = inputs.settings.node.as_str();
     let is_member = group.members.iter().any(|member| member.name == own_id);
     (inputs.settings.engine.kind == EngineKind::NatsServer && !is_member).then(|| {
         let message = format!("this node is not yet a member of the meta group led by {}", group.leader);
@@ -291,8 +293,8 @@ fn not_member_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
 
 /// Returns a fault if the meta leader reports members as not current, which is the first reliable sign of a dead node.
 fn lagging_members_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
-    let (group, lagging) =
-        (inputs.observed.view.meta_group.as_ref()?, members_not_current(inputs).join(", "));
+    let group = inputs.observed.view.meta_group.as_ref()?;
+    let lagging = members_not_current(inputs).join(", ");
     (!lagging.is_empty()).then(|| {
         let message = format!("meta leader {} reports these members as not current: {lagging}", group.leader);
         Fault::new(Reason::MemberNotCurrent, message).mark_public()
@@ -418,7 +420,8 @@ fn source_mismatch_fault(peers: &[crate::node::PeerProbe]) -> Option<Fault> {
     if names.is_empty() {
         return None;
     }
-    let (names, source_ips) = (names.join(", "), source_ips.into_iter().collect::<Vec<_>>().join(", "));
+    let names = names.join(", ");
+    let source_ips = source_ips.into_iter().collect::<Vec<_>>().join(", ");
     let message = format!(
         "this node is blocked by {names}: its source address {source_ips} is not in its registry entry"
     );

@@ -48,8 +48,10 @@ mod tests {
 
     #[test]
     fn generic_exit_does_not_replace_a_specific_cause_in_a_crash_loop() {
-        let (mut cause, now) = (CrashCause::default(), Instant::now());
-        let (queue, killed) = (Reason::NimsforestWorkQueue, Reason::EngineExited);
+        let mut cause = CrashCause::default();
+        let now = Instant::now();
+        let queue = Reason::NimsforestWorkQueue;
+        let killed = Reason::EngineExited;
         let mut resolve = |reason, is_crash_loop, seconds| {
             cause.resolve(Fault::new(reason, ""), is_crash_loop, now + Duration::from_secs(seconds)).reason
         };

@@ -120,7 +120,9 @@ mod tests {
 
     /// Feeds in each reason once a second for the given number of seconds, and returns the logged messages.
     fn logged_actions(timeline: &[(Option<Reason>, u32)]) -> Vec<CheckLogAction> {
-        let (mut policy, mut now, mut old) = (LogPolicy::default(), Instant::now(), check_result(None));
+        let mut policy = LogPolicy::default();
+        let mut now = Instant::now();
+        let mut old = check_result(None);
         let mut actions = Vec::new();
         for (reason, seconds) in timeline {
             for _ in 0..*seconds {
@@ -135,7 +137,8 @@ mod tests {
 
     #[test]
     fn normal_start_logs_no_warning() {
-        let (unreachable, leaderless) = (Reason::NatsUnreachable, Reason::JetstreamNoLeader);
+        let unreachable = Reason::NatsUnreachable;
+        let leaderless = Reason::JetstreamNoLeader;
         let timeline = [(Some(unreachable), 5), (Some(leaderless), 10), (None, 60)];
         assert_eq!(
             logged_actions(&timeline),
@@ -145,7 +148,8 @@ mod tests {
 
     #[test]
     fn persistent_startup_condition_logs_one_warning() {
-        let (unreachable, leaderless) = (Reason::PeerUnreachable, Reason::JetstreamNoLeader);
+        let unreachable = Reason::PeerUnreachable;
+        let leaderless = Reason::JetstreamNoLeader;
         assert_eq!(
             logged_actions(&[(Some(unreachable), 100)]),
             [CheckLogAction::Info(unreachable), CheckLogAction::Warning(unreachable)]
@@ -163,7 +167,8 @@ mod tests {
 
     #[test]
     fn non_transient_fault_logs_a_warning_immediately() {
-        let (refused, wait) = (Reason::ShareWrongPassword, Reason::EngineStarting);
+        let refused = Reason::ShareWrongPassword;
+        let wait = Reason::EngineStarting;
         assert_eq!(logged_actions(&[(Some(refused), 50)]), [CheckLogAction::Warning(refused)]);
         let after = logged_actions(&[(Some(wait), 2), (Some(refused), 50), (None, 2)]);
         assert_eq!(

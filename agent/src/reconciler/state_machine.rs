@@ -350,7 +350,8 @@ mod tests {
     #[test]
     fn applies_run_without_delay_only_while_they_make_progress() {
         let undelayed_applies = |outcome: fn(usize) -> usize| {
-            let (step, now) = (StepName::Leave, Instant::now());
+            let step = StepName::Leave;
+            let now = Instant::now();
             let mut machine = ReconcileStateMachine::new(&[step], Duration::from_secs(5));
             machine.handle_event(ReconcileEvent::PassRequested, now, 0.0);
             let applies = |number: &usize| {

@@ -209,7 +209,8 @@ impl Reconciler {
         self.systemd.notify_ready();
         self.stop_engine_if_removed();
         loop {
-            let (mut shutdown, mut skip_publish) = (None, false);
+            let mut shutdown = None;
+            let mut skip_publish = false;
             tokio::select! {
                 _ = poll_timer.tick() => skip_publish = !self.handle_poll_tick(),
                 _ = heartbeat.tick() => {
@@ -307,7 +308,8 @@ impl Reconciler {
     }
 
     fn handle_checked(&mut self, name: StepName, outcome: CheckOutcome) {
-        let (binary, addresses) = (self.observed.binary_identity, self.observed.addresses());
+        let binary = self.observed.binary_identity;
+        let addresses = self.observed.addresses();
         for update in outcome.facts {
             self.observed.apply_update(update);
         }

@@ -124,7 +124,8 @@ impl ShareStep {
 
     /// Returns whether the agent's own mount is present. Reads only the mount table, never the share.
     async fn is_mounted(&self) -> bool {
-        let (mounter, mountpoint) = (Arc::clone(&self.mounter), self.share.mountpoint.clone());
+        let mounter = Arc::clone(&self.mounter);
+        let mountpoint = self.share.mountpoint.clone();
         let job = move || mounter.mount_at(&mountpoint);
         let mounted = self.mount_worker.run("reading the mount table", self.timeouts.connect, job).await;
         matches!(mounted, Ok(Ok(mount)) if self.is_configured_share(&mount))
@@ -139,7 +140,8 @@ impl ShareStep {
         if !self.is_mounted().await {
             return Ok(false);
         }
-        let (mounter, mountpoint) = (Arc::clone(&self.mounter), self.share.mountpoint.clone());
+        let mounter = Arc::clone(&self.mounter);
+        let mountpoint = self.share.mountpoint.clone();
         let job = move || mounter.detach(&mountpoint).map(|()| std::fs::remove_dir(&mountpoint));
         let result = self.mount_worker.run("detaching the share", self.timeouts.mount, job).await;
         match result.map_err(|err| self.worker_fault(&err))? {
@@ -157,7 +159,8 @@ impl ShareStep {
     /// # Errors
     /// Fails with `share_mount_failed` and the kernel's error if an unmount fails.
     pub async fn detach_all(&self) -> Result<(), Fault> {
-        let (mounter, mountpoint) = (Arc::clone(&self.mounter), self.share.mountpoint.clone());
+        let mounter = Arc::clone(&self.mounter);
+        let mountpoint = self.share.mountpoint.clone();
         let job = move || {
             while let Ok(mount) = mounter.mount_at(&mountpoint)
                 && is_cifs(&mount)
@@ -256,7 +259,8 @@ impl ShareStep {
     }
 
     async fn observe_mount(&self) -> Result<MountState, Fault> {
-        let (mounter, share) = (Arc::clone(&self.mounter), Arc::clone(&self.share));
+        let mounter = Arc::clone(&self.mounter);
+        let share = Arc::clone(&self.share);
         let description = format!("probing {}", self.share.mountpoint.display());
         self.probe_worker
             .run(&description, self.timeouts.probe, move || {
@@ -291,7 +295,8 @@ impl ShareStep {
         dead_mount: Option<MountEntry>,
     ) -> Result<(), Fault> {
         let request = MountRequest::new(&self.share, address, password)?;
-        let (mounter, share) = (Arc::clone(&self.mounter), Arc::clone(&self.share));
+        let mounter = Arc::clone(&self.mounter);
+        let share = Arc::clone(&self.share);
         let description = format!("mounting {} at {}", request.source, share.mountpoint.display());
         let job = move || blocking::mount(mounter.as_ref(), &share, address, &request, dead_mount.as_ref());
         self.mount_worker

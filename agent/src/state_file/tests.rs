@@ -25,7 +25,8 @@ pub(crate) fn settings(dir: &Path) -> AgentSettings {
 /// Checks that `text` parses, is written back byte for byte, and counts as damaged when truncated.
 fn assert_round_trip<T: Persisted>(name: &str, text: &str) {
     let dir = tempfile::tempdir().unwrap();
-    let (file, path) = (StateFile::<T>::new(&settings(dir.path())), dir.path().join(name));
+    let file = StateFile::<T>::new(&settings(dir.path()));
+    let path = dir.path().join(name);
     fs::write(&path, text).unwrap();
     let value = file.try_read().unwrap().unwrap_or_else(|| panic!("failed to parse {name}"));
     file.remove().unwrap();

@@ -98,7 +98,8 @@ impl EngineStep {
 
     async fn run_check(self, observed: ObservedState) -> CheckOutcome {
         let id_conflict = self.secrets_store.id_conflict(&observed).await;
-        let (step, snapshot) = (self.clone(), observed.clone());
+        let step = self.clone();
+        let snapshot = observed.clone();
         let comparison = run_blocking(move || {
             // Read this first, because the next configuration does not apply to the running server yet.
             let routes_encrypted = snapshot.engine.pid.map(|_| routes_use_tls(&step.settings));

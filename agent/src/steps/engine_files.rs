@@ -32,7 +32,8 @@ pub(super) struct EngineFiles {
 
 impl EngineFiles {
     pub(super) fn new(settings: &AgentSettings) -> Self {
-        let (engine, files) = (&settings.engine, settings.engine.launch_options.files.clone());
+        let engine = &settings.engine;
+        let files = settings.engine.launch_options.files.clone();
         let share = settings.share.as_ref().map(|share| share.mountpoint.clone());
         let share = share.filter(|share| files.iter().any(|file| file.source.starts_with(share)));
         Self { files, dir: launch_options::files_dir(settings), user: engine.user.clone(), share }
@@ -126,7 +127,8 @@ impl EngineFiles {
 
     /// Returns the paths in the destination directory that are neither a desired file nor a parent of one.
     fn unexpected_paths(&self) -> io::Result<Vec<PathBuf>> {
-        let (mut unexpected, mut dirs) = (Vec::new(), vec![self.dir.clone()]);
+        let mut unexpected = Vec::new();
+        let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             let entries = match fs::read_dir(&dir) {
                 Err(err) if err.kind() == io::ErrorKind::NotFound => continue,

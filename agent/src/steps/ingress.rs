@@ -98,7 +98,8 @@ impl IngressStep {
         supervisor_tx: DesiredRunSender,
         versions: &VersionCache,
     ) -> Self {
-        let (versions, state) = (versions.clone(), Arc::default());
+        let versions = versions.clone();
+        let state = Arc::default();
         Self { settings, binary, secrets_store, certificates, supervisor_tx, versions, state }
     }
 
@@ -169,10 +170,8 @@ impl IngressStep {
                 decide_stop(observed.ingress_server, is_stop_requested, cause)
             }
             DesiredIngress::Run(spec, clients) => {
-                let (binary_problem, method) = (
-                    self.binary.pending_download(observed)?,
-                    self.update_method(spec, observed.ingress_server.pid)?,
-                );
+                let binary_problem = self.binary.pending_download(observed)?;
+                let method = self.update_method(spec, observed.ingress_server.pid)?;
                 let is_requested =
                     self.state().last_request.as_ref() == Some(&DesiredRun::Run(spec.command.clone()));
                 let is_configured = binary_problem.is_none()
@@ -232,7 +231,8 @@ impl IngressStep {
     }
 
     async fn run_check(self, observed: ObservedState) -> CheckOutcome {
-        let (step, snapshot) = (self.clone(), observed.clone());
+        let step = self.clone();
+        let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await;
         let (result, report) = match comparison {
             Ok((DesiredIngress::Run(_, clients), Decision::InSync(detail))) => {
@@ -287,7 +287,8 @@ impl IngressStep {
             self.request_run(DesiredRun::Stop { reason: fault.message.clone() });
             return Err(fault);
         }
-        let (step, snapshot) = (self.clone(), observed.clone());
+        let step = self.clone();
+        let snapshot = observed.clone();
         let (desired, decision) = run_blocking(move || step.compare(&snapshot)).await?;
         match (desired, decision) {
             (_, Decision::InSync(detail)) => Ok(detail),
@@ -317,9 +318,12 @@ impl IngressStep {
             ));
         }
         self.binary.download_if_needed(observed).await?;
-        let (step, blocking_spec, pid) = (self.clone(), spec.clone(), observed.ingress_server.pid);
+        let step = self.clone();
+        let blocking_spec = spec.clone();
+        let pid = observed.ingress_server.pid;
         let method = run_blocking(move || step.update_method(&blocking_spec, pid)).await?;
-        let (step, spec_to_write) = (self.clone(), spec.clone());
+        let step = self.clone();
+        let spec_to_write = spec.clone();
         let draft = run_blocking(move || {
             step.certificates.persist()?;
             spec_to_write.write_draft()

@@ -77,7 +77,8 @@ impl LeaveStep {
     #[must_use]
     pub fn new(settings: Arc<AgentSettings>, registrar: NodeRegistrar, secrets_store: SecretsStore) -> Self {
         let request_file = LeaveRequestFile::new(&settings);
-        let (client, quorum_short_since) = (Arc::default(), Arc::default());
+        let client = Arc::default();
+        let quorum_short_since = Arc::default();
         let is_nimsforest = settings.engine.kind == EngineKind::Nimsforest;
         let evacuator = Evacuator::with_nimsforest_streams(if is_nimsforest {
             &streams::HOLDER_MANAGED_STREAMS
@@ -189,7 +190,8 @@ impl LeaveStep {
     }
 
     async fn run_apply(self, observed: ObservedState) -> Result<String, Fault> {
-        let (step, snapshot) = (self.clone(), observed.clone());
+        let step = self.clone();
+        let snapshot = observed.clone();
         let work = run_blocking(move || Ok(step.pending_work(&snapshot))).await?;
         let (action, request, record) = match work {
             PendingLeaveWork::Nothing(cause) => return Ok(cause.to_owned()),
@@ -237,7 +239,8 @@ impl LeaveStep {
                 Ok(format!("peer-removed {name} from the meta group"))
             }
             LeaveAction::WriteTombstone(departed) => {
-                let (forest, id) = (self.settings.forest.clone(), parse_node_id(&departed)?);
+                let forest = self.settings.forest.clone();
+                let id = parse_node_id(&departed)?;
                 let remove_entry =
                     move |registry: &_| registry::remove_node(registry, &forest, &id, Timestamp::now());
                 self.registrar.apply_change(share_dir(&observed)?, remove_entry).await?;

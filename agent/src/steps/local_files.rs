@@ -159,7 +159,8 @@ impl Step for DataDirStep {
     }
 
     fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
-        let (path, store) = (self.path.clone(), self.store.clone());
+        let path = self.path.clone();
+        let store = self.store.clone();
         let create = move || {
             // The store may have changed since the check.
             store.check()?;

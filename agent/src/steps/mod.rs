@@ -123,7 +123,8 @@ fn build_steps(
         IngressStep::new(Arc::clone(settings), auxiliary_binary, stores(), supervisor_tx.clone(), versions);
     let leave = LeaveStep::new(Arc::clone(settings), registrar.clone(), secrets_store.clone());
     let firewall = FirewallStep::new(Arc::clone(settings), Arc::new(SystemFirewallTools::new(search_path)));
-    let (forest, node) = (settings.forest.clone(), settings.node.clone());
+    let forest = settings.forest.clone();
+    let node = settings.node.clone();
     let update_worker = Arc::clone(&registrar.update_worker);
     let steps: OrderedSteps = vec![
         (StepName::Address, Arc::new(address)),

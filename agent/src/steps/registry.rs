@@ -72,7 +72,8 @@ impl NodeRegistrar {
         let queue = Arc::new(UpdateQueue::new(queue_lock::lock_path(&settings)));
         let instance = super::instance_digest(&settings.state_dir).into();
         let update_worker = Arc::new(IoWorker::new("registry-update"));
-        let (duplicate_detector, was_in_sync) = (Arc::default(), Arc::default());
+        let duplicate_detector = Arc::default();
+        let was_in_sync = Arc::default();
         Self {
             settings,
             instance,
@@ -105,7 +106,9 @@ impl NodeRegistrar {
         &self,
         dir: &ShareDir,
     ) -> Result<(Result<DocumentSnapshot<Registry>, DocumentReadError>, Vec<String>), Fault> {
-        let (backend, files, timeouts) = (self.backend(dir)?, self.files(), self.timeouts.clone());
+        let backend = self.backend(dir)?;
+        let files = self.files();
+        let timeouts = self.timeouts.clone();
         let operation = format!("reading {}", self.settings.registry.display());
         let read = move || {
             let snapshot = registry::read::<Registry>(&backend, &SystemClock, &timeouts, &files);
@@ -145,7 +148,8 @@ impl NodeRegistrar {
         addresses: &NodeAddresses,
         cached: Option<Arc<Registry>>,
     ) -> Result<RegistrationResult, Fault> {
-        let (mut probes, mut unresponsive) = (ProbeResults::default(), Vec::new());
+        let mut probes = ProbeResults::default();
+        let mut unresponsive = Vec::new();
         for _ in 0..MAX_PROBE_ROUNDS {
             match self.try_register(dir, self.registration(addresses, probes.clone()), cached.clone()).await?
             {
@@ -182,7 +186,8 @@ impl NodeRegistrar {
         dir: &ShareDir,
         change: impl Fn(&Registry) -> Option<Registry> + Send + 'static,
     ) -> Result<UpdateOutcome, Fault> {
-        let (backend, timeouts) = (self.backend(dir)?, self.timeouts.clone());
+        let backend = self.backend(dir)?;
+        let timeouts = self.timeouts.clone();
         let options = UpdateOptions { files: self.files(), ..UpdateOptions::default() };
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
@@ -205,13 +210,16 @@ impl NodeRegistrar {
         cached: Option<Arc<Registry>>,
     ) -> Result<Result<RegistrationResult, Vec<NodeEntry>>, Fault> {
         let backend = self.backend(dir)?;
-        let (timeouts, files, settings) = (self.timeouts.clone(), self.files(), Arc::clone(&self.settings));
+        let timeouts = self.timeouts.clone();
+        let files = self.files();
+        let settings = Arc::clone(&self.settings);
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
         // The update has its own timeout, and handling corrupt content takes additional time.
         let deadline = 2 * timeouts.overall + 4 * timeouts.stale_after;
         let job = move || {
-            let (mut action, mut entry) = (RegistrationAction::None, Value::Null);
+            let mut action = RegistrationAction::None;
+            let mut entry = Value::Null;
             let create_missing = settings.share.is_none()
                 || (cached.is_some() && is_forest_directory(&backend, &settings, &timeouts));
             let options = UpdateOptions { create_missing, files, intent: Some(registration.to_intent()) };
@@ -250,8 +258,8 @@ impl NodeRegistrar {
     }
 
     fn registration(&self, addresses: &NodeAddresses, probes: ProbeResults) -> Registration {
-        let (listen, version_record) =
-            (self.settings.listen, downgrade_guard::read_version_record(&self.settings));
+        let listen = self.settings.listen;
+        let version_record = downgrade_guard::read_version_record(&self.settings);
         Registration {
             forest: self.settings.forest.clone(),
             node: self.settings.node.clone(),
@@ -335,7 +343,8 @@ impl Step for RegistryStep {
     }
 
     fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
-        let (registrar, cached) = (self.registrar.clone(), self.cache.registry_with_own_entry());
+        let registrar = self.registrar.clone();
+        let cached = self.cache.registry_with_own_entry();
         async move {
             let (Some(dir), Some(addresses)) = (&observed.share_dir, observed.addresses()) else {
                 return Err(Fault::new(

@@ -59,10 +59,12 @@ impl SecretsStore {
     /// or if they cannot be written.
     pub async fn ensure_bootstrapped(&self, dir: &ShareDir) -> Result<bool, Fault> {
         let settings = Arc::clone(&self.registrar.settings);
-        let (cached, marker) = (read_cached_secrets(&settings.state_dir), JoinMarkerFile::new(&settings));
+        let cached = read_cached_secrets(&settings.state_dir);
+        let marker = JoinMarkerFile::new(&settings);
         let repair_source = cached.clone();
         let backend = self.registrar.backend(dir)?;
-        let (timeouts, files) = (self.registrar.timeouts.clone(), self.registrar.files());
+        let timeouts = self.registrar.timeouts.clone();
+        let files = self.registrar.files();
         let change = move |shared: &ClusterDocument| {
             let registry = match registry::read::<Registry>(&backend, &SystemClock, &timeouts, &files) {
                 Ok(snapshot) => snapshot.doc,
@@ -93,7 +95,8 @@ impl SecretsStore {
                     let bootstrap_id = Secret::generate().expose().to_owned();
                     // Write the marker first, because without it no node would be allowed to start the first server.
                     marker.write_phase(&bootstrap_id, JoinPhase::Bootstrapping)?;
-                    let (node, now) = (&settings.node, Timestamp::now());
+                    let node = &settings.node;
+                    let now = Timestamp::now();
                     let bootstrapped = shared.bootstrap(node, &bootstrap_id, now);
                     if settings.engine.kind == EngineKind::Nimsforest {
                         return Ok(bootstrapped);
@@ -133,7 +136,8 @@ impl SecretsStore {
         change: impl FnMut(&ClusterDocument) -> Result<Option<ClusterDocument>, Fault> + Send + 'static,
     ) -> Result<bool, Fault> {
         let registrar = &self.registrar;
-        let (backend, timeouts) = (registrar.backend(dir)?, registrar.timeouts.clone());
+        let backend = registrar.backend(dir)?;
+        let timeouts = registrar.timeouts.clone();
         let files = cluster_record::document_paths(&registrar.settings.forest);
         let owner = ProcessIdentity::current(&format!("forest-agent {}", registrar.settings.node));
         let operation = format!("updating {}", dir.path().join(&files.file).display());
@@ -184,7 +188,8 @@ impl SecretsStore {
     /// Reads the secrets from the share. `Err` holds the check result to report if that fails.
     async fn read(&self, dir: &ShareDir) -> Result<ClusterDocument, Result<StepCheck, Fault>> {
         let registrar = &self.registrar;
-        let (backend, timeouts) = (registrar.backend(dir).map_err(Err)?, registrar.timeouts.clone());
+        let backend = registrar.backend(dir).map_err(Err)?;
+        let timeouts = registrar.timeouts.clone();
         let files = cluster_record::document_paths(&registrar.settings.forest);
         let path = dir.path().join(&files.file).display().to_string();
         let read = move || registry::read::<ClusterDocument>(&backend, &SystemClock, &timeouts, &files);
@@ -209,7 +214,8 @@ impl SecretsStore {
         let path = self.cache_path.clone();
         let cached_bytes =
             run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
-        let (cache, text) = (self.cache_path.clone(), secrets.render());
+        let cache = self.cache_path.clone();
+        let text = secrets.render();
         let is_cached = cached_bytes == text.as_bytes();
         if !is_cached
             && ClusterDocument::parse(&cached_bytes)

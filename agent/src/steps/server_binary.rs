@@ -48,7 +48,8 @@ impl AuxiliaryServerBinary {
 
     /// Downloads the binary if necessary.
     pub(super) async fn download_if_needed(&self, observed: &ObservedState) -> Result<(), Fault> {
-        let (this, snapshot) = (self.clone(), observed.clone());
+        let this = self.clone();
+        let snapshot = observed.clone();
         let pending = run_blocking(move || this.pending_download(&snapshot)).await?;
         let (Some(_), Some(downloader)) = (pending, &self.downloader) else {
             return Ok(());

@@ -96,7 +96,8 @@ impl Step for RegistryDirStep {
     fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
         match self {
             Self::Mounted { share, helper_socket, .. } => {
-                let (share, asked) = (Arc::clone(share), helper_socket.clone());
+                let share = Arc::clone(share);
+                let asked = helper_socket.clone();
                 async move {
                     match asked {
                         Some(socket) => mount_helper::request_mount(&socket).await,
@@ -106,7 +107,8 @@ impl Step for RegistryDirStep {
                 .boxed()
             }
             Self::Local { path, io_worker } => {
-                let (path, io_worker) = (path.clone(), Arc::clone(io_worker));
+                let path = path.clone();
+                let io_worker = Arc::clone(io_worker);
                 async move {
                     let operation = format!("creating {}", path.display());
                     let display_path = path.display().to_string();

@@ -76,7 +76,9 @@ impl WitnessStep {
         supervisor_tx: DesiredRunSender,
         versions: &VersionCache,
     ) -> Self {
-        let (last_request, client, remover) = (Arc::default(), Arc::default(), PeerRemover::default());
+        let last_request = Arc::default();
+        let client = Arc::default();
+        let remover = PeerRemover::default();
         let admin_server =
             AdminServer::new(Arc::clone(&settings), binary.path.clone(), supervisor_tx.clone());
         let versions = versions.clone();
@@ -180,8 +182,11 @@ impl WitnessStep {
             ));
         };
         let binary = self.binary.path.clone()?;
-        let (settings, tls) = (&*self.settings, self.certificates.current(record, address)?);
-        let (name, credentials, tls) = (&assignment.name, record.active_credentials(), tls.as_ref());
+        let settings = &*self.settings;
+        let tls = self.certificates.current(record, address)?;
+        let name = &assignment.name;
+        let credentials = record.active_credentials();
+        let tls = tls.as_ref();
         let plan = witness::WitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
         let spec = match self.settings.engine.kind {
             EngineKind::NatsServer => plan.launch_spec_for_nats_server(&membership.routes),
@@ -237,7 +242,8 @@ impl WitnessStep {
             self.request_stop(&fault.message);
             return Err(fault);
         }
-        let (step, snapshot) = (self.clone(), observed.clone());
+        let step = self.clone();
+        let snapshot = observed.clone();
         let comparison = run_blocking(move || step.compare(&snapshot)).await?;
         let action = match comparison.decision {
             Decision::Pending(_, action) => action,
@@ -338,8 +344,9 @@ impl WitnessStep {
     ) -> Result<String, Fault> {
         self.binary.download_if_needed(observed).await?;
         let (spec, digest) = self.launch_spec(membership, observed, assignment)?;
-        let (settings, name, spec_to_write) =
-            (Arc::clone(&self.settings), assignment.name.clone(), spec.clone());
+        let settings = Arc::clone(&self.settings);
+        let name = assignment.name.clone();
+        let spec_to_write = spec.clone();
         let running = observed.witness;
         run_blocking(move || {
             let loaded_config = LoadedWitnessConfigFile::new(&settings);

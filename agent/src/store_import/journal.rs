@@ -216,7 +216,8 @@ impl ImportJournalFile {
     pub fn read(&self) -> Result<Option<ImportJournal>, Fault> {
         // The snapshot directory exists from before the first change until the import is done.
         if self.file.is_damaged() && self.data_dir.join(SNAPSHOT_DIR_NAME).exists() {
-            let (path, dir) = (self.path().display(), self.data_dir.display());
+            let path = self.path().display();
+            let dir = self.data_dir.display();
             let message = format!("{path} is corrupt while a store import is in progress");
             return Err(Fault::new(Reason::StateDir, message).with_remedy(format!(
                 "check for {dir}/jetstream.standalone-0, which holds the intact streams; if it does not \

@@ -126,7 +126,8 @@ pub async fn snapshot_stream(
     }
     out.sync_all().await.map_err(write_fault)?;
     let field = |key: &str| reply.get(key).or_else(|| stream.get(key)).cloned().unwrap_or_default();
-    let (config, state) = (field("config"), field("state"));
+    let config = field("config");
+    let state = field("state");
     let range = message_range(Some(&state));
     let progress = RestoreProgress::Pending;
     Ok(ImportedStream { name, snapshot: file.to_owned(), config, state, range, consumers, progress })

@@ -165,8 +165,8 @@ fn describe_exit(status: ExitStatus) -> String {
 fn render_config(settings: &AgentSettings, credentials: &Credentials, log: &Path, store: &Path) -> String {
     use std::os::unix::ffi::OsStrExt as _;
     let quoted = |path: &Path| quote(path.as_os_str().as_bytes());
-    let (user, password) =
-        (quote(credentials.user.as_bytes()), quote(credentials.password.expose().as_bytes()));
+    let user = quote(credentials.user.as_bytes());
+    let password = quote(credentials.password.expose().as_bytes());
     format!(
         "# written by forest-agent import-store\nserver_name: \"store-import\"\n\
          listen: \"{listen}:-1\"\nlog_file: {log}\n\

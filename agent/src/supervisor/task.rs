@@ -255,7 +255,8 @@ impl SupervisorTask {
             return;
         };
         let ProcessExit { code, signal } = exit;
-        let (child, pid) = (self.deps.name.as_str(), process.pid());
+        let child = self.deps.name.as_str();
+        let pid = process.pid();
         match self.state.phase {
             SupervisorPhase::Stopping { .. } => {
                 tracing::info!(child, pid, code, signal, "child process stopped on request")
@@ -344,7 +345,8 @@ impl SupervisorTask {
     }
 
     async fn save_record(&self, record: Option<PidRecord>) {
-        let (records, name) = (Arc::clone(&self.deps.records), self.deps.name.clone());
+        let records = Arc::clone(&self.deps.records);
+        let name = self.deps.name.clone();
         run_blocking(move || records.set(&name, record)).await;
     }
 

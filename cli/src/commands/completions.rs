@@ -40,7 +40,8 @@ const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the script that registers morpheus as its own completer in `shell`.
 pub fn registration_script(shell: Shell) -> String {
-    let (mut script, name) = (Vec::new(), "morpheus");
+    let mut script = Vec::new();
+    let name = "morpheus";
     if let Some(shell) = Shells::builtins().completer(&shell.to_string()) {
         // Writing to a vector cannot fail.
         let _ = shell.write_registration(COMPLETION_VARIABLE, name, name, name, &mut script);

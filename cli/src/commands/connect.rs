@@ -247,7 +247,8 @@ async fn run_tunnel(
 
 /// Reads a stream to its end and returns the last bytes. A read error counts as the end of the stream.
 async fn read_tail(mut reader: impl AsyncRead + Unpin) -> String {
-    let (mut tail, mut buffer) = (Vec::new(), vec![0; MAX_STDERR_TAIL_BYTES]);
+    let mut tail = Vec::new();
+    let mut buffer = vec![0; MAX_STDERR_TAIL_BYTES];
     while let Ok(read @ 1..) = reader.read(&mut buffer).await {
         tail.extend_from_slice(&buffer[..read]);
         tail.drain(..tail.len().saturating_sub(MAX_STDERR_TAIL_BYTES));

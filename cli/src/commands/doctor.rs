@@ -97,7 +97,8 @@ impl ForestCommand for DoctorArgs {
         let (targets, orphans) = targets_from_entries(registry, forest);
         let http = ProbeClient::new()?;
         let probes = http.probe_all(&targets).await;
-        let (forest, now) = (forest.as_str(), Timestamp::now());
+        let forest = forest.as_str();
+        let now = Timestamp::now();
         let snapshot = ForestSnapshot {
             forest,
             probes: &probes,

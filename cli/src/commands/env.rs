@@ -45,7 +45,8 @@ impl ForestCommand for EnvArgs {
             provider.registry_client().set_variables(&record.id, &values)?;
             advice = format!("\n{}", provider.set_env(&record, &values, &mut cx.ui.progress()).await?);
         }
-        let (forest, secrets) = (&record.id, provider.registry_client().read_secrets(&record.id)?);
+        let forest = &record.id;
+        let secrets = provider.registry_client().read_secrets(&record.id)?;
         let names: Vec<&str> = secrets.env_var_names().collect();
         let changed: Vec<&str> = values.iter().map(|(name, _)| name.as_str()).collect();
         let listing = if names.is_empty() { "none".to_owned() } else { names.join(", ") };

@@ -61,7 +61,8 @@ impl ForestCommand for EventsArgs {
 impl EventsArgs {
     async fn fetch_events(&self, http: &ProbeClient, targets: &[ProbeTarget]) -> CommandOutput {
         let responses = join_all(targets.iter().map(|target| http.events(target))).await;
-        let (mut entries, mut unreachable) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut unreachable = Vec::new();
         for (target, response) in targets.iter().zip(responses) {
             match response {
                 Ok(events) => entries.extend(events.into_iter().map(|event| (target.node.as_str(), event))),

@@ -242,7 +242,8 @@ impl<P: Provider> NodeOperation<'_, P> {
         if nodes.is_some() || !auto && !self.ui.can_prompt() {
             return Ok(nodes.unwrap_or_default());
         }
-        let (report, record) = (self.probe_load().await?, self.read_record()?.1);
+        let report = self.probe_load().await?;
+        let record = self.read_record()?.1;
         if !auto {
             let can_grow = should_add_node(&report, max_nodes) && !is_single_node_only(&record);
             return Ok(u8::from(can_grow && self.ui.ask_yes_no(&add_node_prompt(&report))));

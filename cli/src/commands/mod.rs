@@ -161,13 +161,16 @@ pub async fn run(cli: Cli, env: &Environment, ui: &Ui) -> Result<CommandOutput, 
 fn ignored_sections_warning(config_path: Option<&Path>, env: &Environment) -> Option<String> {
     let path = crate::config::locate_config(config_path, env).path?;
     let sections = crate::config::legacy::ignored_sections(&crate::config::read_config_file(&path).ok()?);
-    let (path, sections) = (path.display(), sections.join(", "));
+    let path = path.display();
+    let sections = sections.join(", ");
     (!sections.is_empty())
         .then(|| format!("{path}: these sections are ignored and can be deleted: {sections}"))
 }
 
 fn version_output() -> CommandOutput {
-    let (version, commit, date) = (build::VERSION, build::COMMIT, build::DATE);
+    let version = build::VERSION;
+    let commit = build::COMMIT;
+    let date = build::DATE;
     let output = json!({"version": version, "commit": commit, "date": date, "target": build::target()});
     CommandOutput::new(output, format!("morpheus {}", *build::FULL_VERSION))
 }

@@ -142,7 +142,8 @@ pub(super) async fn run(args: &PlantArgs, cx: &CommandContext<'_>) -> Result<Com
 fn parse_target_and_size(
     positionals: &[PlantPositional],
 ) -> Result<(Option<ProviderKind>, Option<u8>), CliError> {
-    let (mut target, mut size) = (None, None);
+    let mut target = None;
+    let mut size = None;
     for positional in positionals {
         let is_duplicate = match positional {
             PlantPositional::Cloud => target.replace(ProviderKind::Hetzner).is_some(),
@@ -183,7 +184,8 @@ impl PlantCommand for PlantOperation<'_> {
         taken_names: &[String],
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let (args, registry) = (self.args, provider.read()?);
+        let args = self.args;
+        let registry = provider.read()?;
         let forest = self.choose_name(&registry, taken_names)?;
         let downloader = ServerDownloader { ui: cx.ui, env: cx.env, dry_run: args.dry_run };
         let prepared = provider
@@ -192,8 +194,8 @@ impl PlantCommand for PlantOperation<'_> {
         let launch_inputs = LaunchInputs::read(&args.launch_options, cx.env)?;
         let request = |registry: &Registry| {
             let request = provider.plant_request(registry, &forest, &prepared)?;
-            let (monitoring, launch_options) =
-                (args.monitoring.unwrap_or_default(), launch_inputs.launch_options.clone());
+            let monitoring = args.monitoring.unwrap_or_default();
+            let launch_options = launch_inputs.launch_options.clone();
             Ok::<_, CliError>(PlantRequest { count: self.node_count, monitoring, launch_options, ..request })
         };
         // Compute the record without storing it, so that a name conflict is found before anything costs money.

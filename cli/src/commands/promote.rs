@@ -36,7 +36,8 @@ impl ForestCommand for PromoteArgs {
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
         let forest = LocatedForest::locate(provider, &registry, record).await;
-        let (target, mut progress) = (forest.target(&self.node)?, cx.ui.progress());
+        let target = forest.target(&self.node)?;
+        let mut progress = cx.ui.progress();
         let node = &target.node;
         let unreachable_error =
             |cause: String| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
@@ -51,7 +52,9 @@ impl ForestCommand for PromoteArgs {
             }
             None => format!("NimsForest already runs on {node}"),
         };
-        let (node_id, ip, status) = (node.to_string(), target.ip.to_string(), "pass".to_owned());
+        let node_id = node.to_string();
+        let ip = target.ip.to_string();
+        let status = "pass".to_owned();
         let nodes = vec![NodeAction { node_id, ip, status }];
         let mut output = super::to_json(&ActionReport::new(&forest.record.id, "promote", nodes, None));
         output["seconds"] = json!(duration_secs);

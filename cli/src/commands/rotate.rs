@@ -60,7 +60,9 @@ impl ForestCommand for RotateSecretsArgs {
             let known = probed_nodes.iter().filter(|target| is_member(target)).cloned().collect();
             Ok(add_self_registered_nodes(&registry, id, known))
         };
-        let (registry_client, http, rotate_ca) = (provider.registry_client(), provider.http(), self.ca);
+        let registry_client = provider.registry_client();
+        let http = provider.http();
+        let rotate_ca = self.ca;
         // A resumed rotation that includes a new CA still replaces the CA, even without `--ca`.
         let current_rotation = registry_client
             .read_secrets(id)?
@@ -102,7 +104,8 @@ async fn rotate_share_accounts<P: Provider>(
         resume_command: format!("morpheus rotate-secrets {id} --share"),
         undo_command: None,
     });
-    let (mut nodes, mut problem) = (Vec::new(), None);
+    let mut nodes = Vec::new();
+    let mut problem = None;
     // An unreachable node must not block the others.
     for target in forest.all_targets()? {
         let result = forest.provider.rotate_share_account(forest, &target.node, &mut progress).await;

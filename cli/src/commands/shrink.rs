@@ -42,7 +42,8 @@ impl ForestCommand for ShrinkArgs {
         record: ForestRecord<P::Binaries>,
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let (id, force) = (record.id.clone(), self.force);
+        let id = record.id.clone();
+        let force = self.force;
         let forest =
             LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, &id)?).await;
         let leaving_nodes = forest.resolve_leaving_nodes(&self.nodes)?;

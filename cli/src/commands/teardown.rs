@@ -40,7 +40,8 @@ impl ForestCommand for TeardownArgs {
         record: ForestRecord<P::Binaries>,
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError> {
-        let (id, name) = (&record.id, record.id.as_str());
+        let id = &record.id;
+        let name = record.id.as_str();
         let nodes = format_node_list(&record.members);
         let prompt = match P::TEARDOWN_KEEPS_DATA && !self.data {
             true => {

@@ -255,7 +255,8 @@ impl UserAddArgs {
             (result, _) => result?,
         };
         let context = contexts.into_iter().find(|context| *context == keyring.context_name(name));
-        let (seed, ca) = (keyring.seed_path(name), keyring.ca_path());
+        let seed = keyring.seed_path(name);
+        let ca = keyring.ca_path();
         let mut text = format!(
             "{name} can connect to {id} as an external client\n\
              servers:  {urls}\n\
@@ -358,7 +359,9 @@ async fn wait_for_user_reload<P: Provider>(
     let expected_digest = (!clients.users.is_empty()).then(|| clients.digest());
     let started_at = Instant::now();
     loop {
-        let (mut pending, mut unreachable, mut last_error) = (Vec::new(), Vec::new(), String::new());
+        let mut pending = Vec::new();
+        let mut unreachable = Vec::new();
+        let mut last_error = String::new();
         for (target, report) in forest.nodes.targets.iter().zip(forest.health_reports().await) {
             let report = match report {
                 Ok(report) => report,
@@ -378,7 +381,8 @@ async fn wait_for_user_reload<P: Provider>(
             return None;
         }
         if pending.is_empty() && started_at.elapsed() > UNREACHABLE_TIMEOUT {
-            let (id, nodes) = (&forest.record.id, unreachable.join(", "));
+            let id = &forest.record.id;
+            let nodes = unreachable.join(", ");
             let message = match revoked {
                 Some(user) => format!(
                     "the agent on {nodes} is unreachable, so user {user} may keep its previous access \
@@ -406,7 +410,8 @@ async fn remove_user<P: Provider>(
     name: &str,
     progress: &mut ProgressReporter,
 ) -> Result<CommandOutput, CliError> {
-    let (id, store) = (&forest.record.id, forest.provider.registry_client());
+    let id = &forest.record.id;
+    let store = forest.provider.registry_client();
     let clients = store.read_secrets(id)?.clients();
     let valid = clients.users.iter().map(|user| user.name.to_string());
     let names: Vec<String> = valid.chain(clients.invalid_entries).collect();
@@ -444,7 +449,8 @@ async fn set_allowed_networks<P: Provider>(
     forest: &LocatedForest<'_, P>,
     networks: Option<Vec<String>>,
 ) -> Result<CommandOutput, CliError> {
-    let (id, store) = (&forest.record.id, forest.provider.registry_client());
+    let id = &forest.record.id;
+    let store = forest.provider.registry_client();
     store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
     let allowed_from =
         networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));

@@ -63,7 +63,8 @@ fn parse_machine_section(
     machine: &ConfigTable<'_>,
     env: &Environment,
 ) -> Result<MachineConfig, ConfigProblem> {
-    let (hetzner, ssh) = (machine.section("hetzner")?, machine.section("ssh")?);
+    let hetzner = machine.section("hetzner")?;
+    let ssh = machine.section("ssh")?;
     let text = |table: &ConfigTable<'_>, key| {
         table.get(key).map(|field| expand::expand_field(&field, env)).transpose()
     };

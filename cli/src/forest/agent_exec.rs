@@ -81,8 +81,10 @@ pub async fn run(
         // If the command exits before reading its input, it reports its own error.
         let _ = stdin.write_all(input.expose().as_bytes()).await;
     }
-    let (stdout, stderr) = (child.stdout.take(), child.stderr.take());
-    let (mut last_stderr_line, mut stdout_text) = (String::new(), String::new());
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
+    let mut last_stderr_line = String::new();
+    let mut stdout_text = String::new();
     let read_stderr = async {
         let Some(stderr) = stderr else { return };
         let mut lines = BufReader::new(stderr.take(MAX_OUTPUT_BYTES)).lines();

@@ -147,14 +147,16 @@ impl ForestSnapshot<'_> {
 
     /// Reports the nodes whose agents are unreachable.
     fn unreachable_node_findings(&self) -> Vec<DoctorFinding> {
-        let (mut dead, mut agent_only) = (Vec::new(), Vec::new());
+        let mut dead = Vec::new();
+        let mut agent_only = Vec::new();
         for probe in self.probes {
             let Err(cause) = &probe.health else { continue };
             let group = if probe.varz.is_ok() { &mut agent_only } else { &mut dead };
             group.push((probe.target.node.to_string(), cause.clone()));
         }
         dead.extend(self.absent.iter().map(|absent| (absent.node_id.clone(), absent.error.clone())));
-        let (total, forest) = (self.probes.len() + self.absent.len(), self.forest);
+        let total = self.probes.len() + self.absent.len();
+        let forest = self.forest;
         let finding = |group: Vec<(String, String)>, prefix: &str, next: String| {
             let (_, cause) = group.first()?;
             let message = sanitize::line(&format!("{prefix}{cause}"));

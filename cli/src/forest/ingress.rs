@@ -43,7 +43,8 @@ impl<P: Provider> LocatedForest<'_, P> {
         keyring: &Keyring,
     ) -> Result<(String, Vec<String>), CliError> {
         let secrets = self.provider.registry_client().read_secrets(&self.record.id)?;
-        let (all_users, local_users) = (secrets.clients().users, keyring.users());
+        let all_users = secrets.clients().users;
+        let local_users = keyring.users();
         let users: Vec<&ExternalUser> =
             all_users.iter().filter(|user| local_users.contains(&user.name)).collect();
         if users.is_empty() {

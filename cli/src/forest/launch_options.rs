@@ -184,7 +184,8 @@ fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(EngineFile, ArtifactConte
     };
     let read_one = |path: &PathBuf| {
         let relative_path = path.strip_prefix(base).ok().and_then(Path::to_str).ok_or_else(|| {
-            let (path, base) = (path.display(), base.display());
+            let path = path.display();
+            let base = base.display();
             usage(format!(
                 "{path} is outside {base}, the directory of forest.yaml; NimsForest locates its files \
                  relative to that directory"
@@ -246,7 +247,8 @@ mod tests {
         for name in ["conf/forest.yaml", "conf/scripts/a.lua", "other"] {
             std::fs::write(path_of(name), name).unwrap();
         }
-        let (yaml, script) = (path_of("conf/forest.yaml"), path_of("conf/scripts/a.lua"));
+        let yaml = path_of("conf/forest.yaml");
+        let script = path_of("conf/scripts/a.lua");
         let resolved = read_engine_files(&[script.clone(), yaml.clone()]).unwrap();
         let paths: Vec<_> = resolved.iter().map(|(engine_file, _)| engine_file.path.as_str()).collect();
         assert_eq!(paths, ["scripts/a.lua", "forest.yaml"]);

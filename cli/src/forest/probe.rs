@@ -367,7 +367,8 @@ impl ProbeRequest {
             .as_ref()
             .map_or_else(|err| root_cause_message(err), |response| response.status().to_string());
         tracing::debug!("GET {}: {outcome} in {} ms", self.display_url, started_at.elapsed().as_millis());
-        let (mut response, mut body) = (result?, Vec::new());
+        let mut response = result?;
+        let mut body = Vec::new();
         while body.len() <= MAX_BODY_BYTES
             && let Some(chunk) = response.chunk().await?
         {

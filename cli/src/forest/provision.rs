@@ -54,7 +54,8 @@ impl<P: Provider> NodeProvisioner<'_, P> {
     ) -> ProvisionOutcome {
         let local_addresses =
             nodes.iter().filter_map(|node| Some((node.clone(), record.address(node)?.into())));
-        let (forest, addresses) = (record.id.clone(), local_addresses.collect());
+        let forest = record.id.clone();
+        let addresses = local_addresses.collect();
         let mut outcome =
             ProvisionOutcome { forest, nodes, addresses, wait_outcomes: BTreeMap::new(), error: None };
         if !outcome.nodes.is_empty() {
@@ -144,7 +145,8 @@ impl ProvisionOutcome {
         };
         let logs_hint = self.wait_outcomes.iter().find(|(_, wait_outcome)| has_logs(wait_outcome));
         let logs_hint = logs_hint.map(|(node, _)| format!("check `morpheus logs {forest} {node}`; "));
-        let (count, logs_hint) = (pluralize(self.wait_outcomes.len(), "node"), logs_hint.unwrap_or_default());
+        let count = pluralize(self.wait_outcomes.len(), "node");
+        let logs_hint = logs_hint.unwrap_or_default();
         let message = format!(
             "{} of {count} did not become healthy in time:{}\nnext: {logs_hint}{advice}",
             unhealthy.len(),

@@ -146,7 +146,8 @@ impl SecretRotator<'_> {
         timeout: Duration,
         progress: &mut progress::ProgressReporter,
     ) -> Result<(Vec<ProbeTarget>, Result<(), CliError>), CliError> {
-        let (deadline, health_deadline) = (Instant::now() + timeout, Instant::now() + HEALTH_WAIT_TIMEOUT);
+        let deadline = Instant::now() + timeout;
+        let health_deadline = Instant::now() + HEALTH_WAIT_TIMEOUT;
         let mut secrets = self.registry_client.read_secrets(self.forest)?;
         let mut targets = (self.targets)()?;
         let current = self.require_record(&secrets)?;

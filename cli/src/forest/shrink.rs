@@ -35,7 +35,8 @@ impl<P: Provider> LocatedForest<'_, P> {
     /// # Errors
     /// Returns a [`CliError`] if a name is unknown, or if no node would remain.
     pub(crate) fn resolve_leaving_nodes(&self, names: &[String]) -> Result<Vec<NodeId>, CliError> {
-        let (forest, members) = (&self.record.id, &self.record.members);
+        let forest = &self.record.id;
+        let members = &self.record.members;
         // Also accept nodes that have already left, so that an interrupted shrink can finish, and machines that belong
         // to no member.
         let mut known = members.clone();
@@ -83,7 +84,8 @@ impl<P: Provider> LocatedForest<'_, P> {
         progress: &mut ProgressReporter,
         lost_streams: &mut Vec<String>,
     ) -> Result<(), CliError> {
-        let (provider, forest) = (self.provider, &self.record.id);
+        let provider = self.provider;
+        let forest = &self.record.id;
         let hosts = self.nodes.hosts.as_ref().map_err(Clone::clone)?;
         let registry = provider.read()?;
         let is_registered = registry.entries(forest).iter().any(|entry| entry.id == node.as_str());

@@ -124,7 +124,8 @@ impl StreamStats {
         };
         let lost_consumers: Vec<&str> =
             self.consumers.difference(&after.consumers).map(String::as_str).collect();
-        let (before, current) = (self.state, after.state);
+        let before = self.state;
+        let current = after.state;
         // Messages that retention or limits removed from the start of the stream are not losses.
         let expired =
             if self.removes_messages { current.first_seq.saturating_sub(before.first_seq) } else { 0 };

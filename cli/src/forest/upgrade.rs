@@ -33,7 +33,8 @@ impl<P: Provider> LocatedForest<'_, P> {
         restart: RestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let (targets, interrupted_at) = (self.all_targets()?.to_vec(), self.record.upgrading.clone());
+        let targets = self.all_targets()?.to_vec();
+        let interrupted_at = self.record.upgrading.clone();
         let down_nodes = match interrupted_at {
             // Start only from a healthy forest. An existing fault would be blamed on the new binary, and a second node
             // down could cost the quorum.
@@ -49,8 +50,8 @@ impl<P: Provider> LocatedForest<'_, P> {
                     .await
             }
         };
-        let (upgrade_order, previous) =
-            (UpgradeOrder { interrupted_at, down_nodes }, self.record.artifacts());
+        let upgrade_order = UpgradeOrder { interrupted_at, down_nodes };
+        let previous = self.record.artifacts();
         let order = upgrade_order.sort(&targets, |target| &target.node);
         let nodes_to_check = upgrade_order.nodes_to_check(order.iter().map(|target| &target.node));
         self.record.binaries =
@@ -58,7 +59,8 @@ impl<P: Provider> LocatedForest<'_, P> {
         let mut outcomes = Vec::new();
         for target in order {
             self.provider.update(&mut |registry| {
-                let (record, node) = (&self.record, Some(&target.node));
+                let record = &self.record;
+                let node = Some(&target.node);
                 Ok(record::set_binaries(registry, &record.id, &record.binaries, node, Timestamp::now()))
             })?;
             let result =

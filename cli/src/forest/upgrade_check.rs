@@ -318,7 +318,8 @@ mod tests {
         };
         let registry = r#"{"forests": {"grove": {"engine_version": "2.15.1"}, "wood": {}}}"#;
         let registry = Registry::parse(registry.as_bytes()).unwrap();
-        let (grove, wood) = ("grove".parse().unwrap(), "wood".parse().unwrap());
+        let grove = "grove".parse().unwrap();
+        let wood = "wood".parse().unwrap();
         let error = check_join_version(&registry, &grove, &binary("2.12.8")).await.unwrap_err();
         assert_eq!(error.reason, Reason::EngineDowngrade);
         assert!(error.message.contains("2.15.1") && error.message.contains("is 2.12.8"), "{error}");

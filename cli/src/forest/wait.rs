@@ -158,8 +158,8 @@ impl HealthWaiter<'_> {
             let mut outcomes = BTreeMap::new();
             for (node, response) in nodes.iter_mut().zip(responses) {
                 let response = response.map(|health| health.report);
-                let (id, description) =
-                    (&node.target.node, describe_stage(&node.target, &response, criteria));
+                let id = &node.target.node;
+                let description = describe_stage(&node.target, &response, criteria);
                 let stage = stages
                     .entry(id.clone())
                     .or_insert_with(|| ObservedStage { description: String::new(), since: Instant::now() });

@@ -85,8 +85,8 @@ pub(crate) async fn provision_share(
     cx: &CommandContext<'_>,
     save_password: impl Fn(&Secret) -> Result<(), CliError>,
 ) -> Result<ProvisionedShare, CliError> {
-    let (timing, desired_box) =
-        (credentials::timing_from_env(cx.env)?, DesiredStorageBox { existing_name: box_name, location });
+    let timing = credentials::timing_from_env(cx.env)?;
+    let desired_box = DesiredStorageBox { existing_name: box_name, location };
     let currency = HetznerClient::new(ApiCredentials::for_cloud_api(cx.env, Some(token.clone()))?, timing)?
         .currency()
         .await?;
@@ -145,7 +145,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// # Errors
 /// Returns the last error if the share is still unavailable after the timeout.
 pub(crate) async fn wait_for_share(cx: &CommandContext<'_>) -> Result<(), CliError> {
-    let (provider, started_at) = (HetznerProvider::open(cx.config_path, cx.env)?, Instant::now());
+    let provider = HetznerProvider::open(cx.config_path, cx.env)?;
+    let started_at = Instant::now();
     let mut progress = cx.ui.progress();
     loop {
         match provider.share_directory_exists() {
@@ -173,7 +174,8 @@ pub(crate) async fn run_on_forest(
     command: &impl ForestCommand,
     cx: &CommandContext<'_>,
 ) -> Result<CommandOutput, CliError> {
-    let (mut known_names, id) = (Vec::new(), name.parse::<ForestId>().ok());
+    let mut known_names = Vec::new();
+    let id = name.parse::<ForestId>().ok();
     if let Some(local) = open_local_provider(cx.env)? {
         let registry = local.store.read()?;
         if let Some(plan) = id.as_ref().and_then(|id| local::LocalForestPlan::find(&registry, id)) {

@@ -155,7 +155,8 @@ mod tests {
     fn resume_hint_is_returned_once_set_unless_the_command_handles_signals() {
         let state = InterruptState::default();
         assert_eq!(state.message().as_deref(), Some(""));
-        let (notice, resume_command) = ("grove keeps running".to_owned(), "morpheus a".to_owned());
+        let notice = "grove keeps running".to_owned();
+        let resume_command = "morpheus a".to_owned();
         state.clone().set_resume_hint(ResumeHint {
             notice,
             resume_command,

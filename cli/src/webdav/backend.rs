@@ -295,8 +295,8 @@ impl WebDavBackend {
             CommitBase::Any => return Ok(None),
             CommitBase::Tag(tag) => HttpValidators::from_tag(tag),
         };
-        let (condition, may_check_conditions) =
-            (base.precondition(), self.if_match_support.get() != Some(&false));
+        let condition = base.precondition();
+        let may_check_conditions = self.if_match_support.get() != Some(&false);
         if base == HttpValidators::default()
             || (may_check_conditions && matches!(condition, Some(("If-Match", _))))
         {
@@ -318,8 +318,8 @@ impl WebDavBackend {
         if current.is_same_version(&base) {
             return Ok(condition.filter(|_| may_check_conditions));
         }
-        let (path, source) =
-            (self.display_path(publish.target), "the file has changed since it was read".into());
+        let path = self.display_path(publish.target);
+        let source = "the file has changed since it was read".into();
         Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Changed, source })
     }
 
@@ -434,10 +434,9 @@ impl Backend for WebDavBackend {
         // The server may have moved the directory inside the existing one. If so, move it back.
         let nested_path = format!("{to}/{}", from.rsplit('/').next().unwrap_or(from));
         let _ = self.rename_dir(BackendOp::MoveNew, &nested_path, from);
-        let (path, source) = (
-            self.display_path(to),
-            "the target directory belongs to another client, although the server reported success".into(),
-        );
+        let path = self.display_path(to);
+        let source =
+            "the target directory belongs to another client, although the server reported success".into();
         Err(BackendError { op: BackendOp::MoveNew, path, kind: BackendErrorKind::Exists, source })
     }
 

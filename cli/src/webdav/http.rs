@@ -151,7 +151,8 @@ impl WebDavClient {
 impl HttpTransport for WebDavClient {
     fn send(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let HttpRequest { method, url, headers, body } = request;
-        let (started_at, request_line) = (Instant::now(), format!("{method} {url}"));
+        let started_at = Instant::now();
+        let request_line = format!("{method} {url}");
         let max_bytes = if method == "PROPFIND" { MAX_LISTING_BYTES } else { MAX_DOCUMENT_BYTES };
         let is_empty_put = method == "PUT" && body.is_empty();
         let method =

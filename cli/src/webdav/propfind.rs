@@ -77,8 +77,11 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<ListingEntry>, ListingErr
     let text = std::str::from_utf8(xml).map_err(|err| xml_error(&err))?;
     let mut reader = NsReader::from_str(text);
     let depth = decoded_segments(base).len() + 1;
-    let (mut entries, mut current, mut content) = (Vec::new(), ListingEntry::default(), String::new());
-    let (mut is_complete, mut nesting) = (false, 0_u32);
+    let mut entries = Vec::new();
+    let mut current = ListingEntry::default();
+    let mut content = String::new();
+    let mut is_complete = false;
+    let mut nesting = 0_u32;
     loop {
         let event = reader.read_event().map_err(|err| xml_error(&err))?;
         nesting = match &event {

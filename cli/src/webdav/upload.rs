@@ -114,7 +114,8 @@ impl ArtifactStore {
     ) -> Result<(), CliError> {
         let sent = Arc::new(AtomicU64::new(0));
         let length = bytes.len() as u64;
-        let (counter, contents) = (Arc::clone(&sent), Arc::clone(bytes));
+        let counter = Arc::clone(&sent);
+        let contents = Arc::clone(bytes);
         let chunks = (0..bytes.len().div_ceil(CHUNK_BYTES)).map(move |n| {
             let chunk = contents[n * CHUNK_BYTES..contents.len().min((n + 1) * CHUNK_BYTES)].to_vec();
             counter.fetch_add(chunk.len() as u64, Ordering::Relaxed);

@@ -39,7 +39,8 @@ fn interrupted_plant_prints_working_resume_and_undo_commands() {
     let plant = spawn_with_stderr(&mut plant);
     wait_until("plant has started a process", || !home.pids_using("forests/").is_empty());
     let stderr = interrupt(plant, Signal::INT);
-    let (resume, undo) = (value_after(&stderr, "to go on:"), value_after(&stderr, "to undo:"));
+    let resume = value_after(&stderr, "to go on:");
+    let undo = value_after(&stderr, "to undo:");
     let name = undo.strip_prefix("morpheus teardown ").expect(undo).to_owned();
     assert!(resume.contains("medium") && resume.ends_with(&format!("--name {name}")), "{resume}");
     // Run the printed commands verbatim in a shell, as an operator would.

@@ -49,7 +49,8 @@ fn teardown_succeeds_on_a_full_disk() {
     let home = TempHome::new();
     let script = "plant medium --name grove >&2; fill; morpheus teardown grove --yes; rm $state/filled; morpheus list --json";
     let output = run_on_small_disk(&home, "64m", script);
-    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{stderr}");
     assert!(stdout.contains("grove is gone") && stdout.contains("\"forests\": []"), "{stdout}{stderr}");
     assert_eq!(home.pids_using("forests/"), [0; 0]);

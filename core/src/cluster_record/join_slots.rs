@@ -121,7 +121,8 @@ mod tests {
 
     #[test]
     fn exclusive_join_slot_blocks_other_nodes_until_revoked() {
-        let (n2, n3) = (node("n2"), node("n3"));
+        let n2 = node("n2");
+        let n3 = node("n3");
         let first = bootstrapped().acquire_join_slot(&n2, None, &[]).unwrap();
         assert_eq!(ClusterDocument::parse(first.render().as_bytes()), Ok(first.clone()));
         assert_eq!(

@@ -93,7 +93,8 @@ impl ClusterDocument {
         if self.record()?.leaving.is_some() {
             return None;
         }
-        let (node, since) = (node.to_string(), rfc3339(now));
+        let node = node.to_string();
+        let since = rfc3339(now);
         self.with_leave_record(Some(&LeaveRecord { node, since, stage, witness: None }))
     }
 
@@ -173,7 +174,8 @@ mod tests {
 
     #[test]
     fn only_one_node_leaves_at_a_time_and_stages_only_advance() {
-        let (one, two) = (node("n1"), node("n2"));
+        let one = node("n1");
+        let two = node("n2");
         let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(ClusterDocument::parse(started.render().as_bytes()), Ok(started.clone()));
         assert_eq!(started.begin_leave(&two, Timestamp::UNIX_EPOCH), None);
@@ -193,7 +195,8 @@ mod tests {
 
     #[test]
     fn witness_of_a_leaving_node_is_reassigned_under_a_new_name() {
-        let (one, two) = (node("n1"), node("n2"));
+        let one = node("n1");
+        let two = node("n2");
         assert_eq!(bootstrapped().assign_witness(&two), None, "no node is leaving");
         let started = bootstrapped().begin_leave(&one, Timestamp::UNIX_EPOCH).unwrap();
         assert_eq!(started.assign_witness(&one), None, "the leaving node cannot take the witness");

@@ -126,7 +126,8 @@ impl ClusterRecord {
     #[must_use]
     pub fn trusted_cas(&self) -> Option<TrustedCas<'_>> {
         let new = self.rotation.as_ref().and_then(|rotation| rotation.ca.as_ref());
-        let (old, stage) = (self.ca.as_ref(), self.rotation_progress().stage);
+        let old = self.ca.as_ref();
+        let stage = self.rotation_progress().stage;
         match new {
             Some(new) if stage >= RotationStage::Accepted => {
                 Some(TrustedCas { issuer: new, next: None, previous: old })
@@ -170,7 +171,8 @@ impl ClusterDocument {
             return None;
         }
         let epoch = record.rotations.saturating_add(1);
-        let (route, sys) = (Credentials::generate("route"), Credentials::generate("agent"));
+        let route = Credentials::generate("route");
+        let sys = Credentials::generate("agent");
         let mut json = self.json.clone();
         json.insert(
             "rotation".to_owned(),

@@ -248,7 +248,8 @@ impl ClusterDocument {
     #[must_use]
     pub fn clients(&self) -> ExternalClients {
         let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
-        let (mut users, mut invalid_entries) = (Vec::<ExternalUser>::new(), Vec::new());
+        let mut users = Vec::<ExternalUser>::new();
+        let mut invalid_entries = Vec::new();
         match field("users") {
             Some(Value::Object(entries)) => {
                 for entry in entries {

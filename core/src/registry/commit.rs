@@ -20,7 +20,8 @@ pub(super) fn commit_document(
     if !lease.is_held()? {
         return Ok(false);
     }
-    let (staged_copy, staged_document) = (lease.staged_copy_path(), lease.staged_document_path());
+    let staged_copy = lease.staged_copy_path();
+    let staged_document = lease.staged_document_path();
     // Stage both files before publishing either, so that a full disk is detected before anything is replaced.
     for staged in [&staged_copy, &staged_document] {
         if ignore_not_found(cx.backend.stage(staged, bytes))?.is_none() {

@@ -29,7 +29,9 @@ pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
             bytes.len()
         )));
     }
-    let (mut value_count, mut in_string, mut is_escaped) = (0, false, false);
+    let mut value_count = 0;
+    let mut in_string = false;
+    let mut is_escaped = false;
     for byte in bytes {
         match byte {
             _ if is_escaped => is_escaped = false,

@@ -82,7 +82,8 @@ mod tests {
 
     #[test]
     fn remove_forest_removes_only_its_own_record_and_entries() {
-        let (grove, elm) = ("grove".parse().unwrap(), "elm".parse().unwrap());
+        let grove = "grove".parse().unwrap();
+        let elm = "elm".parse().unwrap();
         let text = r#"{"forests":{"grove":{}},"nodes":{"grove":[{"id":"a"}],"elm":[{"id":"b"}]}}"#;
         let remaining = remove_forest(&parse(text), &grove, NOW).unwrap();
         assert_eq!((remaining.forest(&grove), remaining.entries(&grove)), (None, vec![]));

@@ -182,7 +182,8 @@ impl FsBackend {
         };
         let actual = stat_of(staged)?;
         if (actual.st_uid, actual.st_gid) != (desired.st_uid, desired.st_gid) {
-            let (user, group) = (Uid::from_raw(desired.st_uid), Gid::from_raw(desired.st_gid));
+            let user = Uid::from_raw(desired.st_uid);
+            let group = Gid::from_raw(desired.st_gid);
             let chown_result =
                 rustix::fs::chownat(&self.dir, staged, Some(user), Some(group), AtFlags::empty());
             if let Err(err) = chown_result {

@@ -164,7 +164,8 @@ pub fn register(
     registration: &Registration,
 ) -> Result<RegistrationChange, RegistrationError> {
     if let Some(since) = registry.tombstone(&registration.forest, &registration.node) {
-        let (forest, node) = (registration.forest.clone(), registration.node.clone());
+        let forest = registration.forest.clone();
+        let node = registration.node.clone();
         return Err(RegistrationError::Removed { forest, node, since });
     }
     let entries = registry.entries(&registration.forest);

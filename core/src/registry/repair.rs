@@ -92,7 +92,8 @@ impl Registry {
                 .and_then(|nodes| nodes.get(forest)?.as_array().cloned())
                 .unwrap_or_default()
         };
-        let (mut nodes, cached) = (list(self), list(copy));
+        let mut nodes = list(self);
+        let cached = list(copy);
         let contains =
             |nodes: &[Value], entry: &Value| nodes.iter().any(|other| entry_id(other) == entry_id(entry));
         if loss == DataLoss::Rollback {

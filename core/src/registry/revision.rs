@@ -63,7 +63,8 @@ mod tests {
 
     #[test]
     fn update_increments_the_revision_unless_restored_from_a_newer_copy() {
-        let (first, mut next) = (map(&json!({"a": 1})), map(&json!({"a": 2})));
+        let first = map(&json!({"a": 1}));
+        let mut next = map(&json!({"a": 2}));
         increment_revision(&mut next, &first);
         let one = DocumentRevision::from_json(&next).unwrap();
         assert_eq!(one.count, 1);

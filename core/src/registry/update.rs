@@ -431,7 +431,8 @@ where
         base: &CommitBase,
         restored: Option<RestoreDetails>,
     ) -> Result<AttemptOutcome, BackendError> {
-        let (files, text) = (&self.options.files, doc.render());
+        let files = &self.options.files;
+        let text = doc.render();
         check_size(text.as_bytes()).map_err(|cause| BackendError {
             op: BackendOp::Stage,
             path: self.cx.backend.display_path(&files.file),

@@ -114,7 +114,8 @@ impl YamlKey {
 
 /// Returns a scalar's source text, including quotes, if it is on one line.
 fn source_text<'a>(location: &Location, source: &'a str) -> Option<&'a str> {
-    let (start, len) = (location.span().byte_offset()?, location.span().byte_len()?);
+    let start = location.span().byte_offset()?;
+    let len = location.span().byte_len()?;
     let start = usize::try_from(start).ok()?;
     let end = start.checked_add(usize::try_from(len).ok()?)?;
     source.get(start..end).filter(|text| !text.contains(['\n', '\r']))

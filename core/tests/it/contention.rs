@@ -27,7 +27,8 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
     let backend = || fixture.backend_with_queue(queue());
     write_marker(&backend(), &SystemClock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
 
-    let (done, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let done = AtomicBool::new(false);
+    let reads = AtomicUsize::new(0);
     thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
@@ -45,11 +46,13 @@ fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize
                 reads.fetch_add(1, Ordering::SeqCst);
             }
         });
-        let (timeouts, backend) = (&timeouts, &backend);
+        let timeouts = &timeouts;
+        let backend = &backend;
         let writers: Vec<_> = (0..THREADS)
             .map(|thread| {
                 scope.spawn(move || {
-                    let (backend, owner) = (backend(), ProcessIdentity::current(&format!("writer {thread}")));
+                    let backend = backend();
+                    let owner = ProcessIdentity::current(&format!("writer {thread}"));
                     for update in 0..updates {
                         write_marker(
                             &backend,

@@ -418,7 +418,8 @@ fn reader_retries_torn_reads_and_classifies_persistent_errors() {
         let err = read::<Registry>(&*fixture.backend(), &clock, &timeouts, &files).unwrap_err();
         assert_eq!(err.reason().code(), "registry_corrupt", "{err}");
     }
-    let (empty, start) = (TempDirFixture::new(), clock.boottime());
+    let empty = TempDirFixture::new();
+    let start = clock.boottime();
     let err = read::<Registry>(&*empty.backend(), &clock, &timeouts, &files).unwrap_err();
     let waited = clock.boottime() - start;
     assert!(!waited.is_zero() && waited <= 2 * timeouts.retry_min, "expected exactly one retry: {waited:?}");

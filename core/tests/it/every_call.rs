@@ -126,7 +126,8 @@ fn run_with_fault<B: RegistryFixture>(
     fault_at: usize,
 ) -> bool {
     let fixture = new_fixture();
-    let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+    let clock = VirtualClock::new(Timestamp::now());
+    let timeouts = RegistryTimeouts::default();
     prepare(&fixture, &clock, &timeouts, start);
     let case = format!("{start:?}, {fault:?} at call {fault_at}");
 

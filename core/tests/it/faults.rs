@@ -14,8 +14,10 @@ use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, 
 #[test]
 fn stale_lease_is_broken_despite_intermittent_outages() {
     for outage_len in [30, 60, 120] {
-        let (fixture, no_op) = (TempDirFixture::new(), || {});
-        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let fixture = TempDirFixture::new();
+        let no_op = || {};
+        let clock = VirtualClock::new(Timestamp::now());
+        let timeouts = RegistryTimeouts::default();
         let backend = fixture.backend();
         write_marker(&*backend, &clock, &ProcessIdentity::current("first"), &timeouts, "first").unwrap();
         backend.mkdir(".registry.lease").unwrap();
@@ -34,8 +36,10 @@ fn stale_lease_is_broken_despite_intermittent_outages() {
 #[test]
 fn open_file_is_replaced_once_it_is_closed() {
     for (refusals, should_succeed) in [(1, true), (5, true), (10_000, false)] {
-        let (fixture, no_op) = (TempDirFixture::new(), || {});
-        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let fixture = TempDirFixture::new();
+        let no_op = || {};
+        let clock = VirtualClock::new(Timestamp::now());
+        let timeouts = RegistryTimeouts::default();
         write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first")
             .unwrap();
         let faulty =
@@ -59,8 +63,10 @@ fn open_file_is_replaced_once_it_is_closed() {
 #[test]
 fn process_does_not_wait_for_its_own_abandoned_lease() {
     let injected = (0..).take_while(|fault_at| {
-        let (fixture, no_op) = (TempDirFixture::new(), || {});
-        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let fixture = TempDirFixture::new();
+        let no_op = || {};
+        let clock = VirtualClock::new(Timestamp::now());
+        let timeouts = RegistryTimeouts::default();
         let backend = fixture.backend();
         let faulty = FaultyBackend::new(fixture.backend(), *fault_at, InjectedFault::Outage(20), &no_op);
         for (name, backend) in [("first", &faulty as &dyn Backend), ("second", &*backend)] {
@@ -88,8 +94,10 @@ fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
 /// registry without waiting. The dead holder's change is included.
 #[test]
 fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
-    let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
-    let (fixture, no_op) = (TempDirFixture::simulating_cifs(), || {});
+    let clock = VirtualClock::new(Timestamp::now());
+    let timeouts = RegistryTimeouts::default();
+    let fixture = TempDirFixture::simulating_cifs();
+    let no_op = || {};
     write_marker(&*fixture.backend(), &clock, &ProcessIdentity::current("first"), &timeouts, "first")
         .unwrap();
     for fault_at in 0..200 {
@@ -131,7 +139,8 @@ fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
 fn update_succeeds_when_the_response_to_a_completed_call_is_lost() {
     let outcomes = (0..).map_while(|fault_at| {
         let fixture = TempDirFixture::new();
-        let (clock, timeouts) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+        let clock = VirtualClock::new(Timestamp::now());
+        let timeouts = RegistryTimeouts::default();
         let no_op = || {};
         let faulty = FaultyBackend::new(fixture.backend(), fault_at, InjectedFault::ResponseLost, &no_op);
         let result =

@@ -76,7 +76,9 @@ impl<'a> FaultyBackend<'a> {
         fault: InjectedFault,
         after_call: &'a (dyn Fn() + Sync),
     ) -> Self {
-        let (calls, dead, faulted_op) = (AtomicUsize::new(0), AtomicBool::new(false), OnceLock::new());
+        let calls = AtomicUsize::new(0);
+        let dead = AtomicBool::new(false);
+        let faulted_op = OnceLock::new();
         Self { inner, fault_at, fault, calls, refusals: AtomicUsize::new(0), dead, faulted_op, after_call }
     }
 
@@ -238,7 +240,8 @@ impl Backend for FaultyBackend<'_> {
             && self.refusals.fetch_add(1, Ordering::SeqCst) < times
         {
             let _ = self.inner.remove(request.target);
-            let (path, source) = (request.target.to_owned(), io::Error::other("injected").into());
+            let path = request.target.to_owned();
+            let source = io::Error::other("injected").into();
             return Err(BackendError {
                 op: BackendOp::Publish,
                 path,

@@ -158,7 +158,8 @@ impl Backend for ScheduledUpdater<'_> {
 /// Runs all updates in the order given by `seed`, and returns the names of acknowledged updates that are missing.
 fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
     let fixture = TempDirFixture::new();
-    let (clock, scheduler) = (VirtualClock::new(Timestamp::now()), CallScheduler::default());
+    let clock = VirtualClock::new(Timestamp::now());
+    let scheduler = CallScheduler::default();
     let timeouts = RegistryTimeouts {
         // All updaters share one clock, so the waiters' delays must not use up the holder's hold time.
         retry_min: Duration::from_millis(1),
@@ -170,8 +171,11 @@ fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
     let inner = fixture.backend();
     thread::scope(|scope| {
         for updater in 0..UPDATERS {
-            let (fixture, inner, clock, scheduler, timeouts) =
-                (&fixture, &*inner, &clock, &scheduler, &timeouts);
+            let fixture = &fixture;
+            let inner = &*inner;
+            let clock = &clock;
+            let scheduler = &scheduler;
+            let timeouts = &timeouts;
             scope.spawn(move || {
                 let _guard = FinishGuard(scheduler, updater);
                 let scheduled = ScheduledUpdater {

@@ -37,12 +37,14 @@ fn acknowledged_updates_survive_sigkill() {
         }
     });
     // Any remaining lease belongs to a dead local process, so it is broken without waiting for the stale timeout.
-    let (backend, owner, start) =
-        (fixture.backend(), ProcessIdentity::current("last"), SystemClock.boottime());
+    let backend = fixture.backend();
+    let owner = ProcessIdentity::current("last");
+    let start = SystemClock.boottime();
     write_marker(&*backend, &SystemClock, &owner, &RegistryTimeouts::default(), "last").unwrap();
     assert!(SystemClock.boottime() - start < RegistryTimeouts::default().stale_after, "the lease was stuck");
 
-    let (registry, acknowledged) = (fixture.registry(), acknowledged.into_inner().unwrap());
+    let registry = fixture.registry();
+    let acknowledged = acknowledged.into_inner().unwrap();
     assert!(acknowledged.len() > KILLS_PER_UPDATER, "{} updates were acknowledged", acknowledged.len());
     let lost: Vec<_> = acknowledged.iter().filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "lost updates: {lost:?}");
@@ -79,7 +81,8 @@ fn kill_updater(child: &mut Child) {
 /// Runs updates until the process is killed.
 fn run_updater(dir: &Path) -> ! {
     let backend = FsBackend::open(dir, Some(Arc::new(UpdateQueue::new(dir.join("queue.lock"))))).unwrap();
-    let (owner, mut output) = (ProcessIdentity::current("updater"), std::io::stdout());
+    let owner = ProcessIdentity::current("updater");
+    let mut output = std::io::stdout();
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
         write_marker(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &name).unwrap();

@@ -176,7 +176,8 @@ fn same_id_from_another_instance_is_replaced_only_if_unreachable() {
 
 #[test]
 fn cloned_machine_is_detected_by_both_sides_and_cannot_take_the_entry() {
-    let (original, mut clone) = (n1_registration(), n1_registration());
+    let original = n1_registration();
+    let mut clone = n1_registration();
     clone.address = "fd00::2".parse().unwrap();
     let first = register(&Registry::empty(), &original).unwrap().registry.unwrap();
     let register_probed = |registry: &Registry, candidate: &Registration, responded: bool| {

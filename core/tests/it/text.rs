@@ -48,8 +48,9 @@ const BEFORE: &str = r#"{
 fn hundred_updates_change_only_the_keys_they_own() {
     let fixture = TempDirFixture::new();
     fixture.write_file("registry.json", BEFORE.as_bytes());
-    let (clock, timeouts, owner) =
-        (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default(), ProcessIdentity::current("me"));
+    let clock = VirtualClock::new(Timestamp::now());
+    let timeouts = RegistryTimeouts::default();
+    let owner = ProcessIdentity::current("me");
     let backend = fixture.backend();
     for port in 0..100 {
         let mut registration = Registration {
@@ -113,8 +114,9 @@ fn hundred_updates_change_only_the_keys_they_own() {
 #[test]
 fn document_in_a_subdirectory_is_updated_and_restored_like_the_registry() {
     let fixture = TempDirFixture::new();
-    let (clock, timeouts, owner) =
-        (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default(), ProcessIdentity::current("me"));
+    let clock = VirtualClock::new(Timestamp::now());
+    let timeouts = RegistryTimeouts::default();
+    let owner = ProcessIdentity::current("me");
     let backend = fixture.backend();
     let options =
         UpdateOptions { files: DocumentPaths::new("secrets/grove.json"), create_missing: true, intent: None };

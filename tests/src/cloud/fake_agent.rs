@@ -106,7 +106,8 @@ impl FakeAgent {
         let threads = [(8223, report), (8222, varz.to_string())]
             .into_iter()
             .map(|(port, body)| {
-                let (listener, stop) = (network.listen(host, (ip, port)), Arc::clone(&stop));
+                let listener = network.listen(host, (ip, port));
+                let stop = Arc::clone(&stop);
                 std::thread::spawn(move || accept_loop(&listener, &body, &stop))
             })
             .collect();

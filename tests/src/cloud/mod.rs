@@ -95,8 +95,10 @@ impl SimulatedCloud {
             options,
         );
         let listener = network.listen(CLI_HOST, ([127, 0, 0, 1], 0));
-        let (share, certificate) = (storage.root().join("morpheus"), storage.certificate_path());
-        let (backing, running) = (Mutex::new(backing), Mutex::default());
+        let share = storage.root().join("morpheus");
+        let certificate = storage.certificate_path();
+        let backing = Mutex::new(backing);
+        let running = Mutex::default();
         let operations_in_progress = AtomicUsize::new(0);
         let servers =
             Arc::new(ServerPool { network, backing, operations_in_progress, running, share, certificate });
@@ -275,7 +277,8 @@ impl ServerPool {
     fn create(&self, id: u64, request: &Value) {
         let backing = self.backing.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let (name, user_data) = (text(&request["name"]), text(&request["user_data"]));
+        let name = text(&request["name"]);
+        let user_data = text(&request["user_data"]);
         let host = self.network.add_host().expect("failed to add a simulated host");
         let ip = host_address(subnet_number(id), 1);
         self.network.add_address(host, ip, PREFIX_LEN).expect("failed to add an IPv6 address");
@@ -306,7 +309,8 @@ impl ServerPool {
 }
 
 fn api_hooks(servers: &Arc<ServerPool>) -> ApiHooks {
-    let (on_create, on_delete) = (Arc::clone(servers), Arc::clone(servers));
+    let on_create = Arc::clone(servers);
+    let on_delete = Arc::clone(servers);
     ApiHooks {
         server_network: Arc::new(|id| format!("{}/64", host_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {

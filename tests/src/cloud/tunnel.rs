@@ -35,10 +35,12 @@ impl SimulatedCloud {
         let ports = forward.strip_prefix("127.0.0.1:").and_then(|rest| rest.split_once(":127.0.0.1:"));
         let (from, to) = ports.unwrap_or_else(|| panic!("tunnel {forward} is not from loopback to loopback"));
         let number = |text: &str| text.parse::<u16>().expect("invalid port number");
-        let (ssh_pid, machine) = (ssh.parse().expect("invalid pid"), machine.parse().expect("invalid pid"));
+        let ssh_pid = ssh.parse().expect("invalid pid");
+        let machine = machine.parse().expect("invalid pid");
         let tunnel = SshTunnel { ssh_pid, port: number(from) };
         let listener = self.servers.network.listen(CLI_HOST, (Ipv4Addr::LOCALHOST, tunnel.port));
-        let (servers, to) = (Arc::clone(&self.servers), number(to));
+        let servers = Arc::clone(&self.servers);
+        let to = number(to);
         thread::spawn(move || servers.forward(&listener, ssh_pid, machine, to));
         tunnel
     }
@@ -79,7 +81,8 @@ impl ServerPool {
                 let clone_streams = || Ok::<_, io::Error>((local.try_clone()?, remote.try_clone()?));
                 let (mut local_clone, mut remote_clone) =
                     clone_streams().expect("failed to clone the tunnel's sockets");
-                let (mut local, mut remote) = (local, remote);
+                let mut local = local;
+                let mut remote = remote;
                 thread::spawn(move || io::copy(&mut local, &mut remote));
                 thread::spawn(move || io::copy(&mut remote_clone, &mut local_clone));
             }

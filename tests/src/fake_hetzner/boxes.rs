@@ -32,7 +32,8 @@ pub(super) fn types() -> Vec<Value> {
 pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult {
     let password = validate_password(body)?;
     let mut project = shared.project();
-    let (id, mut access_settings) = (project.allocate_id(), disabled_access_settings());
+    let id = project.allocate_id();
+    let mut access_settings = disabled_access_settings();
     merge(&mut access_settings, &body["access_settings"]);
     let resource = json!({"id": id, "name": body["name"], "username": null, "server": null, "system": null,
         "status": "initializing", "storage_box_type": {"name": body["storage_box_type"]},
@@ -85,7 +86,8 @@ pub(super) fn create_subaccount(shared: &Arc<HandlerState>, storage_box: u64, bo
     if project.is_locked(storage_box) {
         return Err((423, "locked", "the Storage Box is locked by another action".to_owned()));
     }
-    let (id, mut access_settings) = (project.allocate_id(), disabled_access_settings());
+    let id = project.allocate_id();
+    let mut access_settings = disabled_access_settings();
     merge(&mut access_settings, &body["access_settings"]);
     project.subaccount_count += 1;
     let username = format!("{main_username}-sub{}", project.subaccount_count);

@@ -154,7 +154,8 @@ fn list_page(project: &FakeProject, kind: &str, query: &[(String, String)]) -> V
         value.unwrap_or(default).max(1)
     };
     let matching = project.select(kind, query);
-    let (page, per_page) = (number("page", 1), number("per_page", 25).min(project.max_page_size));
+    let page = number("page", 1);
+    let per_page = number("per_page", 25).min(project.max_page_size);
     let last = matching.len().div_ceil(per_page).max(1);
     let next = (page < last).then_some(page + 1);
     let items: Vec<Value> = matching.iter().skip((page - 1) * per_page).take(per_page).cloned().collect();

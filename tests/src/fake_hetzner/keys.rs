@@ -52,7 +52,8 @@ pub(super) fn firewall_action(
     match action_name {
         "set_rules" => firewall["rules"] = body["rules"].clone(),
         "remove_from_resources" => {
-            let (removed, mut remaining) = (body["remove_from"].as_array(), firewall["applied_to"].clone());
+            let removed = body["remove_from"].as_array();
+            let mut remaining = firewall["applied_to"].clone();
             if let (Some(removed), Value::Array(remaining)) = (removed, &mut remaining) {
                 remaining.retain(|applied| {
                     !removed.iter().any(|removed| removed["label_selector"] == applied["label_selector"])

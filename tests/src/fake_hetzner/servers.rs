@@ -33,7 +33,8 @@ pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult 
         )
     };
     if let Some(created) = shared.hooks.on_server_created.clone() {
-        let (guard, body) = (CreationGuard(Arc::clone(shared), server_id), body.clone());
+        let guard = CreationGuard(Arc::clone(shared), server_id);
+        let body = body.clone();
         tokio::task::spawn_blocking(move || {
             created(server_id, body);
             drop(guard);

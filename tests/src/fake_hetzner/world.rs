@@ -258,8 +258,9 @@ impl FakeProject {
     pub(super) fn select(&self, kind: &str, query: &[(String, String)]) -> Vec<Value> {
         let query_values =
             |key: &str| query.iter().filter(|(k, _)| k == key).map(|(_, v)| v.as_str()).collect::<Vec<_>>();
-        let (names, ids, selectors) =
-            (query_values("name"), query_values("id"), query_values("label_selector"));
+        let names = query_values("name");
+        let ids = query_values("id");
+        let selectors = query_values("label_selector");
         let boxes = query_values("storage_box");
         let is_match = |resource: &Value| {
             let has_name = |name: &&str| resource["name"].as_str() == Some(name);

@@ -79,7 +79,8 @@ impl FakeApplication {
     ) -> Result<(), GoClientError> {
         let name = format!("observer-{}", jiff::Timestamp::now().as_nanosecond());
         let mut messages = self.library.bind_consumer("RIVER", &name, pattern).await?;
-        let (app, publishes) = (self.clone(), publishes.map(str::to_owned));
+        let app = self.clone();
+        let publishes = publishes.map(str::to_owned);
         tokio::task::spawn(async move {
             while let Some(message) = messages.next().await {
                 let Ok(payload) = decode_data(&message) else {

@@ -81,7 +81,8 @@ pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeApp
         webhooks.iter().for_each(JoinHandle::abort);
         return log(&format!("⚠️  Failed to start runtime forest: {err}"));
     }
-    let (houses, nims) = (config.treehouses.len(), config.nims.len());
+    let houses = config.treehouses.len();
+    let nims = config.nims.len();
     print_line(&format!("   ✅ Runtime started with {houses} TreeHouses and {nims} Nims"));
     serve("API", &settings.api_address, Router::new().route("/health", get(OK_BODY))).await;
     print_line(&format!("   🔧 Management API at http://{}", settings.api_address));
@@ -155,8 +156,9 @@ async fn start_webhooks(
     }
     let mut router = Router::new().route("/health", get(OK_BODY));
     for (name, source) in sources {
-        let (library, publishes, name) =
-            (application.library.clone(), source.publishes.clone(), name.clone());
+        let library = application.library.clone();
+        let publishes = source.publishes.clone();
+        let name = name.clone();
         let handler = move |body: String| async move {
             let body: Value = serde_json::from_str(&body).unwrap_or_default();
             let payload = BASE64.encode(json!({ "body": body, "source": name }).to_string());

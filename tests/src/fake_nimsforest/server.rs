@@ -73,7 +73,9 @@ fn config_text(
         let port = settings.cluster_port;
         let routes: Vec<_> =
             routes.iter().map(|ip| format!("nats://{}", SocketAddr::new(*ip, port))).collect();
-        let (name, listen, advertise) = (&info.forest, listen_address(port), SocketAddr::new(own_ip, port));
+        let name = &info.forest;
+        let listen = listen_address(port);
+        let advertise = SocketAddr::new(own_ip, port);
         text += &format!(
             "cluster {{ name: {name:?}, listen: \"{listen}\", advertise: \"{advertise}\", routes: {routes:?} }}\n"
         );

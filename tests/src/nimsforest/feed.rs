@@ -50,8 +50,10 @@ impl RiverPublisher {
     /// Panics if the host does not exist.
     #[must_use]
     pub fn start(network: &TestNetwork, n: usize) -> Self {
-        let (stop, acknowledged_count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
-        let (stop_flag, counter) = (Arc::clone(&stop), Arc::clone(&acknowledged_count));
+        let stop = Arc::new(AtomicBool::new(false));
+        let acknowledged_count = Arc::new(AtomicUsize::new(0));
+        let stop_flag = Arc::clone(&stop);
+        let counter = Arc::clone(&acknowledged_count);
         // A new thread inherits the network namespace of the thread that spawns it.
         let thread = network.in_namespace(n, || {
             std::thread::spawn(move || {
@@ -80,7 +82,9 @@ impl RiverPublisher {
 }
 
 async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> RiverPublishStats {
-    let (mut stats, mut connection, mut last_ack) = (RiverPublishStats::default(), None, Instant::now());
+    let mut stats = RiverPublishStats::default();
+    let mut connection = None;
+    let mut last_ack = Instant::now();
     let first = NEXT_RANGE_START.fetch_add(1_000_000, Ordering::Relaxed);
     let id = format!("{:016x}", rand::random::<u64>());
     'messages: for number in first.. {
@@ -151,7 +155,8 @@ async fn try_publish(client: &Connection, headers: &HeaderMap, message: &str) ->
 #[must_use]
 pub fn stored_river_numbers(client: &JetStreamClient) -> Option<HashSet<u64>> {
     client.run(async |jetstream| {
-        let (mut numbers, mut next) = (HashSet::new(), 1);
+        let mut numbers = HashSet::new();
+        let mut next = 1;
         loop {
             let request = json!({ "seq": next, "next_by_subj": "river.>" });
             let response: Value = jetstream.request("STREAM.MSG.GET.RIVER", &request).await.ok()?;

@@ -46,7 +46,8 @@ impl NimsForestEventLog {
         let mut runs: Vec<NimsForestRun> = Vec::new();
         for line in &self.events {
             let pid = line["pid"].as_u64().and_then(|pid| u32::try_from(pid).ok()).unwrap_or_default();
-            let (node, time) = (line["node"].as_str().unwrap_or_default(), line["time"].as_i64());
+            let node = line["node"].as_str().unwrap_or_default();
+            let time = line["time"].as_i64();
             if line["event"] == "started" {
                 let started_at = time.unwrap_or_default();
                 runs.push(NimsForestRun {
@@ -101,7 +102,8 @@ impl NimsForestEventLog {
     /// contents of RIVER are unknown.
     #[must_use]
     pub fn missing_numbers(&self, numbers: &[u64], in_river: &Option<HashSet<u64>>) -> Option<Vec<u64>> {
-        let (consumed, in_river) = (self.consumed_counts(), in_river.as_ref()?);
+        let consumed = self.consumed_counts();
+        let in_river = in_river.as_ref()?;
         let is_present = |number: &&u64| consumed.contains_key(number) || in_river.contains(number);
         Some(numbers.iter().filter(|number| !is_present(number)).copied().collect())
     }

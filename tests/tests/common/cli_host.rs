@@ -48,7 +48,8 @@ impl LocalCli {
 
     /// Writes a fake server that prints its version and otherwise fails. Returns its path.
     pub(crate) fn write_broken_engine(&self) -> String {
-        let (path, engine) = (self.state.path().join("broken-server"), self.engine.display());
+        let path = self.state.path().join("broken-server");
+        let engine = self.engine.display();
         let text = format!("#!/bin/sh\ncase \"$1\" in -v | --version) exec {engine} -v ;; esac\nexit 1\n");
         forest_tests::programs::write_script(&path, &text);
         path.display().to_string()

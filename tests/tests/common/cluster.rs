@@ -122,7 +122,9 @@ impl TestForest {
 
     /// Starts a nats-server called `name` that has the forest's credentials but is not managed by an agent.
     pub(crate) fn start_unmanaged_server(&self, name: &str) -> Child {
-        let (record, dir, ip) = (self.cluster_record_json(), self.share.path().join(name), self.nodes[0].ip);
+        let record = self.cluster_record_json();
+        let dir = self.share.path().join(name);
+        let ip = self.nodes[0].ip;
         let login = |key: &str| {
             let part = |part: &str| record[key][part].as_str().unwrap().to_owned();
             (part("user"), part("password"))

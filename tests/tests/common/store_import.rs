@@ -29,7 +29,8 @@ pub(crate) struct StandaloneServer {
 
 impl StandaloneServer {
     pub(crate) fn start(node: &Node, server: &Path, extra_config: &str) -> Self {
-        let (store, config) = (node.path("jetstream"), node.path("old.conf"));
+        let store = node.path("jetstream");
+        let config = node.path("old.conf");
         fs::create_dir_all(&store).unwrap();
         let text = format!(
             "server_name: old\nlisten: \"{}\"\njetstream {{ store_dir: \"{}\", max_mem: 64M, max_file: 10G }}\n{extra_config}",

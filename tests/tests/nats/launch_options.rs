@@ -30,7 +30,8 @@ fn node_with_env() -> Node {
         .engine_config("secrets: [SHARED]")
         .engine_config("args: [-D]")
         .prepare();
-    let (server, env) = (grove.path("server"), grove.path("engine.env"));
+    let server = grove.path("server");
+    let env = grove.path("engine.env");
     let text = format!(
         "#!/bin/sh\n[ \"$1\" = -c ] && echo \"given: $PLAIN $FILE $SHARED\"\nexec {} \"$@\"\n",
         nats::server().display()

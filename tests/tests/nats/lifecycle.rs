@@ -82,7 +82,8 @@ fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
     programs::copy_executable(&agent_binary(), &binary);
     grove.start_with_binary(&binary);
     grove.wait_until_healthy();
-    let (agent, engine) = (grove.agent_pid(), grove.engine_pid());
+    let agent = grove.agent_pid();
+    let engine = grove.engine_pid();
     programs::copy_executable(&agent_binary(), &binary);
     let exe = || fs::read_link(format!("/proc/{agent}/exe")).unwrap().display().to_string();
     assert!(exe().ends_with("(deleted)"), "the agent should still run from the deleted binary");
@@ -114,7 +115,9 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
     };
     let url = |path: &Path| format!("file://{}", path.display());
     let mut grove = node_builder("grove-node-1", Path::new("ENGINE")).prepare();
-    let (engine, agent, newer) = (grove.path("nats-server"), grove.path("forest-agent"), grove.path("newer"));
+    let engine = grove.path("nats-server");
+    let agent = grove.path("forest-agent");
+    let newer = grove.path("newer");
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let download = format!(
         "{}\n  # fetched\n  download: {{ url: \"{}\", sha256: {} }}",
@@ -136,9 +139,11 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
             serde_json::from_slice::<Value>(&output.stdout).unwrap_or_else(|err| panic!("{err}: {output:?}"));
         (output.status.code(), response)
     };
-    let (new_engine, new_engine_sha256) = (url(new), sha256(new));
+    let new_engine = url(new);
+    let new_engine_sha256 = sha256(new);
     let engine_args = ["--engine", &new_engine, "--engine-sha256", &new_engine_sha256];
-    let (newer_agent, newer_sha256) = (url(&newer), sha256(&newer));
+    let newer_agent = url(&newer);
+    let newer_sha256 = sha256(&newer);
     let agent_args = ["--agent", &newer_agent, "--agent-sha256", &newer_sha256];
     // A checksum mismatch, or a binary that is not an agent, changes nothing.
     let wrong = ["--agent", &newer_agent, "--agent-sha256", &new_engine_sha256];

@@ -88,7 +88,8 @@ fn livez_schema_rejects_invalid_documents() {
 fn assert_metrics_match_health(node: &Node) {
     // Under load, a healthy node may briefly fail a check.
     let (response, health) = wait_until("/metrics and /health both report a healthy node", || {
-        let (response, health) = (node.get("/metrics")?, node.health());
+        let response = node.get("/metrics")?;
+        let health = node.health();
         let passes = parse_metrics(&response.body).get("forest_agent_health_status") == Some(&0.0);
         (passes && health["status"] == "pass").then_some((response, health))
     });
@@ -132,11 +133,14 @@ fn assert_metrics_match_health(node: &Node) {
 /// TYPE must precede the samples of each family, and the text must end with the EOF marker.
 fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
     let body = text.strip_suffix("# EOF\n").expect("the metrics should end with `# EOF`");
-    let (mut families, mut samples) = (BTreeMap::<&str, (bool, bool)>::new(), BTreeMap::new());
+    let mut families = BTreeMap::<&str, (bool, bool)>::new();
+    let mut samples = BTreeMap::new();
     for line in body.lines() {
         if let Some(comment) = line.strip_prefix("# ") {
             let mut args = comment.splitn(3, ' ');
-            let (kind, name, text) = (args.next().unwrap(), args.next().unwrap(), args.next().unwrap());
+            let kind = args.next().unwrap();
+            let name = args.next().unwrap();
+            let text = args.next().unwrap();
             let family = families.entry(name).or_default();
             match kind {
                 "HELP" => family.0 = !text.is_empty(),

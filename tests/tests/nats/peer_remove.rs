@@ -26,9 +26,10 @@ struct TestServer {
 impl TestServer {
     /// Starts a server that accepts at most `max_connections` connections.
     fn start(max_connections: usize) -> Self {
-        let (dir, port) = (tempfile::tempdir().unwrap(), ports::reserve_port());
-        let (address, config) =
-            (SocketAddr::from((Ipv4Addr::LOCALHOST, port.number)), dir.path().join("conf"));
+        let dir = tempfile::tempdir().unwrap();
+        let port = ports::reserve_port();
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port.number));
+        let config = dir.path().join("conf");
         std::fs::write(&config, format!("listen: \"{address}\"\nmax_connections: {max_connections}\n"))
             .unwrap();
         let command = ChildCommand::new(nats::oldest_supported()).args(["-c".as_ref(), config.as_os_str()]);
@@ -101,7 +102,8 @@ async fn other_peer_remove_errors_are_returned_without_a_step_down() {
 /// Returns whether the cached client reconnects after a request times out, on a server limited to `max_connections`
 /// connections.
 async fn reconnects_after_timeout(max_connections: usize) -> bool {
-    let (server, mut cached_client) = (TestServer::start(max_connections), CachedClient::default());
+    let server = TestServer::start(max_connections);
+    let mut cached_client = CachedClient::default();
     let _first = connect(server.address).await;
     let id = |api: &NatsClient| api.client().server_info().client_id;
     let api = cached_client.get_or_connect(server.address, None, WAIT_TIMEOUT).await.unwrap();

@@ -25,7 +25,8 @@ const ROGUE_CASES: [&str; 4] =
 
 /// Returns the TLS lines of the rogue server's `cluster` block for the case `case`.
 fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) -> String {
-    let (ca, now) = (record.ca.as_ref().unwrap(), Timestamp::now());
+    let ca = record.ca.as_ref().unwrap();
+    let now = Timestamp::now();
     match case {
         "no certificate" => String::new(),
         "another forest's certificate" => {

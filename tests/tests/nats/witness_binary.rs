@@ -10,7 +10,8 @@ use sha2::{Digest, Sha256};
 /// Starts a single node, which therefore runs the witness, with a `file://` download for the witness binary.
 fn node_with_witness_download(sha256: &str) -> Node {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
-    let (binary, url) = (grove.path("bin/witness"), nats::server());
+    let binary = grove.path("bin/witness");
+    let url = nats::server();
     let lines = format!(
         "witness:\n  binary: {}\n  download: {{ url: \"file://{}\", sha256: \"{sha256}\" }}\n",
         binary.display(),

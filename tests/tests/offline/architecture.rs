@@ -82,7 +82,8 @@ fn files_stay_small() {
 
 #[test]
 fn lints_are_never_suppressed_with_allow() {
-    let (outer, inner) = (["#[", "allow("].concat(), ["#![", "allow("].concat());
+    let outer = ["#[", "allow("].concat();
+    let inner = ["#![", "allow("].concat();
     assert_eq!(lines_with("", &outer), [""; 0]);
     assert_eq!(lines_with("", &inner), [""; 0]);
 }
@@ -143,7 +144,8 @@ fn imports(text: &str) -> BTreeSet<String> {
             modules.insert(name(rest));
             continue;
         };
-        let (mut depth, mut at_item_start) = (0, true);
+        let mut depth = 0;
+        let mut at_item_start = true;
         for (index, c) in list.char_indices() {
             match c {
                 '}' if depth == 0 => break,

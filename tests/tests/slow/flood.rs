@@ -32,7 +32,8 @@ fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
         let flood = ConnectionFlood::start(grove.health_address(), 10_000);
         let killed_at = Instant::now();
         process::signal(engine, Signal::KILL);
-        let (mut latencies, mut memory) = (Vec::new(), 0);
+        let mut latencies = Vec::new();
+        let mut memory = 0;
         wait_until("a new engine is healthy", || {
             let requested_at = Instant::now();
             // The test only requires a response during the flood. `make bench` measures the latency.
@@ -103,8 +104,10 @@ async fn reload_page_on_event(
 fn hundred_open_pages_receive_an_event_without_blocking_the_agent() {
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
-    let (engine, to) = (grove.engine_pid(), grove.health_address());
-    let (runtime, mut pages) = (Runtime::new().unwrap(), JoinSet::new());
+    let engine = grove.engine_pid();
+    let to = grove.health_address();
+    let runtime = Runtime::new().unwrap();
+    let mut pages = JoinSet::new();
     let (subscribed, mut all_subscribed) = tokio::sync::mpsc::channel(1);
     for n in 0..PAGE_COUNT {
         let from = Ipv4Addr::new(127, 0, 78, n / PAGES_PER_ADDRESS + 1);

@@ -90,7 +90,8 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
     // A machine in use is detected from the local inventory or, without that, on the machine itself.
     let elm = "plant ssh root@m2 --name elm --yes";
     assert!(run_plant(&machines, elm).assert_exit_code(2).stderr.contains("root@m2 is a node already"));
-    let (own, other) = (machines.path(".local/state/morpheus/machines"), machines.path("other"));
+    let own = machines.path(".local/state/morpheus/machines");
+    let other = machines.path("other");
     fs::rename(&own, &other).unwrap();
     let refused = run_plant(&machines, elm).assert_exit_code(1).stderr;
     assert!(refused.contains("for grove grove-node-2"), "{refused}");

@@ -151,7 +151,8 @@ fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
 impl DamageFixture {
     /// Advances the state: edits the forest record as the CLI would, adds a tombstone and publishes a message.
     fn advance_state(&mut self) {
-        let (grove, removed_node) = ("grove".parse().unwrap(), "grove-node-3".parse().unwrap());
+        let grove = "grove".parse().unwrap();
+        let removed_node = "grove-node-3".parse().unwrap();
         let change = |registry: &Registry| {
             let edited = edit_forest(registry, &grove, Timestamp::now(), |record| {
                 record.insert("created_at".to_owned(), "then".into());
@@ -160,7 +161,8 @@ impl DamageFixture {
             Ok::<_, Infallible>(add_tombstone(&edited.unwrap(), &grove, &removed_node, Timestamp::now()))
         };
         let backend = FsBackend::open(&self.grove.path("share"), None).unwrap();
-        let (owner, options) = (ProcessIdentity::current("laptop"), UpdateOptions::default());
+        let owner = ProcessIdentity::current("laptop");
+        let options = UpdateOptions::default();
         let outcome =
             update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
         assert_eq!(outcome, UpdateOutcome::Committed { restored: None });
@@ -181,7 +183,8 @@ impl DamageFixture {
     /// Damages `files` and returns their previous contents.
     fn damage(&self, files: &[&str], damage: DamageFn) -> Vec<(String, Value)> {
         let damaged = files.iter().map(|file| {
-            let (path, content) = (self.grove.path(file), self.read_normalized(file));
+            let path = self.grove.path(file);
+            let content = self.read_normalized(file);
             let now = fs::read(&path).unwrap_or_default();
             let before = self.before.iter().find(|(name, _)| name == file);
             match damage(&now, before.map_or(&[], |(_, text)| text)) {

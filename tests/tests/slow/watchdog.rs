@@ -14,7 +14,8 @@ use rustix::process::Signal;
 /// Creates a stream with one replica and starts a publisher for it.
 fn start_publisher(node: &Node) -> BackgroundPublisher {
     JetStreamClient::connect(&[node.client_address()]).run(|js| async move {
-        let (name, subjects) = ("kept".to_owned(), vec!["kept".to_owned()]);
+        let name = "kept".to_owned();
+        let subjects = vec!["kept".to_owned()];
         create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
     });
     let publisher = BackgroundPublisher::start(vec![node.client_address()], "kept");
@@ -56,7 +57,9 @@ fn watchdog_restarts_a_frozen_engine_and_a_frozen_witness() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).config("hung_after: 2s").start();
     grove.wait_until_healthy();
-    let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), start_publisher(&grove));
+    let agent = grove.agent_pid();
+    let engine = grove.engine_pid();
+    let publisher = start_publisher(&grove);
     process::signal(engine, Signal::STOP);
     wait_for_new_engine(&grove, engine);
     assert!(has_reported_hang(&grove));
@@ -67,7 +70,8 @@ fn watchdog_restarts_a_frozen_engine_and_a_frozen_witness() {
         let process = grove.processes().into_iter().find(|(_, line)| line.contains("witness.conf"));
         process.map(|(pid, _)| pid)
     };
-    let (engine, old) = (grove.engine_pid(), witness(&grove).unwrap());
+    let engine = grove.engine_pid();
+    let old = witness(&grove).unwrap();
     process::signal(old, Signal::STOP);
     wait_until("a new witness is running", || witness(&grove).filter(|pid| *pid != old));
     grove.wait_until_healthy();
@@ -109,7 +113,9 @@ fn engine_is_restarted_and_streams_recover_once_a_full_disk_has_space() {
         let disk = SmallDisk::for_node_dirs(&grove, dirs);
         grove.start();
         grove.wait_until_healthy();
-        let (agent, engine, publisher) = (grove.agent_pid(), grove.engine_pid(), start_publisher(&grove));
+        let agent = grove.agent_pid();
+        let engine = grove.engine_pid();
+        let publisher = start_publisher(&grove);
         disk.fill_until_reported(&grove);
         assert_eq!(grove.engine_pid(), engine, "the engine should not be restarted while the disk is full");
         disk.free();

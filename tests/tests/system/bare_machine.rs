@@ -13,7 +13,8 @@ use forest_tests::{nats, programs};
 #[ignore = "needs root and system packages: make test-system"]
 fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
-    let (binary, agent) = (grove.path("on-such-a-machine"), agent_binary().display().to_string());
+    let binary = grove.path("on-such-a-machine");
+    let agent = agent_binary().display().to_string();
     let text = format!(
         "#!/bin/sh\n[ -e /etc/machine-id ] || exec {agent} \"$@\"\n\
          exec unshare --mount sh -c 'mount --bind /dev/null /etc/machine-id && exec {agent} \"$@\"' sh \"$@\"\n"

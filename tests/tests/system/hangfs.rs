@@ -131,7 +131,8 @@ fn flock_is_exclusive() {
     let open = || {
         File::options().create(true).truncate(false).write(true).open(fixture.mounted_path("lock")).unwrap()
     };
-    let (first, second) = (open(), open());
+    let first = open();
+    let second = open();
     rustix::fs::flock(&first, rustix::fs::FlockOperation::LockExclusive).unwrap();
     let refused = rustix::fs::flock(&second, rustix::fs::FlockOperation::NonBlockingLockExclusive);
     assert_eq!(refused.unwrap_err(), Errno::WOULDBLOCK);
@@ -232,7 +233,8 @@ fn registry_update_reports_a_share_that_rejects_dot_files() {
     let register = || {
         let backend = FsBackend::open(fixture.fs.path(), None).unwrap();
         let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
-        let (owner, limits) = (ProcessIdentity::current("test"), RegistryTimeouts::default());
+        let owner = ProcessIdentity::current("test");
+        let limits = RegistryTimeouts::default();
         update(&backend, &SystemClock, &owner, &limits, &options, |registry: &Registry| {
             let forest = "grove".parse().unwrap();
             let node = "grove-node-1".parse().unwrap();

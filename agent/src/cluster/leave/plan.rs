@@ -139,8 +139,8 @@ pub fn check_refusal(inputs: &LeaveInputs<'_>, remaining: &BTreeSet<String>) -> 
     let (current_nodes, unreachable): (Vec<&String>, Vec<&String>) =
         remaining.iter().partition(|node| inputs.group.is_some_and(|group| group.has_current_member(node)));
     let witness = usize::from(remaining.len() < MIN_NODES_WITHOUT_WITNESS);
-    let (reachable, total) =
-        (current_nodes.len() + if current_nodes.is_empty() { 0 } else { witness }, remaining.len() + witness);
+    let reachable = current_nodes.len() + if current_nodes.is_empty() { 0 } else { witness };
+    let total = remaining.len() + witness;
     // The leaving node counts as a voter until it is peer-removed.
     let too_few = reachable * 2 <= total + 1;
     too_few.then(|| LeaveRefusal::NoQuorum {

@@ -313,7 +313,8 @@ impl ForestModel {
             }
             // Wipe a node only if the quorum survives. Permanent data loss needs the operator.
             InjectedFault::WipeNode(n) => {
-                let (id, voters) = (id(n), self.voters.clone());
+                let id = id(n);
+                let voters = self.voters.clone();
                 let servers = self.servers();
                 let intact = |name: &&String| {
                     **name != id && servers.get(*name).is_some_and(|server| server.group == Some(1))

@@ -33,9 +33,12 @@ fn member_evidence<'a>(
 
 #[test]
 fn store_identity_is_classified_for_each_volume_scenario() {
-    let (own_marker, n2_marker) = (store_marker("a", "n1", 7), store_marker("b", "n2", 7));
-    let (old, previous_marker) = (store_marker("a", "n1", 3), store_marker("z", "n1", 9));
-    let (known, accepted) = (store_record("a", 7, true), store_record("c", 0, false));
+    let own_marker = store_marker("a", "n1", 7);
+    let n2_marker = store_marker("b", "n2", 7);
+    let old = store_marker("a", "n1", 3);
+    let previous_marker = store_marker("z", "n1", 9);
+    let known = store_record("a", 7, true);
+    let accepted = store_record("c", 0, false);
     let assert_result = |evidence: StoreEvidence<'_>, expected: Result<bool, StoreMismatch>| {
         assert_eq!(verify_store(&evidence), expected, "{evidence:?}")
     };
@@ -116,7 +119,8 @@ proptest! {
         id in "[ab]", node in "n[12]", starts in 0..4_u64, recorded_starts in 1..4_u64, has_marker: bool, empty: bool,
         was_member: bool, listed_in_meta_group: bool, on_separate_volume: bool, was_on_separate_volume: bool,
     ) {
-        let (marker, record) = (store_marker(&id, &node, starts), store_record("a", recorded_starts, was_on_separate_volume));
+        let marker = store_marker(&id, &node, starts);
+        let record = store_record("a", recorded_starts, was_on_separate_volume);
         let store = if empty { StoreKind::Empty } else { StoreKind::Clustered };
         let marker = has_marker.then_some(&marker);
         let evidence = StoreEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
@@ -141,7 +145,8 @@ fn settings(dir: &Path, node: &str) -> AgentSettings {
 fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() {
     let dir = tempfile::tempdir().unwrap();
     let identity = StoreIdentity::new(&settings(dir.path(), "n1"));
-    let (data, moved_dir) = (dir.path().join("data"), dir.path().join("away"));
+    let data = dir.path().join("data");
+    let moved_dir = dir.path().join("away");
     for name in ["data", "state"] {
         fs::create_dir(dir.path().join(name)).unwrap();
     }

@@ -126,8 +126,8 @@ mod tests {
     #[test]
     fn a_process_is_current_until_its_configuration_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let (loaded, file) =
-            (LoadedWitnessConfigFile::new(&settings(dir.path())), dir.path().join("witness.conf"));
+        let loaded = LoadedWitnessConfigFile::new(&settings(dir.path()));
+        let file = dir.path().join("witness.conf");
         std::fs::write(&file, "one").unwrap();
         assert!(!loaded.is_current(7, &file), "no configuration is recorded yet");
         loaded.record_digest("a", None).unwrap();

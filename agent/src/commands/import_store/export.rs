@@ -75,7 +75,8 @@ impl ImportCommand<'_> {
     }
 
     async fn snapshot_streams(&self) -> Result<Vec<ImportedStream>, CommandError> {
-        let (binary, data_dir) = (&self.settings.engine.binary, &self.settings.engine.data_dir);
+        let binary = &self.settings.engine.binary;
+        let data_dir = &self.settings.engine.data_dir;
         check_engine_can_read_store(self.settings)?;
         let dir = self.snapshot_dir();
         // Remove any snapshots left by a killed run.
@@ -86,7 +87,8 @@ impl ImportCommand<'_> {
         // Work on a copy, so that the old store stays unchanged and readable by the old server.
         let copy = dir.join("copy");
         print_diagnostic(&format!("starting a temporary server on a copy of {}", data_dir.display()));
-        let (from, to) = (data_dir.join("jetstream"), copy.join("jetstream"));
+        let from = data_dir.join("jetstream");
+        let to = copy.join("jetstream");
         copy_store(from, to).await?;
         let (server, nats) = TempStoreServer::start(self.settings, binary, &copy).await?;
         let listing = snapshot::list_streams(&nats)
@@ -166,7 +168,8 @@ impl ImportCommand<'_> {
 
 /// Checks that the engine is new enough for the old store. An engine that is too old would silently lose messages.
 fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
-    let (binary, dir) = (&settings.engine.binary, &settings.engine.data_dir);
+    let binary = &settings.engine.binary;
+    let dir = &settings.engine.data_dir;
     let Some(engine) = VersionCache::default().require_supported(binary, settings.engine.kind)? else {
         return Ok(());
     };

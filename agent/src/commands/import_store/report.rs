@@ -14,7 +14,8 @@ pub(super) fn format_json(settings: &AgentSettings, completed: Option<&ImportJou
         .map(|stream| {
             let consumers: Vec<&str> =
                 stream.consumers.iter().map(|position| position.name.as_str()).collect();
-            let (messages, bytes) = (stream.range.messages, stream.range.bytes);
+            let messages = stream.range.messages;
+            let bytes = stream.range.bytes;
             json!({"name": stream.name, "messages": messages, "bytes": bytes, "consumers": consumers})
         })
         .collect();

@@ -58,7 +58,8 @@ pub async fn fetch_http(
     // end marker and the thread discards the file.
     let (chunk_tx, chunk_rx) = mpsc::channel(16);
     let writer = {
-        let (download, target) = (download.clone(), target.to_owned());
+        let download = download.clone();
+        let target = target.to_owned();
         tokio::task::spawn_blocking(move || write_chunks(chunk_rx, &download, &target, limits.max_bytes))
     };
     let send_result = send_chunks(response, &download.url, &chunk_tx).await;
@@ -198,7 +199,8 @@ impl<'a> DownloadSink<'a> {
     }
 
     fn finish(self) -> Result<(), Fault> {
-        let (actual, expected) = (Sha256(self.hasher.finalize().into()), self.download.sha256);
+        let actual = Sha256(self.hasher.finalize().into());
+        let expected = self.download.sha256;
         if actual != expected {
             let url = redact_url(&self.download.url);
             let message = format!("sha256 mismatch for {url}: expected {expected}, got {actual}");

@@ -175,7 +175,8 @@ fn loopback_client_port_is_not_advertised_in_a_nimsforest_cluster() {
             tls: None,
         };
         let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
-        let (client_listen, store_dir) = (client.parse().unwrap(), Path::new("/x"));
+        let client_listen = client.parse().unwrap();
+        let store_dir = Path::new("/x");
         NatsConfig {
             name: "n",
             role: engine_role(),

@@ -174,7 +174,8 @@ mod tests {
             fs::set_permissions(temp_path(version), fs::Permissions::from_mode(0o755)).unwrap();
             temp_path(version)
         };
-        let (same, other) = (server("2.12.8"), server("2.15.1"));
+        let same = server("2.12.8");
+        let other = server("2.15.1");
         let embedded = EmbeddedVersion::new(&settings, &VersionCache::default());
         fs::write(temp_path("forest"), "no version info").unwrap();
         assert_eq!((embedded.check_standby(&same), embedded.check_standby(&other)), (Ok(()), Ok(())));

@@ -40,7 +40,9 @@ fn config(record: &ClusterRecord, new_password_only: bool, nodes: u8) -> Rendere
         tls: None,
     };
     let limits = JetStreamLimits { max_memory: 1, max_file: 1 };
-    let (name, client_listen, store_dir) = ("n1", ([127, 0, 0, 1], 4222).into(), Path::new("/s"));
+    let name = "n1";
+    let client_listen = ([127, 0, 0, 1], 4222).into();
+    let store_dir = Path::new("/s");
     NatsConfig { name, role: ServerRole::Witness, client_listen, store_dir, limits, cluster: Some(cluster) }
         .render()
 }
@@ -54,13 +56,15 @@ struct ServerRouteModel {
 
 impl ServerRouteModel {
     fn start(config: &RenderedConfig) -> Self {
-        let (loaded, connected) = (config.clone(), config.routes.clone());
+        let loaded = config.clone();
+        let connected = config.routes.clone();
         Self { loaded, connected, closed: 0 }
     }
 
     /// Reloads `config`. Routes whose URL was removed are closed, and newly listed URLs are dialed.
     fn reload(&mut self, config: &RenderedConfig) {
-        let (before, after) = (&self.loaded.routes, &config.routes);
+        let before = &self.loaded.routes;
+        let after = &config.routes;
         let new: Vec<&RouteUrl> = after.iter().filter(|route| !before.contains(route)).collect();
         let is_removed = |route: &RouteUrl| before.contains(route) && !after.contains(route);
         let (closed, remaining): (Vec<_>, Vec<_>) = self.connected.drain(..).partition(is_removed);
@@ -130,7 +134,8 @@ fn missing_route_causes_all_routes_to_be_redialed() {
 #[test]
 fn route_list_is_loaded_unchanged_without_a_rotation() {
     let records = rotation_stages();
-    let (three, four) = (config(&records[0], false, 3), config(&records[0], false, 4));
+    let three = config(&records[0], false, 3);
+    let four = config(&records[0], false, 4);
     for (from, to) in [(&three, &four), (&four, &three)] {
         assert!(needs_reload(from, to, true) && transitional_config(from, to, true) == *to);
         assert!(!needs_reload(from, from, true) && !needs_reload(from, from, false));

@@ -39,7 +39,8 @@ pub fn witness_stores_dir(settings: &AgentSettings) -> PathBuf {
 
 /// Returns a pre-start hook that applies the downgrade guard to a witness, whose store is its working directory.
 pub fn witness_downgrade_hook(settings: &Arc<AgentSettings>, versions: &VersionCache) -> PreStartHook {
-    let (settings, versions) = (Arc::clone(settings), versions.clone());
+    let settings = Arc::clone(settings);
+    let versions = versions.clone();
     PreStartHook::new(move |command| {
         DowngradeGuard::for_witness(&settings, &command.cwd, &versions).check_and_record(&command.binary)
     })
@@ -322,7 +323,8 @@ mod tests {
     #[test]
     fn older_server_is_refused_once_the_store_has_streams() {
         let fixture = GuardFixture::new();
-        let (old, new) = (fixture.fake_binary("2.12.8"), fixture.fake_binary("2.15.1"));
+        let old = fixture.fake_binary("2.12.8");
+        let new = fixture.fake_binary("2.15.1");
         fixture.guard.check_and_record(&new).unwrap();
         assert_eq!(fixture.guard.check_and_record(&old), Ok(()), "the store is still empty");
         fixture.create_stream();

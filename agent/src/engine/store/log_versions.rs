@@ -15,7 +15,8 @@ const MAX_LINE_BYTES: u64 = 200;
 
 /// Returns the timestamp text and the version of each server start in `log`. A read error ends the search.
 pub(crate) fn find_server_starts(mut log: impl BufRead) -> Vec<(String, NatsVersion)> {
-    let (mut starts, mut chunk) = (Vec::new(), Vec::new());
+    let mut starts = Vec::new();
+    let mut chunk = Vec::new();
     while read_chunk(&mut log, &mut chunk).is_ok() && !chunk.is_empty() {
         starts.extend(
             memmem::find_iter(&chunk, VERSION_MARKER).filter_map(|offset| parse_version_line(&chunk, offset)),

@@ -23,7 +23,8 @@ fn format_rules(table: &NftTable) -> Vec<String> {
     let statement = |statement: &Value| match statement.get("match") {
         Some(it) => {
             let left = &it["left"];
-            let (protocol, field) = (&left["payload"]["protocol"], &left["payload"]["field"]);
+            let protocol = &left["payload"]["protocol"];
+            let field = &left["payload"]["field"];
             let left = left["meta"].get("key").map_or(format!("{} {}", text(protocol), text(field)), &text);
             format!("{left} {} {}", text(&it["op"]), text(&it["right"]))
         }
@@ -112,7 +113,8 @@ prop_compose! {
         nets in proptest::option::of(proptest::collection::vec((any::<IpAddr>(), 0u8..=32), 0..4)),
     ) -> AgentSettings {
         let host = |open: bool| if open { "[::]" } else { "127.0.0.1" };
-        let (a, b) = (host(open.0), host(open.1));
+        let a = host(open.0);
+        let b = host(open.1);
         let [p, q, r, s, t, u] = ports[..] else { unreachable!() };
         let from = nets.map_or("any".to_owned(), |nets| {
             let usable = |(ip, bits): &(IpAddr, u8)| format!("\"{ip}/{bits}\"");
@@ -157,7 +159,8 @@ proptest! {
         let ids: Vec<_> = ids.iter().map(|(id, ip)| (id.as_str(), ip.as_str())).collect();
         let policy = FirewallPolicy::for_node(&settings, Some(&registry(&ids)), None);
         let table = NftTable::from_policy(TABLE_NAME, &policy);
-        let (listen, witness) = (settings.listen, settings.witness_listen());
+        let listen = settings.listen;
+        let witness = settings.witness_listen();
         for peer in &policy.peers {
             for addr in [listen.cluster, witness.cluster, listen.monitor, listen.health] {
                 prop_assert_eq!(verdict_for(&table, addr.port(), *peer), PacketVerdict::ACCEPTED);

@@ -30,7 +30,8 @@ fn lease_expires_for_the_holder_before_another_node_may_acquire_it() {
     other.record_read(stored_lease("n1", 1, 1), at(1));
     for second in 0..21 {
         other.record_read(stored_lease("n1", 1, 1), at(second));
-        let (holder_state, other_state) = (holder.state(at(second), true), other.state(at(second), false));
+        let holder_state = holder.state(at(second), true);
+        let other_state = other.state(at(second), false);
         assert_eq!(holder_state == LeaderLeaseState::Held, second < 15, "{second}: {holder_state:?}");
         assert_eq!(other_state == LeaderLeaseState::Available, second >= 21, "{second}: {other_state:?}");
     }

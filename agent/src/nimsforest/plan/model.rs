@@ -68,9 +68,16 @@ enum InjectedFault {
 }
 
 fn node(name: &str, clock_drift: i32) -> NodeModel {
-    let (up, connected, process) = (true, true, EngineProcess::Standby);
-    let (tracker, last_renewal) = (LeaseTracker::new(name, None), Duration::ZERO);
-    let (frozen_until, stalled_until, next_process, failed_starts, disconnected_term) = (0, 0, None, 0, 0);
+    let up = true;
+    let connected = true;
+    let process = EngineProcess::Standby;
+    let tracker = LeaseTracker::new(name, None);
+    let last_renewal = Duration::ZERO;
+    let frozen_until = 0;
+    let stalled_until = 0;
+    let next_process = None;
+    let failed_starts = 0;
+    let disconnected_term = 0;
     NodeModel {
         up,
         connected,
@@ -487,7 +494,8 @@ proptest! {
         }
         prop_assert_eq!(forest.active_nodes().len(), 1, "{:#?}", forest);
         prop_assert!(forest.leaving_node.is_none(), "{:#?}", forest);
-        let (too_few_nodes, active) = (forest.nodes.len() < MIN_NODES_FOR_FAILOVER, forest.active_nodes()[0].clone());
+        let too_few_nodes = forest.nodes.len() < MIN_NODES_FOR_FAILOVER;
+        let active = forest.active_nodes()[0].clone();
         for stream in &forest.streams {
             prop_assert_eq!(stream.replicas, if too_few_nodes { 1 } else { 3 });
             prop_assert!(!too_few_nodes || stream.leader.as_ref() == Some(&active), "{:#?}", forest);

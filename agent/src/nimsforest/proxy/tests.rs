@@ -93,7 +93,8 @@ fn proxy_relays_data_unchanged_and_supports_half_close() {
     fixture.set_target(1, fake_engine("one"));
     let mut client = fixture.client("one");
     let sent: Vec<u8> = (0..3_000_000_u32).map(|n| n.to_le_bytes()[0] ^ n.to_le_bytes()[1]).collect();
-    let (mut writer, all) = (client.try_clone().unwrap(), sent.clone());
+    let mut writer = client.try_clone().unwrap();
+    let all = sent.clone();
     let writer_thread = thread::spawn(move || {
         writer.write_all(&all).unwrap();
         writer.shutdown(Shutdown::Write).unwrap();

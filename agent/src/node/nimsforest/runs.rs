@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn run_is_ready_once_it_logs_operational_and_its_health_endpoint_responds() {
-        let (mut history, now) = (RunHistory::default(), Instant::now());
+        let mut history = RunHistory::default();
+        let now = Instant::now();
         history.record_running(7, NimsforestStartup::default(), now);
         assert!(
             history.not_ready_fault(now).is_some_and(|fault| fault.message.contains("not fully operational"))
@@ -195,7 +196,8 @@ mod tests {
 
     #[test]
     fn restart_is_immediate_after_a_kill_and_backs_off_after_failures() {
-        let (mut history, mut now) = (RunHistory::default(), Instant::now());
+        let mut history = RunHistory::default();
+        let mut now = Instant::now();
         for _ in 0..20 {
             history.record_running(
                 7,

@@ -18,7 +18,8 @@ const REPEATED_FAILURE_THRESHOLD: u32 = 2;
 /// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another
 /// node is active.
 pub(super) fn check_not_ready(inputs: &HealthCheckInputs<'_>) -> Option<CheckResult> {
-    let (observed, now) = (inputs.observed, inputs.now);
+    let observed = inputs.observed;
+    let now = inputs.now;
     let pid = inputs.engine.pid().filter(|_| observed.is_active_node(inputs.settings))?;
     let observed_value = ObservedValue::Count(pid.into());
     if observed.nimsforest_runs.pid() == Some(pid) {
@@ -84,7 +85,8 @@ pub(super) fn no_failover_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault>
 
 /// Returns whether this node is the standby in a two-node forest.
 pub(super) fn is_two_node_standby(inputs: &HealthCheckInputs<'_>) -> bool {
-    let (observed, settings) = (inputs.observed, inputs.settings);
+    let observed = inputs.observed;
+    let settings = inputs.settings;
     let nodes = observed.peers().node_ids().len();
     settings.engine.kind == EngineKind::Nimsforest && !observed.is_active_node(settings) && nodes == 2
 }

@@ -183,7 +183,8 @@ fn jetstream_check_reports_missing_membership_and_members_that_are_not_current()
         let jetstream = &result[CheckName::NatsJetstream];
         (jetstream.reason, jetstream.not_current.clone(), jetstream.observed_value)
     };
-    let (me, other) = ("grove-node-1", "grove-node-2");
+    let me = "grove-node-1";
+    let other = "grove-node-2";
     assert_eq!(group(&[(me, true), (other, true)]), (None, Vec::new(), ObservedValue::Count(2)));
     assert_eq!(group(&[(other, true)]).0, Some(Reason::NotMember));
     let expected = (Some(Reason::MemberNotCurrent), vec!["grove-node-3".to_owned()], ObservedValue::Count(3));

@@ -25,7 +25,8 @@ impl Reconciler {
     }
 
     pub(super) fn track_nimsforest_runs(&mut self, status: &ChildStatus) {
-        let (pid, now) = (status.pid(), Instant::now());
+        let pid = status.pid();
+        let now = Instant::now();
         if let Some(pid) = self.unidentified_engine_pid() {
             self.observed.running_engine = standby::process_kind(&self.settings, pid).map(|kind| (pid, kind));
         }

@@ -50,7 +50,8 @@ impl Reconciler {
         tokio::pin!(children_done);
         let mut heartbeat = tokio::time::interval(HEARTBEAT_INTERVAL);
         loop {
-            let (engine, witness) = (self.engine.borrow_and_update().clone(), self.witness.borrow().clone());
+            let engine = self.engine.borrow_and_update().clone();
+            let witness = self.witness.borrow().clone();
             let inputs = HealthCheckInputs {
                 settings: &self.settings,
                 machine: &self.machine,

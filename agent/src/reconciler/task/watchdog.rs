@@ -22,9 +22,11 @@ impl Reconciler {
         if std::mem::replace(&mut self.disk_check_running, true) {
             return false;
         }
-        let (settings, previous) = (Arc::clone(&self.settings), self.request_files);
+        let settings = Arc::clone(&self.settings);
+        let previous = self.request_files;
         let disk_check = spawn_blocking(move || {
-            let (store, state) = (&settings.engine.data_dir, &settings.state_dir);
+            let store = &settings.engine.data_dir;
+            let state = &settings.state_dir;
             let log_and_store_full = has_no_free_blocks(store) && has_no_free_blocks(state);
             JobResult::DisksChecked {
                 engine: disk_space(store),
@@ -65,8 +67,10 @@ impl Reconciler {
 
     /// Passes the current pids and log tails of the engine and the witness to their watchdogs.
     pub(super) fn update_watchdog_processes(&mut self) {
-        let (engine, witness) = (self.engine.borrow().clone(), self.witness.borrow().clone());
-        let (kind, now) = (self.running_kind(), Instant::now());
+        let engine = self.engine.borrow().clone();
+        let witness = self.witness.borrow().clone();
+        let kind = self.running_kind();
+        let now = Instant::now();
         self.log_errors.update(kind, &engine.log_tail, now);
         self.engine_watchdog.set_process(engine.pid(), engine.adopted);
         self.engine_watchdog.record_write_error(store_write_error_line(kind, &engine.log_tail), now);

@@ -217,7 +217,8 @@ proptest! {
     /// to the limit. Each gap counts for at most the maximum duration of a probe.
     #[test]
     fn suspended_host_does_not_trigger_the_watchdog(probes in probe_sequence()) {
-        let (mut at, timeout) = (Instant::now(), secs(60));
+        let mut at = Instant::now();
+        let timeout = secs(60);
         let mut watchdog = started_watchdog(timeout, at);
         let mut failed_gaps: Vec<u64> = Vec::new();
         for (port_status, gap) in probes {
@@ -235,7 +236,8 @@ proptest! {
     fn restarts_back_off_while_the_disk_keeps_failing(interval in 1u64..30) {
         let start = Instant::now();
         let mut watchdog = Watchdog::new(HANG_TIMEOUT);
-        let (mut pid, mut restarts) = (PID, 0);
+        let mut pid = PID;
+        let mut restarts = 0;
         watchdog.set_process(Some(pid), false);
         watchdog.record_disk_space(DiskSpace::Full, start);
         for second in (0..86_400).step_by(usize::try_from(interval).unwrap()) {

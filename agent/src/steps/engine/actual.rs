@@ -59,7 +59,8 @@ impl EngineStep {
         observed: &'a ObservedState,
         desired: &DesiredEngine,
     ) -> Result<EngineInputs<'a>, Fault> {
-        let (view, settings) = (&observed.view, &*self.settings);
+        let view = &observed.view;
+        let settings = &*self.settings;
         let responding_pid = observed.engine.pid.filter(|pid| view.responding_pid == Some(*pid));
         let runs_server = observed.runs_nats_server(settings);
         let kind = if runs_server { EngineKind::NatsServer } else { settings.engine.kind };
@@ -84,7 +85,9 @@ impl EngineStep {
         run: &EngineRunSpec,
         observed: &'a ObservedState,
     ) -> Result<ActualEngine<'a>, Fault> {
-        let (settings, spec, pid) = (&*self.settings, &run.server_spec, observed.engine.pid);
+        let settings = &*self.settings;
+        let spec = &run.server_spec;
+        let pid = observed.engine.pid;
         let running_kind = match settings.engine.kind {
             EngineKind::NatsServer => Some(EngineKind::NatsServer),
             EngineKind::Nimsforest => {

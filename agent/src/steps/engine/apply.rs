@@ -30,7 +30,8 @@ impl EngineStep {
             // Ignore a failed download here, because the check below reports the missing binary.
             let _ = self.server_binary.download_if_needed(&observed).await;
         }
-        let (step, snapshot) = (self.clone(), observed.clone());
+        let step = self.clone();
+        let snapshot = observed.clone();
         let (desired, decision, _) = run_blocking(move || step.compare(&snapshot, id_conflict)).await?;
         let action = match decision {
             Decision::Pending(_, action) => action,

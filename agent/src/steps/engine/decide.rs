@@ -235,7 +235,8 @@ fn decide_run(
     state: &mut EngineStepState,
     updates: &mut Vec<EngineStateUpdate>,
 ) -> Decision<EngineAction> {
-    let (actual, spec) = (&inputs.actual, &run.server_spec);
+    let actual = &inputs.actual;
+    let spec = &run.server_spec;
     let process_decision = decide_process(inputs, run, state, updates);
     let is_requested =
         matches!(&state.last_request, Some(EngineRunRequest::Run(request)) if **request == *spec);
@@ -271,7 +272,8 @@ fn decide_process(
     state: &mut EngineStepState,
     updates: &mut Vec<EngineStateUpdate>,
 ) -> Decision<EngineAction> {
-    let (actual, spec) = (&inputs.actual, &run.server_spec);
+    let actual = &inputs.actual;
+    let spec = &run.server_spec;
     if actual.is_restart_complete {
         updates.push(EngineStateUpdate::RestartCompleted);
     }
@@ -322,7 +324,8 @@ fn decide_process(
         ),
         Some(swap::SwapAction::DoNothing) | None => {
             let active_spec = run.nimsforest_spec.as_ref().unwrap_or(spec);
-            let (binary, file) = (active_spec.command.binary.display(), active_spec.config_path.display());
+            let binary = active_spec.command.binary.display();
+            let file = active_spec.config_path.display();
             Decision::InSync(format!("set to run {binary} with config {file}"))
         }
     }

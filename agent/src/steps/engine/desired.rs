@@ -231,7 +231,8 @@ fn member_spec(
     limits: JetStreamLimits,
     MemberRouteInputs { address, new_password_only, tls }: MemberRouteInputs<'_>,
 ) -> LaunchSpec {
-    let (credentials, listen) = (record.active_credentials(), settings.listen);
+    let credentials = record.active_credentials();
+    let listen = settings.listen;
     let requires_route_auth = settings.engine.kind == EngineKind::NatsServer;
     let dial = if requires_route_auth {
         routes::engine_dial_credentials(record, new_password_only)
@@ -260,7 +261,8 @@ fn server_launch_spec(
     accepts_streams: bool,
     cluster: Option<ClusterConfig<'_>>,
 ) -> LaunchSpec {
-    let (engine, listen) = (&settings.engine, settings.listen);
+    let engine = &settings.engine;
+    let listen = settings.listen;
     let config = NatsConfig {
         name: settings.node.as_str(),
         role: ServerRole::Engine { monitor: listen.monitor, accepts_streams, has_client_gate },

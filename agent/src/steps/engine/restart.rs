@@ -63,8 +63,8 @@ impl EngineStep {
             return Ok((Some(RestartReason::requested(pid)), false));
         }
         if let Some(hang) = observed.engine_hang.filter(|hang| observed.engine.pid == Some(hang.pid)) {
-            let (action, hang_fault) =
-                (self.schedule_restart(observed, &hang)?, hang.fault(self.settings.hung_after));
+            let action = self.schedule_restart(observed, &hang)?;
+            let hang_fault = hang.fault(self.settings.hung_after);
             let fault = match &action {
                 RestartOrderAction::Wait(blocker) => Fault::new(
                     hang_fault.reason,

@@ -131,7 +131,8 @@ impl EngineStep {
         nimsforest_spec: &LaunchSpec,
         observed: &ObservedState,
     ) -> Result<String, Fault> {
-        let (downgrade_guard, spec) = (self.downgrade_guard.clone(), nimsforest_spec.clone());
+        let downgrade_guard = self.downgrade_guard.clone();
+        let spec = nimsforest_spec.clone();
         run_blocking(move || {
             downgrade_guard.check_binary(&spec.command.binary)?;
             spec.command.service_user()?;
@@ -215,7 +216,8 @@ mod tests {
 
     #[test]
     fn nimsforest_starts_only_from_a_ready_standby_server() {
-        let (runs, now) = (RunHistory::default(), Instant::now());
+        let runs = RunHistory::default();
+        let now = Instant::now();
         assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::SwitchToNimsforest(7));
         assert_eq!(next_action(&SwapInputs { pid: None, ..inputs(&runs, now) }, None), SwapAction::DoNothing);
         assert!(matches!(
@@ -236,7 +238,8 @@ mod tests {
 
     #[test]
     fn nimsforest_that_fails_to_start_fully_is_restarted_a_limited_number_of_times() {
-        let (mut runs, now) = (RunHistory::default(), Instant::now());
+        let mut runs = RunHistory::default();
+        let now = Instant::now();
         runs.record_running(7, NimsforestStartup::default(), now);
         assert_eq!(next_action(&inputs(&runs, now), None), SwapAction::DoNothing);
         assert!(matches!(

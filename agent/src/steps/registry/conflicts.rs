@@ -38,7 +38,8 @@ impl NodeRegistrar {
     ///
     /// An engine that was running before the entry was taken over is left alone.
     pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
-        let (registry, addresses) = (&observed.registry.as_ref()?.registry, observed.addresses()?);
+        let registry = &observed.registry.as_ref()?.registry;
+        let addresses = observed.addresses()?;
         let entries = registry.entries(&self.settings.forest);
         let own_entry = entries.iter().find(|entry| entry.id == self.settings.node.as_str())?;
         let has_other_address = own_entry.address().is_some_and(|address| address != addresses.address);

@@ -44,7 +44,8 @@ mod tests {
 
     #[test]
     fn overwritten_address_that_reappears_counts_as_alive_until_the_timeout() {
-        let (mut detector, start) = (DuplicateIdDetector::default(), Instant::now());
+        let mut detector = DuplicateIdDetector::default();
+        let start = Instant::now();
         assert!(!detector.was_recently_overwritten("b", start));
         detector.record_overwritten(vec!["b".to_owned()], "a", start);
         assert!(

@@ -130,7 +130,8 @@ pub(super) fn decide_absent(actual: &ActualWitness, cause: &str) -> Decision<Wit
 }
 
 fn decide_run(assignment: &WitnessAssignment, actual: &ActualWitness) -> Decision<WitnessAction> {
-    let (name, run) = (&assignment.name, &actual.run_state);
+    let name = &assignment.name;
+    let run = &actual.run_state;
     let pending =
         |message: String, action| Decision::Pending(Fault::new(Reason::WitnessDown, message), action);
     if let Some(fault) = &run.binary_problem {

@@ -52,7 +52,8 @@ mod tests {
             "chat" => LogLineClass::Ordinary,
             _ => LogLineClass::Significant,
         };
-        let (filter, mut retained) = (LogFilter { classify, ..LogFilter::default() }, Vec::new());
+        let filter = LogFilter { classify, ..LogFilter::default() };
+        let mut retained = Vec::new();
         ["old", "start", "chat"]
             .into_iter()
             .for_each(|line| filter.retain_if_significant(&mut retained, line));

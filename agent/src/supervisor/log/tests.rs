@@ -180,7 +180,8 @@ async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
     let fixture = LogFixture::new(|limits| limits.poll_interval = Duration::from_millis(5));
     let dir = fixture.dir.path().join("later");
     std::fs::write(&dir, "in the way").unwrap();
-    let (limits, sink) = (fixture.limits.clone(), tracing_sink("engine"));
+    let limits = fixture.limits.clone();
+    let sink = tracing_sink("engine");
     let log = LogThread::start().unwrap().tail(dir.join("engine.log"), limits, LogFilter::default(), sink);
     log.drain_after_exit().await;
     std::fs::remove_file(&dir).unwrap();

@@ -133,7 +133,8 @@ mod tests {
     #[test]
     fn duplicate_events_are_dropped_and_history_is_bounded() {
         let event = |n: usize| NodeEvent { time: n.to_string(), ..NodeEvent::default() };
-        let (mut history, node) = (EventHistory::default(), "a".parse().unwrap());
+        let mut history = EventHistory::default();
+        let node = "a".parse().unwrap();
         assert_eq!(history.record(&node, vec![event(1), event(2)]).len(), 2);
         assert_eq!(history.record(&node, vec![event(2), event(3)]), [event(3)]);
         history.record(&node, (0..600).map(event).collect());

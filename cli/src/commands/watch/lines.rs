@@ -27,8 +27,9 @@ pub(super) async fn print_changes(
 ) -> Result<(), CliError> {
     let mut interrupted = pin!(interrupted);
     let mut feed = LiveFeed::spawn(source.http(), &nodes.targets);
-    let (mut history, mut health_tracker, mut probe_count) =
-        (EventHistory::default(), HealthChangeTracker::default(), 0);
+    let mut history = EventHistory::default();
+    let mut health_tracker = HealthChangeTracker::default();
+    let mut probe_count = 0;
     loop {
         let update = tokio::select! {
             () = &mut interrupted => return Ok(()),
@@ -72,7 +73,8 @@ struct HealthChangeTracker(BTreeMap<NodeId, (&'static str, String)>);
 impl HealthChangeTracker {
     /// Returns a health event if the probed status or reason of the node has changed.
     fn detect_change(&mut self, probe: &NodeProbe) -> Option<(NodeId, NodeEvent)> {
-        let (node, summary) = (probe.target.node.clone(), node_health_summary(probe));
+        let node = probe.target.node.clone();
+        let summary = node_health_summary(probe);
         if self.0.insert(node.clone(), summary.clone()) == Some(summary.clone()) {
             return None;
         }

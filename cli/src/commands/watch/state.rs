@@ -305,7 +305,8 @@ pub(super) mod tests {
 
     /// Returns a dashboard with two samples of three nodes, the third of which is down.
     pub(in crate::commands::watch) fn sample_dashboard() -> DashboardState {
-        let (mut dashboard, now) = (DashboardState::new("grove", Vec::new()), Instant::now());
+        let mut dashboard = DashboardState::new("grove", Vec::new());
+        let now = Instant::now();
         for (seconds, messages) in [(0, 100), (2, 300)] {
             let probes = vec![
                 fake_probe(1, Some(3.0), messages),

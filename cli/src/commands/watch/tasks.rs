@@ -102,7 +102,8 @@ impl ScreenTask {
         (mut screen, mut keys): (FullScreen, KeyStream),
         interrupted: impl Future<Output = ()>,
     ) -> Result<(), CliError> {
-        let (mut interrupted, mut last_located) = (pin!(interrupted), Instant::now());
+        let mut interrupted = pin!(interrupted);
+        let mut last_located = Instant::now();
         let mut result = Vec::new();
         loop {
             screen.draw(|frame| view::draw(&self.dashboard, frame))?;

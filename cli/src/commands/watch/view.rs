@@ -53,7 +53,8 @@ pub(super) fn draw(dashboard: &DashboardState, frame: &mut Frame<'_>) {
 
 /// Returns the end of the log, wrapped at the terminal width so that whole lines are readable.
 fn visible_log_lines(dashboard: &DashboardState, area: Rect) -> Vec<Line<'static>> {
-    let (width, height) = (usize::from(area.width).max(1), usize::from(area.height));
+    let width = usize::from(area.width).max(1);
+    let height = usize::from(area.height);
     let mut rows = Vec::new();
     for line in dashboard.log.iter().skip(dashboard.log.len().saturating_sub(height)) {
         let line: Vec<char> = sanitize_line(line).chars().collect();
@@ -164,7 +165,8 @@ fn draw_node_table(dashboard: &DashboardState, nodes: &[&WatchedNode], frame: &m
 
 /// Returns the text of a cell. The column `None` is the node name.
 fn cell_text(node: &WatchedNode, column: Option<usize>) -> Span<'static> {
-    let (latest, load) = (node.latest_sample(), node.probe.load());
+    let latest = node.latest_sample();
+    let load = node.probe.load();
     let number = |value: Option<f64>| value.map_or_else(|| "-".to_owned(), |value| format!("{value:.1}"));
     match column.map(|column| COLUMNS[column].0) {
         None => node.probe.target.node.to_string().into(),

@@ -149,7 +149,8 @@ fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
 /// commit 9e028f5 wrote it.
 #[test]
 fn stored_record_matches_the_golden_file() {
-    let (grove, mut states) = (grove(), Vec::new());
+    let grove = grove();
+    let mut states = Vec::new();
     let owner = ProcessIdentity {
         label: "morpheus".to_owned(),
         host: "cli-host".to_owned(),
@@ -230,7 +231,8 @@ fn unsafe_names_in_the_record_are_discarded() {
 proptest! {
     #[test]
     fn node_numbers_are_never_reused(steps in prop::collection::vec((1u8..4, any::<bool>(), 0usize..3), 1..12)) {
-        let (mut registry, mut used_names) = (active_registry(1), BTreeSet::from(["grove-node-1".to_owned()]));
+        let mut registry = active_registry(1);
+        let mut used_names = BTreeSet::from(["grove-node-1".to_owned()]);
         for (count, becomes_ready, host) in steps {
             let writer = writer_on(["a", "b", "c"][host], NOW);
             let before = TestRecord::find(&registry, &grove()).unwrap();

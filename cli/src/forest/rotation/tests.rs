@@ -110,7 +110,9 @@ proptest! {
     fn exactly_one_rotation_completes_despite_delays_and_restarts(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
         let mut secrets = bootstrapped_secrets();
         let mut nodes = [RotationProgress::NONE; 3];
-        let (mut has_started, mut start_count, mut done) = (false, 0, false);
+        let mut has_started = false;
+        let mut start_count = 0;
+        let mut done = false;
         let round_robin = (0..3).cycle().map(|n| (n, false)).take(60);
         for (node, killed) in steps.into_iter().chain(round_robin) {
             let record = secrets.record().unwrap().clone();

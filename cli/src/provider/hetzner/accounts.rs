@@ -110,8 +110,8 @@ impl SubaccountManager {
         if let Some(account) = created {
             return Ok(account);
         }
-        let (labels, description) =
-            (forest_labels.node_labels(node), format!("node {node} of forest {}", forest_labels.forest));
+        let labels = forest_labels.node_labels(node);
+        let description = format!("node {node} of forest {}", forest_labels.forest);
         let account =
             self.create_account(labels, description, generate_password(), NODE_ACCESS_SETTINGS).await?;
         self.created.borrow_mut().insert(node.clone(), account.clone());
@@ -125,8 +125,8 @@ impl SubaccountManager {
     /// Fails in the same cases as [`Self::ensure_node_account`].
     pub async fn ensure_cli_account(&self, password: &Secret) -> Result<ShareAccount, ApiError> {
         let host_digest = const_hex::encode(Sha256::digest(password.expose()));
-        let (host_labels, started_at) =
-            ([MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])], Instant::now());
+        let host_labels = [MANAGED_BY_LABEL, (CLI_HOST_LABEL, &host_digest[..16])];
+        let started_at = Instant::now();
         loop {
             let existing =
                 self.api.subaccounts(self.storage_box.id, &endpoints::label_selector(&host_labels)).await?;
@@ -161,7 +161,8 @@ impl SubaccountManager {
         password: Secret,
         access_settings: AccessSettings,
     ) -> Result<ShareAccount, ApiError> {
-        let (home_directory, storage_box) = (self.home_dir.as_str(), self.storage_box.id);
+        let home_directory = self.home_dir.as_str();
+        let storage_box = self.storage_box.id;
         let params =
             NewSubaccount { home_directory, description, password: &password, labels, access_settings };
         let (id, action) = self.api.create_subaccount(storage_box, &params).await?;

@@ -105,8 +105,8 @@ async fn check_network(checks: &mut SetupChecks<'_>) {
     }
     // This check needs no share, and no configuration if the token is in the environment.
     let result = async {
-        let (api, machine) =
-            (context::open_cloud_client(path.as_deref(), checks.env)?, machine?.unwrap_or_default());
+        let api = context::open_cloud_client(path.as_deref(), checks.env)?;
+        let machine = machine?.unwrap_or_default();
         with_check_timeout(check_api(&api, &machine)).await
     };
     let result = result.await;
@@ -150,7 +150,8 @@ async fn check_ssh(checks: &mut SetupChecks<'_>) {
 /// Checks the Storage Box's access settings through the API. If the API does not list the box, the other storage checks
 /// suffice.
 async fn record_access_settings_check(checks: &mut SetupChecks<'_>, fix: bool) {
-    let (path, env) = (locate_config(checks.config_path, checks.env).path, checks.env);
+    let path = locate_config(checks.config_path, checks.env).path;
+    let env = checks.env;
     let Some((path, username)) = path.and_then(|path| {
         let (_, credentials, _) = registry::load_storage_box(&path, env).ok().flatten()?;
         Some((path, credentials.username))
@@ -271,7 +272,8 @@ async fn check_api(api: &HetznerClient, machine: &MachineConfig) -> Result<Strin
     let managed_servers = api.servers(&label_selector(&[MANAGED_BY_LABEL])).await?.len();
     let catalogue = ServerCatalogue::fetch(api, &machine.image).await?;
     let offers = rank_offers(machine, &catalogue, jiff::Timestamp::now())?;
-    let (best, currency) = (&offers[0], &catalogue.currency);
+    let best = &offers[0];
+    let currency = &catalogue.currency;
     Ok(format!(
         "the token is valid; a {} in {} costs {} {currency} per hour; morpheus manages {} in the project",
         best.server_type,

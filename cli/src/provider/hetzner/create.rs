@@ -91,7 +91,8 @@ impl ServerCreation<'_> {
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
-        let (mut failed_attempts, deadline) = (FailedAttempts::default(), Instant::now() + timeout);
+        let mut failed_attempts = FailedAttempts::default();
+        let deadline = Instant::now() + timeout;
         loop {
             let inventory = CloudInventory::fetch(self.api, &self.desired.forest_labels).await?;
             let steps = plan::next_steps(self.desired, self.offers.len(), &inventory, &failed_attempts)?;
@@ -177,7 +178,8 @@ impl ServerCreation<'_> {
         remaining: Duration,
     ) -> Result<(), ApiError> {
         let results = join_all(steps.iter().map(|step| self.run_step(step, user_data))).await;
-        let (mut actions, mut failure) = (Vec::new(), None);
+        let mut actions = Vec::new();
+        let mut failure = None;
         for (step, result) in steps.iter().zip(results) {
             match result {
                 Ok(started) => {
@@ -306,7 +308,8 @@ struct StartedStep {
 }
 
 fn removed_concurrently_error(forest_labels: &ForestLabels, membership: &MembershipStatus) -> CliError {
-    let (forest, reason) = (&forest_labels.forest, Reason::TornDown);
+    let forest = &forest_labels.forest;
+    let reason = Reason::TornDown;
     let event = match membership {
         MembershipStatus::NodesRemoved(nodes) => {
             let names: Vec<&str> = nodes.iter().map(NodeId::as_str).collect();

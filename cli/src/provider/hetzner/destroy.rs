@@ -44,7 +44,8 @@ pub async fn destroy_resources(
             return Err(timeout_error(forest_labels, timeout));
         }
         let results = join_all(steps.iter().map(|step| run_destroy_step(api, forest_labels, *step))).await;
-        let (mut actions, mut failure) = (Vec::new(), None);
+        let mut actions = Vec::new();
+        let mut failure = None;
         for result in results {
             match result {
                 Ok(started) => actions.extend(started),
@@ -96,7 +97,8 @@ pub async fn destroy_forest(
 /// Returns the first [`ApiError`] after all deletions have been attempted.
 pub async fn delete_servers(api: &HetznerClient, servers: &[u64], timeout: Duration) -> Result<(), ApiError> {
     let results = join_all(servers.iter().map(|server| api.delete_server(*server))).await;
-    let (mut actions, mut failure) = (Vec::new(), None);
+    let mut actions = Vec::new();
+    let mut failure = None;
     for result in results {
         match result {
             Ok(action) => actions.extend(action),

@@ -167,7 +167,8 @@ impl HetznerProvider {
         registry: &Registry,
         plan: &HetznerForestPlan,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let (api, forest_labels) = (self.api()?, plan.forest_labels());
+        let api = self.api()?;
+        let forest_labels = plan.forest_labels();
         let servers = api.servers(&forest_labels.forest_selector()).await?;
         let outcomes = destroy_forest(api, registry, plan, SERVER_DELETE_TIMEOUT).await?;
         self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;

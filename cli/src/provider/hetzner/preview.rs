@@ -22,7 +22,8 @@ pub(super) fn render(
     preflight: &HetznerPreflight,
 ) -> Result<(Value, String), CliError> {
     let binaries = &preflight.binaries;
-    let (launch_options, monitoring) = (&plan.launch_options, plan.monitoring);
+    let launch_options = &plan.launch_options;
+    let monitoring = plan.monitoring;
     let inputs = UserDataInputs { forest: &plan.id, binaries, launch_options, monitoring };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
     let configured_account =

@@ -98,9 +98,11 @@ impl Provider for HetznerProvider {
     /// Locates nodes from the registry and, if it is available, the API's server list. Addresses from the API take
     /// precedence over those that nodes report.
     async fn locate(&self, registry: &Registry, plan: &HetznerForestPlan) -> LocatedNodes {
-        let (servers, forest_labels) = (self.list_servers(plan).await, plan.forest_labels());
+        let servers = self.list_servers(plan).await;
+        let forest_labels = plan.forest_labels();
         let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
-        let (mut targets, mut absent) = (Vec::new(), Vec::new());
+        let mut targets = Vec::new();
+        let mut absent = Vec::new();
         let entries = registry.entries(&plan.id);
         for node in &plan.members {
             let entry =
@@ -286,7 +288,8 @@ impl Provider for HetznerProvider {
     }
 
     async fn destroy_node(&self, plan: &HetznerForestPlan, node: &NodeId) -> Result<(), CliError> {
-        let (api, forest_labels) = (self.api()?, plan.forest_labels());
+        let api = self.api()?;
+        let forest_labels = plan.forest_labels();
         let with_retry_hint = |err: CliError| {
             let context = format!(
                 "{node} has left the forest, but its server was not deleted (rerun the command to retry)"

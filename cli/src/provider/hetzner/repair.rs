@@ -83,7 +83,8 @@ impl HetznerProvider {
         drift.orphan_entries.retain(|node| !responding.iter().any(|name| name == node.as_str()));
         if !drift.orphan_servers.is_empty() {
             let names: Vec<&str> = drift.orphan_servers.iter().map(|(_, name)| name.as_str()).collect();
-            let (count, names) = (pluralize(names.len(), "server"), names.join(", "));
+            let count = pluralize(names.len(), "server");
+            let names = names.join(", ");
             let warning = format!(
                 "{count} not belonging to any node of {forest} will be deleted, including all data: {names}"
             );

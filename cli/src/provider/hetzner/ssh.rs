@@ -63,7 +63,8 @@ impl CloudSshClient {
         forest_labels: &ForestLabels,
         env: &Environment,
     ) -> Result<Self, CliError> {
-        let (binary, dir) = (find_ssh_binary(env)?, known_hosts_dir(env)?);
+        let binary = find_ssh_binary(env)?;
+        let dir = known_hosts_dir(env)?;
         atomic_file::create_private_dir(&dir)?;
         let known_hosts = dir.join(known_hosts_file_name(forest_labels));
         Ok(Self {

@@ -147,7 +147,8 @@ pub async fn ensure_storage_box(
                 before_order()?;
                 progress.set_status(DEFAULT_BOX_NAME, "ordering the Storage Box");
                 let labels = [(MANAGED_BY_LABEL.0.to_owned(), MANAGED_BY_LABEL.1.to_owned())].into();
-                let (location, password) = (desired.location.to_owned(), generate_password());
+                let location = desired.location.to_owned();
+                let password = generate_password();
                 let params =
                     NewStorageBox { name: DEFAULT_BOX_NAME.to_owned(), box_type, location, password, labels };
                 wait_for_success(api, api.create_box(&params).await?).await?;

@@ -30,7 +30,8 @@ fn cache_path(layout: &LocalLayout, forest: &ForestId, source: &Path) -> Result<
         return Ok(source.to_owned());
     }
     let metadata = source.metadata().map_err(|err| CliError::local_io("read", source, &err))?;
-    let (time, nanos) = (metadata.mtime(), metadata.mtime_nsec());
+    let time = metadata.mtime();
+    let nanos = metadata.mtime_nsec();
     let identity = format!("{} {} {} {time} {nanos}", metadata.dev(), metadata.ino(), metadata.len());
     Ok(cache_dir.join(Sha256::digest(identity).hex_prefix(6)).join(source.file_name().unwrap_or_default()))
 }
@@ -256,8 +257,8 @@ mod tests {
         let agent = dir.path().join("agent");
         std::fs::write(&agent, "#!/bin/sh\necho forest-agent 0\n").unwrap();
         std::fs::set_permissions(&agent, Permissions::from_mode(0o700)).unwrap();
-        let (present, missing) =
-            (binaries_with_agent(&agent), binaries_with_agent("/nowhere/forest-agent".as_ref()));
+        let present = binaries_with_agent(&agent);
+        let missing = binaries_with_agent("/nowhere/forest-agent".as_ref());
         let overrides = args::BinaryArgs { agent_binary: Some(agent.clone()), ..args::BinaryArgs::default() };
         assert_eq!(replace_missing_binaries(&grove, &present, &overrides).await.unwrap(), None);
         assert_eq!(

@@ -43,7 +43,8 @@ mod tests {
     #[test]
     fn second_command_fails_with_the_pid_of_the_lock_holder() {
         let dir = tempfile::tempdir().unwrap();
-        let (layout, grove) = (LocalLayout::new(dir.path().to_owned()), "grove".parse().unwrap());
+        let layout = LocalLayout::new(dir.path().to_owned());
+        let grove = "grove".parse().unwrap();
         let lock = acquire(&layout, &grove).unwrap();
         let err = acquire(&layout, &grove).unwrap_err();
         assert!(err.reason == Reason::Busy && err.message.contains(&std::process::id().to_string()), "{err}");

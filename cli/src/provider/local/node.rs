@@ -29,7 +29,9 @@ fn render_agent_yaml(
     plan: &LocalForestPlan,
     node: &NodeId,
 ) -> Result<String, CliError> {
-    let (forest, launch_options, ip) = (&plan.id, &plan.launch_options, probe_target(plan, node)?.ip);
+    let forest = &plan.id;
+    let launch_options = &plan.launch_options;
+    let ip = probe_target(plan, node)?.ip;
     let dir = layout.node(forest, node);
     let listen = |port: u16| Some((ip, port).into());
     let config = AgentYaml {

@@ -200,7 +200,8 @@ mod tests {
     async fn only_the_nodes_own_processes_are_found_and_stopped() {
         let layout = LocalLayout::new("/tmp/morpheus process test".into());
         let node = |n| layout.node(&"grove".parse().unwrap(), &format!("grove-node-{n}").parse().unwrap());
-        let (one, ten) = (node(1), node(10));
+        let one = node(1);
+        let ten = node(10);
         let sleeper = |script: &str, arguments: &[&OsStr]| {
             let mut command = Command::new("sh");
             command.args(["-c", script, "sh"]).args(arguments).stdin(Stdio::piped());

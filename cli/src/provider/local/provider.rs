@@ -292,7 +292,8 @@ impl Provider for LocalProvider {
         _: DestroyOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let (forest, mut nodes) = (&plan.id, known_nodes(registry, plan));
+        let forest = &plan.id;
+        let mut nodes = known_nodes(registry, plan);
         let orphans = self.nodes_with_directory(forest).into_iter().map(|node| (node, String::new()));
         let orphans: Vec<_> = orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
         nodes.extend(orphans);
@@ -323,7 +324,8 @@ impl Provider for LocalProvider {
         values: &[(String, Secret)],
         progress: &mut ProgressReporter,
     ) -> Result<String, CliError> {
-        let (forest, existing_names) = (&plan.id, &plan.launch_options.secrets);
+        let forest = &plan.id;
+        let existing_names = &plan.launch_options.secrets;
         let new_names = values.iter().map(|(name, _)| name);
         let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
         let has_no_new_names = names.len() == existing_names.len();

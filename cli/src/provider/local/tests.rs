@@ -79,7 +79,8 @@ fn grow_fails_when_the_network_is_full() {
 /// options must serialize as it did in that commit.
 #[test]
 fn registry_records_match_the_golden_file() {
-    let (grove, mut states) = (grove(), Vec::new());
+    let grove = grove();
+    let mut states = Vec::new();
     let mut registry = planted(3);
     let mut record_state = |label, registry: &mut Registry, next: Option<Registry>| {
         *registry = next.unwrap();

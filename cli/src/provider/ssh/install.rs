@@ -227,7 +227,11 @@ impl SshProvider {
 fn parse_facts(text: &str, dir: &Path) -> Result<MachineFacts, String> {
     let mut lines = text.lines().map(str::trim);
     let mut next = || lines.next().unwrap_or_default().to_owned();
-    let (architecture, user, init, dir_status, node) = (next(), next(), next(), next(), next());
+    let architecture = next();
+    let user = next();
+    let init = next();
+    let dir_status = next();
+    let node = next();
     if user != "0" {
         return Err("installing forest-agent requires root; log in as root, for example root@host".to_owned());
     }

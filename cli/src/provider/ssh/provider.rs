@@ -111,8 +111,10 @@ impl Provider for SshProvider {
     /// Locates nodes. The local inventory takes precedence over self-reported addresses, which are used only for health
     /// queries.
     async fn locate(&self, registry: &Registry, plan: &SshForestPlan) -> LocatedNodes {
-        let (machines, entries) = (self.inventories.load(plan).machines, registry.entries(&plan.id));
-        let (mut targets, mut absent) = (Vec::new(), Vec::new());
+        let machines = self.inventories.load(plan).machines;
+        let entries = registry.entries(&plan.id);
+        let mut targets = Vec::new();
+        let mut absent = Vec::new();
         for node in &plan.members {
             let entry =
                 entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
@@ -135,8 +137,8 @@ impl Provider for SshProvider {
         let hosts = machines
             .iter()
             .filter_map(|(node, machine)| Some((node.parse().ok()?, TrustedHost::from_provider(machine.ip))));
-        let (orphans, hosts) =
-            (orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect(), Ok(hosts.collect()));
+        let orphans = orphan_ids.map(|id| OrphanedResource { kind: "entry", id }).collect();
+        let hosts = Ok(hosts.collect());
         LocatedNodes { targets, absent, orphans, hosts }
     }
 
@@ -249,8 +251,8 @@ impl Provider for SshProvider {
         launch_inputs: &LaunchInputs,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<AwaitedNode>, CliError> {
-        let (mut inventory, mut available) =
-            (self.inventories.load(plan), preflight.available_machines.iter());
+        let mut inventory = self.inventories.load(plan);
+        let mut available = preflight.available_machines.iter();
         for node in nodes {
             if !inventory.machines.contains_key(node.as_str()) {
                 let machine = available.next().ok_or_else(|| not_in_inventory_error(node))?;
@@ -278,10 +280,8 @@ impl Provider for SshProvider {
             files.push((binary.clone(), preflight.binary_set.load_contents(binary, progress).await?));
         }
         let install = async |node: &NodeId| {
-            let (machine, config) = (
-                &inventory.machines[node.as_str()],
-                self.agent_config(plan, node, &binaries, &inventory.launch_options)?,
-            );
+            let machine = &inventory.machines[node.as_str()];
+            let config = self.agent_config(plan, node, &binaries, &inventory.launch_options)?;
             self.install(&machine.destination, (&plan.provisioning_id, &config), &binaries.agent, &files)
                 .await?;
             Ok::<_, CliError>(AwaitedNode {

@@ -90,8 +90,8 @@ impl SshProvider {
 
     /// Checks that a machine is not a node yet, and returns it with its architecture.
     async fn require_unused_machine(&self, destination: &str) -> Result<(SshMachine, String), CliError> {
-        let (facts, ip) =
-            (self.gather_facts(destination).await?, self.ssh.resolve_address(destination).await?);
+        let facts = self.gather_facts(destination).await?;
+        let ip = self.ssh.resolve_address(destination).await?;
         let Some(node) = facts.installed_node else {
             return Ok((SshMachine { destination: destination.to_owned(), ip }, facts.architecture));
         };

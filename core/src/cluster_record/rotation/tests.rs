@@ -51,7 +51,8 @@ fn rotation_passes_through_all_stages_and_drops_the_old_credentials() {
             at(RotationStage::Done)
         ]
     );
-    let (old, new) = (record(&documents[0]), record(&documents[3]));
+    let old = record(&documents[0]);
+    let new = record(&documents[3]);
     let text = documents[3].render();
     for old in [&old.route, &old.sys] {
         assert!(!text.contains(old.password.expose()), "{old:?} is still in the record");
@@ -85,12 +86,14 @@ fn rotation_cannot_start_during_another_rotation_a_join_or_a_leave() {
 #[test]
 fn servers_one_stage_apart_accept_each_others_routes() {
     let can_dial = |record: &ClusterRecord, to: &ClusterRecord| {
-        let (from, to) = (record.active_credentials(), to.active_credentials());
+        let from = record.active_credentials();
+        let to = to.active_credentials();
         from.accept == to.accept || from.also_dial == Some(to.accept)
     };
     let documents = documents_by_stage();
     for pair in documents.windows(2) {
-        let (behind, ahead) = (record(&pair[0]), record(&pair[1]));
+        let behind = record(&pair[0]);
+        let ahead = record(&pair[1]);
         // A starting server must dial, because the others may have stopped retrying. From `offered` on, both sides can.
         assert!(
             can_dial(ahead, behind),
@@ -154,7 +157,8 @@ proptest! {
         text["route"]["hint"] = note.clone().into();
         let mut document = ClusterDocument::parse(text.to_string().as_bytes()).unwrap();
         for change in changes {
-            let (n2, now) = (node("n2"), Timestamp::UNIX_EPOCH);
+            let n2 = node("n2");
+            let now = Timestamp::UNIX_EPOCH;
             let next = match change {
                 RecordChange::Begin => document.begin_rotation(None, now),
                 RecordChange::Advance { epoch, stage } => {
@@ -167,8 +171,10 @@ proptest! {
             };
             let Some(next) = next else { continue };
             prop_assert_eq!(ClusterDocument::parse(next.render().as_bytes()), Ok(next.clone()));
-            let (before, after) = (record(&document).clone(), record(&next).clone());
-            let (from, to) = (before.rotation_progress(), after.rotation_progress());
+            let before = record(&document).clone();
+            let after = record(&next).clone();
+            let from = before.rotation_progress();
+            let to = after.rotation_progress();
             match change {
                 RecordChange::Begin => prop_assert_eq!(to, RotationProgress { epoch: from.epoch + 1, stage: RotationStage::Offered }),
                 RecordChange::Advance { .. } => {

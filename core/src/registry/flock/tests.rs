@@ -66,8 +66,10 @@ fn duplicated_descriptor_keeps_the_lock() {
 #[test]
 fn queue_is_bypassed_for_a_while_after_a_timeout() {
     let dir = tempfile::tempdir().unwrap();
-    let (local, share) = (dir.path().join("local"), dir.path().join("share"));
-    let (clock, timeouts) = (VirtualClock::new(Timestamp::UNIX_EPOCH), RegistryTimeouts::default());
+    let local = dir.path().join("local");
+    let share = dir.path().join("share");
+    let clock = VirtualClock::new(Timestamp::UNIX_EPOCH);
+    let timeouts = RegistryTimeouts::default();
     let queue = UpdateQueue::new(local.clone());
     let enqueue = |queue: &UpdateQueue| {
         queue.wait_for_head(opener(share.clone()), &clock, &timeouts, "me", &mut || false)

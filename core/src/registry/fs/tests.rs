@@ -99,7 +99,8 @@ fn a_replaced_file_keeps_its_owner_and_group_where_that_is_allowed() {
 #[test]
 fn backend_keeps_using_its_directory_after_a_rename() {
     let (dir, backend) = temp_backend();
-    let (original, moved) = (dir.path().join("here"), dir.path().join("moved"));
+    let original = dir.path().join("here");
+    let moved = dir.path().join("moved");
     backend.mkdir("here").unwrap();
     let inner = FsBackend::open(&original, None).unwrap();
     fs::rename(&original, &moved).unwrap();

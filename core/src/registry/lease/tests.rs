@@ -75,7 +75,8 @@ fn waiter_times_out_and_names_the_holder() {
     let mut fixture = LeaseFixture::new();
     // Keep the lease from becoming stale, to simulate a live holder that keeps reacquiring it.
     fixture.timeouts.stale_after = fixture.timeouts.overall * 2;
-    let (a, b) = (remote_owner("morpheus"), ProcessIdentity::current("b"));
+    let a = remote_owner("morpheus");
+    let b = ProcessIdentity::current("b");
     let _lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
     let Err(AcquireError::Held(Some(holder))) = wait_for_lease(fixture.cx(&b)) else {
         panic!("the waiter must time out");
@@ -88,7 +89,8 @@ fn waiter_times_out_and_names_the_holder() {
 #[test]
 fn cancelled_waiter_returns_immediately_and_leaves_no_files() {
     let fixture = LeaseFixture::new();
-    let (a, b) = (remote_owner("a"), remote_owner("b"));
+    let a = remote_owner("a");
+    let b = remote_owner("b");
     let lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
     let mut polls = 0..3;
     assert!(acquire(fixture.cx(&b), &mut || polls.next().is_none()).unwrap().is_none());
@@ -100,7 +102,8 @@ fn cancelled_waiter_returns_immediately_and_leaves_no_files() {
 #[test]
 fn stale_lease_is_broken_and_its_holder_is_fenced() {
     let fixture = LeaseFixture::new();
-    let (a, b) = (remote_owner("a"), remote_owner("b"));
+    let a = remote_owner("a");
+    let b = remote_owner("b");
     let stale_lease = expect_acquired(wait_for_lease(fixture.cx(&a)));
     let start = fixture.clock.boottime();
     let lease = expect_acquired(wait_for_lease(fixture.cx(&b)));
@@ -157,7 +160,8 @@ fn stray_directory_in_the_lease_is_removed_with_it() {
 
 #[test]
 fn leftovers_of_dead_holders_are_removed_once_old() {
-    let (fixture, owner) = (LeaseFixture::new(), ProcessIdentity::current("me"));
+    let fixture = LeaseFixture::new();
+    let owner = ProcessIdentity::current("me");
     fixture.backend.mkdir(&format!("{MOVED_OUT_PREFIX}a")).unwrap();
     fixture.backend.write_new(&format!("{MOVED_OUT_PREFIX}a/file"), b"").unwrap();
     fixture.backend.write_new(&format!("{PREPARED_PREFIX}b"), b"").unwrap();

@@ -32,13 +32,15 @@ fn generous_timeouts() -> RegistryTimeouts {
 pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, updates: usize) {
     let apache = ApacheServer::start(options);
     let fixture = WebDavFixture::new(&apache, &Arc::new(apache.client()));
-    let (dir, limits) = (fixture.dir(), generous_timeouts());
+    let dir = fixture.dir();
+    let limits = generous_timeouts();
     let queue = Arc::new(UpdateQueue::new(dir.join("queue.lock")));
     let file_backend = || Box::new(FsBackend::open(&dir, Some(Arc::clone(&queue))).unwrap());
     write_marker(&*fixture.backend(), &SystemClock, &ProcessIdentity::current("first"), &limits, "first")
         .unwrap();
 
-    let (done, reads) = (AtomicBool::new(false), [AtomicUsize::new(0), AtomicUsize::new(0)]);
+    let done = AtomicBool::new(false);
+    let reads = [AtomicUsize::new(0), AtomicUsize::new(0)];
     thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::SeqCst) {
@@ -59,7 +61,10 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
                 SystemClock.sleep(READ_INTERVAL);
             }
         });
-        let (limits, fixture, apache, file_backend) = (&limits, &fixture, &apache, &file_backend);
+        let limits = &limits;
+        let fixture = &fixture;
+        let apache = &apache;
+        let file_backend = &file_backend;
         let write = move |backend: Box<dyn Backend>, name: String| {
             let owner = ProcessIdentity::current(&name);
             for update in 0..updates {

@@ -157,7 +157,8 @@ async fn forest_yaml_components_run_or_are_skipped_with_a_warning() {
                 trees: { shop: { watches: \"river.shop.>\", publishes: general.shop, script: shop.lua } }\n";
     write(&fixture.path("forest.yaml"), text);
     write(&fixture.path("shop.lua"), "");
-    let (api, webhooks) = (fixture.address(8080), fixture.address(8081));
+    let api = fixture.address(8080);
+    let webhooks = fixture.address(8081);
     let start_configured = |key: &str| {
         let mut command = fake_command(&fixture, &[("ANTHROPIC_API_KEY", key)]);
         command.env.push(("FOREST_CONFIG".into(), fixture.path("forest.yaml").into()));

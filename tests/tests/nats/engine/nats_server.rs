@@ -246,7 +246,8 @@ async fn non_local_listen_address_is_diagnosed() {
 #[ignore = "needs nats-server: make test"]
 async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     let fixture = EngineFixture::new();
-    let (binary, log) = (fixture.path("starts"), fixture.path("log"));
+    let binary = fixture.path("starts");
+    let log = fixture.path("log");
     // The script ignores the first two signals, like a server that is still starting.
     let body = "count=0\ntrap 'count=$((count + 1)); [ $count = 3 ] && echo Entering lame duck mode && exit 0' USR2\n\
                 echo starting\nwhile :; do sleep 0.05; done\n";

@@ -196,7 +196,8 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     assert_eq!(ingress_pids(&cli), [0; 0]);
     let local = Local::connect(&cli.addresses("grove", 4222));
     local.run(|js| async move {
-        let (name, subjects) = ("orders".to_owned(), vec!["orders.>".to_owned()]);
+        let name = "orders".to_owned();
+        let subjects = vec!["orders.>".to_owned()];
         let config = stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() };
         create_stream_with_retry(&js, config).await;
     });
@@ -209,11 +210,13 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     assert_eq!(ingress_pids(&cli).len(), 3);
     cli.assert_engines_not_restarted(&engines);
 
-    let (app, shop) = (NatsContext::load(&cli, "grove.app"), NatsContext::load(&cli, "grove.shop"));
+    let app = NatsContext::load(&cli, "grove.app");
+    let shop = NatsContext::load(&cli, "grove.shop");
     let runtime = Runtime::new().unwrap();
     runtime.block_on(async {
         assert!(app.connect(false).await.is_err(), "connecting without a key should fail");
-        let (client, limited) = (app.connect(true).await.unwrap(), shop.connect(true).await.unwrap());
+        let client = app.connect(true).await.unwrap();
+        let limited = shop.connect(true).await.unwrap();
         publish(&client, "orders.new").await;
         publish(&limited, "orders.new").await;
         assert_eq!(

@@ -113,7 +113,8 @@ async fn plant(
 ) -> Result<(), CliError> {
     let api = client(fake);
     let cloud = ServerProvisioner { api: &api, registry_access: share };
-    let (location, provisioning) = ("fsn1".to_owned(), command.to_owned());
+    let location = "fsn1".to_owned();
+    let provisioning = command.to_owned();
     let request = PlantRequest::<Option<Binaries>> {
         provider: "hetzner",
         count: 2,
@@ -179,7 +180,8 @@ async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
     let offers = server_offers().await;
     let mut calls = 0;
     loop {
-        let (fake, share) = (FakeHetzner::start(), TempShare::new());
+        let fake = FakeHetzner::start();
+        let share = TempShare::new();
         let plant_killed = killed_after(&fake, calls, plant(&fake, &share, &offers, "first")).await;
         plant(&fake, &share, &offers, "second").await.unwrap();
         assert_complete(&fake, 2);
@@ -204,7 +206,9 @@ async fn plant_and_teardown_complete_when_rerun_after_a_kill_at_any_call() {
 
 #[tokio::test]
 async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
-    let (fake, share, offers) = (FakeHetzner::start(), TempShare::new(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let share = TempShare::new();
+    let offers = server_offers().await;
     let (one, other) =
         tokio::join!(plant(&fake, &share, &offers, "one"), plant(&fake, &share, &offers, "other"));
     one.unwrap();
@@ -224,9 +228,11 @@ async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
 #[tokio::test]
 async fn teardown_during_plant_leaves_no_resources() {
     let offers = server_offers().await;
-    let (mut calls, mut interrupted) = (0, 0);
+    let mut calls = 0;
+    let mut interrupted = 0;
     loop {
-        let (fake, share) = (FakeHetzner::start(), TempShare::new());
+        let fake = FakeHetzner::start();
+        let share = TempShare::new();
         let plant_task = plant(&fake, &share, &offers, "one");
         let teardown_task = async {
             while fake.project().request_count < calls || share.plan().is_none() {
@@ -267,7 +273,9 @@ fn both_servers_run(fake: &FakeHetzner) -> bool {
 
 #[tokio::test]
 async fn server_is_deleted_if_its_node_is_removed_during_creation() {
-    let (fake, share, offers) = (FakeHetzner::start(), TempShare::new(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let share = TempShare::new();
+    let offers = server_offers().await;
     plant(&fake, &share, &offers, "one").await.unwrap();
     let api = client(&fake);
     let cloud = ServerProvisioner { api: &api, registry_access: &share };
@@ -292,7 +300,9 @@ async fn server_is_deleted_if_its_node_is_removed_during_creation() {
 
 #[tokio::test]
 async fn teardown_cleans_up_after_a_token_expired_during_plant() {
-    let (fake, share, offers) = (FakeHetzner::start(), TempShare::new(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let share = TempShare::new();
+    let offers = server_offers().await;
     fake.inject(FaultRule::next_request(ApiFault::Reject(401, "unauthorized")).after(9).always());
     let err = plant(&fake, &share, &offers, "one").await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerUnauthorized);

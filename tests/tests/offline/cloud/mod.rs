@@ -71,7 +71,8 @@ async fn create_servers(
     let api = client(fake);
     let instructions = |node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
     let standing = || Ok(MembershipStatus::AllMembers);
-    let (user_data_source, check_membership) = (&instructions, &standing);
+    let user_data_source = &instructions;
+    let check_membership = &standing;
     let creation =
         ServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;
@@ -132,7 +133,8 @@ async fn killed_after(fake: &FakeHetzner, n: u64, work: impl Future) -> bool {
 
 #[tokio::test]
 async fn creating_and_deleting_three_servers_is_idempotent() {
-    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let offers = server_offers().await;
     let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
     assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 fsn1")));
     assert_complete(&fake, 3);
@@ -216,7 +218,8 @@ async fn lost_response_at_any_call_does_not_change_the_result() {
 
 #[tokio::test]
 async fn sold_out_server_falls_back_to_another_location_or_type() {
-    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let offers = server_offers().await;
     fake.project().sell_out_except("hel1");
     let created = create_servers(&fake, &desired_servers(3), &offers).await.unwrap();
     assert_eq!(created, [1, 2, 3].map(|n| format!("grove-node-{n} cx23 hel1")));
@@ -253,7 +256,8 @@ async fn server_is_replaced_when_its_create_action_fails() {
 
 #[tokio::test]
 async fn concurrent_commands_create_each_resource_once() {
-    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let offers = server_offers().await;
     let desired = desired_servers(3);
     let (one, other) =
         tokio::join!(create_servers(&fake, &desired, &offers), create_servers(&fake, &desired, &offers));
@@ -267,7 +271,8 @@ async fn concurrent_commands_create_each_resource_once() {
 
 #[tokio::test]
 async fn server_limit_is_reported_and_created_servers_are_kept() {
-    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let offers = server_offers().await;
     fake.project().server_limit = 2;
     let err = create_servers(&fake, &desired_servers(3), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerLimit);
@@ -280,7 +285,8 @@ async fn server_limit_is_reported_and_created_servers_are_kept() {
 
 #[tokio::test]
 async fn resources_of_another_forest_with_the_same_name_are_not_touched() {
-    let (fake, offers) = (FakeHetzner::start(), server_offers().await);
+    let fake = FakeHetzner::start();
+    let offers = server_offers().await;
     let foreign = DesiredServers { forest_labels: forest_labels("theirs"), ..desired_servers(1) };
     create_servers(&fake, &foreign, &offers).await.unwrap();
     let err = create_servers(&fake, &desired_servers(1), &offers).await.unwrap_err();

@@ -44,7 +44,8 @@ fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {
     }
     forest.wait_until_healthy();
     JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
-        let (name, subjects) = ("all".to_owned(), vec!["all".to_owned()]);
+        let name = "all".to_owned();
+        let subjects = vec!["all".to_owned()];
         create_stream_with_retry(
             &js,
             stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() },

@@ -104,7 +104,8 @@ fn grow_while_killing(victim: KillTarget) {
         publishers.push(("copies", BackgroundPublisher::start(forest.client_addresses(), "copies.new")));
         kill_randomly(&mut forest, 2);
         forest.wait_until_healthy();
-        let (mut count, mut gap) = (0, Duration::ZERO);
+        let mut count = 0;
+        let mut gap = Duration::ZERO;
         for (name, publisher) in publishers {
             wait_until(&format!("stream {name} accepts messages"), || {
                 (publisher.acknowledged_count() > 100).then_some(())

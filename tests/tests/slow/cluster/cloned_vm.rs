@@ -89,7 +89,8 @@ fn clone_and_original_both_report_the_id_conflict_without_flapping() {
     original.wait_until_healthy();
     assert_eq!(original.stop(), Some(0));
     let mut clone = ClonedNode::from_node(&original, network.namespace(2), network.address(2));
-    let (original_ip, clone_ip) = (network.address(1).to_string(), network.address(2).to_string());
+    let original_ip = network.address(1).to_string();
+    let clone_ip = network.address(2).to_string();
     let entry = || {
         let registry: Value = serde_json::from_slice(&fs::read(&registry).unwrap()).unwrap();
         registry["nodes"]["grove"][0].clone()

@@ -25,7 +25,8 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     }
     forest.wait_until_healthy();
     JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
-        let (name, subjects) = ("kept".to_owned(), vec!["kept".to_owned()]);
+        let name = "kept".to_owned();
+        let subjects = vec!["kept".to_owned()];
         let config = stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() };
         create_stream_with_retry(&js, config).await;
     });

@@ -93,7 +93,8 @@ fn forest_restarts_while_the_share_is_unavailable() {
             forest.nodes.iter().all(has_cached).then_some(())
         });
         forest.stop();
-        let (share, placeholder) = (forest.share.path().join("share"), forest.share.path().join("aside"));
+        let share = forest.share.path().join("share");
+        let placeholder = forest.share.path().join("aside");
         // Replace the share with a regular file, so that nothing can be created at its path. The swap is atomic, so the
         // path is never free.
         fs::write(&placeholder, "").unwrap();
@@ -120,7 +121,8 @@ fn forest_restarts_while_the_share_is_unavailable() {
 #[ignore = "slow: make test-full"]
 fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     let mut forest = TestForest::new(&nats::server());
-    let (backing, mountpoint) = (forest.share.path().join("disk"), forest.share.path().join("share"));
+    let backing = forest.share.path().join("disk");
+    let mountpoint = forest.share.path().join("share");
     for dir in [&backing, &mountpoint] {
         fs::create_dir(dir).unwrap();
     }
@@ -130,7 +132,8 @@ fn hung_share_is_shown_on_the_web_page_and_does_not_block_publishing() {
     }
     forest.wait_until_healthy();
     JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
-        let (name, subjects) = ("ORDERS".to_owned(), vec!["orders".to_owned()]);
+        let name = "ORDERS".to_owned();
+        let subjects = vec!["orders".to_owned()];
         create_stream_with_retry(
             &js,
             stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() },

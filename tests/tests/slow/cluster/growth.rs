@@ -131,7 +131,8 @@ fn transfer_meta_leadership(forest: &TestForest, node: &str) {
     let text = |key: &str| record[key].as_str().unwrap().to_owned();
     let sys = Credentials { user: text("user"), password: text("password").into() };
     let address = forest.nodes.last().unwrap().client_address();
-    let (runtime, request_timeout) = (tokio::runtime::Runtime::new().unwrap(), Duration::from_secs(5));
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let request_timeout = Duration::from_secs(5);
     // Retry, because requests get no response during an election and another server may win it.
     wait_until(&format!("{node} leads"), || {
         let leader = forest.meta_leader();

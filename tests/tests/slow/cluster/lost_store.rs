@@ -33,7 +33,8 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     let holder_index = holder_index(&forest);
     let node = &mut forest.nodes[holder_index];
     assert_eq!(node.stop(), Some(0));
-    let (data, moved_store) = (node.path("jetstream"), node.path("away"));
+    let data = node.path("jetstream");
+    let moved_store = node.path("away");
     fs::rename(&data, &moved_store).unwrap();
     node.start();
     let check = node.wait_for_reason("engine:process", "store_missing");

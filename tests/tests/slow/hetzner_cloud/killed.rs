@@ -55,7 +55,8 @@ fn killed_after(cloud: &SimulatedCloud, n: u64, command: &mut Command) -> bool {
 fn plant_and_teardown_complete_when_rerun_after_a_kill() {
     let stride = std::env::var(STRIDE_ENV_VAR).ok().and_then(|text| text.parse().ok()).unwrap_or(7);
     let (cloud, cli) = healthy_cloud();
-    let (mut calls, mut call_totals) = (0, [0, 0]);
+    let mut calls = 0;
+    let mut call_totals = [0, 0];
     while call_totals.contains(&0) {
         if !killed_after(&cloud, calls, &mut plant(&cli)) && call_totals[0] == 0 {
             call_totals[0] = calls;

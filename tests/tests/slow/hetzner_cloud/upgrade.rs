@@ -100,7 +100,8 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
         reported_node_ids(&cli.run(&args).assert_exit_code(0).json()),
         ["grove-node-1", "grove-node-2"]
     );
-    let (after, pids_after) = (engines(&cli), engine_pids(&cloud));
+    let after = engines(&cli);
+    let pids_after = engine_pids(&cloud);
     assert!(after.iter().all(runs_the_newest), "{after:?}");
     assert_eq!(cloud.registry()["forests"]["grove"]["upgrading"], json!(null));
     assert_share_has_only_current_binaries(&cloud);

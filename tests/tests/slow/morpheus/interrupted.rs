@@ -70,7 +70,8 @@ fn shrink_completes_without_data_loss_after_repeated_kills() {
         assert_none_lost(&client, &published.acknowledged);
         cli.run_ok(&["teardown", "grove"]);
         assert_eq!(cli.processes(), []);
-        let (count, gap) = (published.acknowledged.len(), published.longest_gap);
+        let count = published.acknowledged.len();
+        let gap = published.longest_gap;
         format!("{}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }
@@ -118,7 +119,8 @@ fn upgrade_completes_without_data_loss_after_repeated_kills() {
         assert_none_lost(&client, &published.acknowledged);
         cli.run_ok(&["teardown", "grove"]);
         assert_eq!(cli.processes(), []);
-        let (count, gap) = (published.acknowledged.len(), published.longest_gap);
+        let count = published.acknowledged.len();
+        let gap = published.longest_gap;
         format!("killed {}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }

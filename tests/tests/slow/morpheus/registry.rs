@@ -29,7 +29,8 @@ impl LocalCli {
 fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
-    let (before, agents) = (cli.forest_record(), cli.processes_without_witness());
+    let before = cli.forest_record();
+    let agents = cli.processes_without_witness();
     let secrets = cli.state.path().join("morpheus/local/secrets/grove.json");
     // Compare only these keys, because the witness may still be leaving, which changes the same file.
     let credentials = || {

@@ -132,7 +132,8 @@ fn start_publishers(clients: &[SocketAddr]) -> Vec<BackgroundPublisher> {
 fn assert_no_publish_failed(publishers: Vec<BackgroundPublisher>, label: &str) {
     let published: Vec<_> = publishers.into_iter().map(BackgroundPublisher::stop).collect();
     let sum = |metric: fn(&PublishStats) -> usize| published.iter().map(metric).sum::<usize>();
-    let (sent, lost) = (sum(|it| it.sent), sum(|it| it.lost));
+    let sent = sum(|it| it.sent);
+    let lost = sum(|it| it.lost);
     let acknowledged = sum(|it| it.acknowledged.len());
     let gap = published.iter().map(|published| published.longest_gap).max().unwrap();
     println!(
@@ -177,10 +178,12 @@ fn no_publish_fails_during_credential_rotation() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
-    let (clients, clusters, monitors) =
-        (cli.addresses("grove", 4222), cli.addresses("grove", 6222), cli.addresses("grove", 8222));
+    let clients = cli.addresses("grove", 4222);
+    let clusters = cli.addresses("grove", 6222);
+    let monitors = cli.addresses("grove", 8222);
     create_streams(&JetStreamClient::connect(&clients));
-    let (pids, routes_before) = (cli.engine_pids(), routes(&monitors));
+    let pids = cli.engine_pids();
+    let routes_before = routes(&monitors);
     // Rotate twice, because state that the first rotation leaves in the servers must not break the second.
     for n in 1..=2 {
         let old = cli.record();
@@ -216,7 +219,8 @@ fn rotation_covers_a_single_node_and_its_witness() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     cli.wait_until_healthy("grove", 1);
-    let (clients, mut clusters) = (cli.addresses("grove", 4222), cli.addresses("grove", 6222));
+    let clients = cli.addresses("grove", 4222);
+    let mut clusters = cli.addresses("grove", 6222);
     clusters.extend(cli.addresses("grove", 6223));
     let old = cli.record();
     JetStreamClient::connect(&clients).run(|js| async move {
@@ -243,7 +247,8 @@ fn killed_rotation_is_resumed_instead_of_starting_a_new_one() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
-    let (clients, clusters) = (cli.addresses("grove", 4222), cli.addresses("grove", 6222));
+    let clients = cli.addresses("grove", 4222);
+    let clusters = cli.addresses("grove", 6222);
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     for round in 1..=round_count(3, 30) {
         let old = cli.record();
@@ -274,7 +279,8 @@ fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
-    let (clients, clusters) = (cli.addresses("grove", 4222), cli.addresses("grove", 6222));
+    let clients = cli.addresses("grove", 4222);
+    let clusters = cli.addresses("grove", 6222);
     let old = cli.record();
     let node = "grove-node-3";
     // If the node is down from the start, nothing is changed.

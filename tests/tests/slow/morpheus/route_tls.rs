@@ -110,10 +110,8 @@ fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     // The forest starts on the older version so that the capture includes an upgrade.
     let cli = LocalCli::with_engine(&nats::oldest_supported());
     let path_of = |name: &str| cli.state.path().join(name);
-    let (routes, clients) = (
-        PacketCapture::start(&path_of("routes"), &[6222, 6223]),
-        PacketCapture::start(&path_of("clients"), &[4222]),
-    );
+    let routes = PacketCapture::start(&path_of("routes"), &[6222, 6223]);
+    let clients = PacketCapture::start(&path_of("clients"), &[4222]);
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     let mut secrets = passwords(&cli.record()).to_vec();
@@ -186,7 +184,8 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     cli.wait_for_members("grove");
     create_streams(&cli);
-    let (old, pids) = (cli.record(), cli.engine_pids());
+    let old = cli.record();
+    let pids = cli.engine_pids();
     // An interrupted rotation without `--ca` is completed first.
     let mut command = cli.start(&["rotate-secrets", "grove"]);
     wait_until("the rotation has started", || cli.record().is_rotating.then_some(()));
@@ -194,7 +193,8 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
     cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
     cli.assert_engines_not_restarted(&pids);
     let new = cli.record();
-    let (before, now) = (old.ca.unwrap(), new.ca.clone().unwrap());
+    let before = old.ca.unwrap();
+    let now = new.ca.clone().unwrap();
     for address in cli.addresses("grove", 6222) {
         wait_until(&format!("{address} accepts the new CA"), || {
             accepts_ca(address, &new, now.clone()).then_some(())

@@ -70,7 +70,8 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
     let ip = cli.run_ok(&["status", "grove"])["nodes"][0]["ip"].as_str().unwrap().to_owned();
     let addresses = vec![format!("{ip}:4222").parse().unwrap()];
     JetStreamClient::connect(&addresses).run(|js| async move {
-        let (name, subjects) = ("orders".to_owned(), vec!["orders.>".to_owned()]);
+        let name = "orders".to_owned();
+        let subjects = vec!["orders.>".to_owned()];
         create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
     });
     let publisher = BackgroundPublisher::start(addresses, "orders.new");

@@ -64,7 +64,8 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     HOSTS[1..].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, first);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let (leaving_host, last) = (others[0], others[1]);
+    let leaving_host = others[0];
+    let last = others[1];
     create_other_streams(&forest.client(last));
     let feed = RiverPublisher::start(&forest.network, last);
     wait_for_more_acks(&feed);
@@ -186,7 +187,8 @@ fn rolling_upgrade_of_nimsforest_loses_no_messages() {
     // Upgrade the active node first. NimsForest runs on a node that is not being restarted.
     let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));
     for n in order {
-        let (url, sha256) = (url(&new), sha256(&new));
+        let url = url(&new);
+        let sha256 = sha256(&new);
         let (succeeded, result) =
             run(&forest, n, &["upgrade", "--json", "--engine", &url, "--engine-sha256", &sha256]);
         assert!(succeeded, "{result:#}");

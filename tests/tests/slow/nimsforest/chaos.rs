@@ -21,7 +21,8 @@ fn assert_failover_loses_nothing(
     let mut times: Vec<Duration> = Vec::new();
     for round in 0..kill_count {
         sleep_random(Duration::from_secs(5));
-        let (first, run_count) = (wait_for_active_host(&forest, &HOSTS), forest.operational_count());
+        let first = wait_for_active_host(&forest, &HOSTS);
+        let run_count = forest.operational_count();
         let started_at = Instant::now();
         kill(&mut forest, first);
         wait_until("a new NimsForest process is operational", || {

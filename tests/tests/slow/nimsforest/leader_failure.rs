@@ -40,7 +40,8 @@ fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
     wait_until("the node runs a new engine process", || {
         (forest.nodes[first - 1].engine_pid() != pid).then_some(())
     });
-    let (active_host, elapsed) = (wait_for_active_host(&forest, &HOSTS), started_at.elapsed());
+    let active_host = wait_for_active_host(&forest, &HOSTS);
+    let elapsed = started_at.elapsed();
     eprintln!("recovered on host {active_host} after {elapsed:?}");
     assert!(
         active_host == first || elapsed >= LEASE_TTL,
@@ -78,7 +79,8 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
         let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
         let feed = RiverPublisher::start(&forest.network, others[0]);
         wait_until("messages are acknowledged", || (feed.acknowledged_count() > 50).then_some(()));
-        let (pid, started_at) = (forest.nodes[first - 1].engine_pid(), Instant::now());
+        let pid = forest.nodes[first - 1].engine_pid();
+        let started_at = Instant::now();
         forest.network.disconnect(first).unwrap();
         if heals_late {
             wait_for_active_host(&forest, &others);

@@ -29,7 +29,8 @@ fn assert_restarts_after(stop: impl Fn(&NimsForestFixture)) {
 fn assert_restarts_repeatedly(mut forest: NimsForestFixture, stop: impl Fn(&NimsForestFixture)) {
     let feed = RiverPublisher::start(&forest.network, 1);
     for _ in 0..round_count(3, 20) {
-        let (run_count, count) = (forest.operational_count(), feed.acknowledged_count());
+        let run_count = forest.operational_count();
+        let count = feed.acknowledged_count();
         wait_until("more messages are acknowledged", || (feed.acknowledged_count() > count).then_some(()));
         stop(&forest);
         wait_for_value(

@@ -30,7 +30,8 @@ fn update_tolerates_one_fault_at_any_request() {
     let client = Arc::new(apache.client());
     std::thread::scope(|scope| {
         for start in START_STATES {
-            let (apache, client) = (&apache, &client);
+            let apache = &apache;
+            let client = &client;
             scope.spawn(move || inject_faults_at_every_call(&|| WebDavFixture::new(apache, client), start));
         }
     });

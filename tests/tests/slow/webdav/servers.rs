@@ -143,7 +143,8 @@ fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usiz
     let started_at = Instant::now();
     thread::scope(|scope| {
         for n in 0..WRITERS {
-            let (queue, write) = (&queue, &write);
+            let queue = &queue;
+            let write = &write;
             scope.spawn(move || write(Box::new(site.backend("registry.json")), format!("dav{n}")));
             scope.spawn(move || {
                 write(
@@ -183,7 +184,8 @@ fn registry_hidden_by_a_server_cache_is_not_overwritten() {
     let site = WebDavServer::start(WebDavImplementation::RcloneWithCache);
     let backend = site.backend("registry.json");
     assert_eq!(backend.list("").unwrap(), [""; 0]);
-    let (owner, limits) = (ProcessIdentity::current("test"), RegistryTimeouts::default());
+    let owner = ProcessIdentity::current("test");
+    let limits = RegistryTimeouts::default();
     write_marker(&FsBackend::open(site.root(), None).unwrap(), &SystemClock, &owner, &limits, "node")
         .unwrap();
     let refused = write_marker(&backend, &SystemClock, &owner, &limits, "cli").unwrap_err();

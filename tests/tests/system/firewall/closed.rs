@@ -44,7 +44,8 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     let config = fixture.share.path().join("config.yaml");
     fs::write(&config, format!("registry: {{ type: local, path: {} }}\n", fixture.registry().display()))
         .unwrap();
-    let (morpheus, config) = (built_binary("morpheus").display().to_string(), config.display().to_string());
+    let morpheus = built_binary("morpheus").display().to_string();
+    let config = config.display().to_string();
     let grow = || -> Value {
         let grown = fixture.lab.run(2, &[&morpheus, "grow", "grove", "--json", "--config", &config]).unwrap();
         serde_json::from_str(&grown).unwrap()

@@ -23,7 +23,8 @@ impl FirewallFixture {
         let mut segments = self.lab.address(n).segments();
         segments[7] = last;
         self.lab.add_address(n, segments.into(), 64).unwrap();
-        let (to, floating) = (self.lab.address(n % 2 + 1).to_string(), Ipv6Addr::from(segments).to_string());
+        let to = self.lab.address(n % 2 + 1).to_string();
+        let floating = Ipv6Addr::from(segments).to_string();
         let route = self.lab.run(n, &["ip", "-6", "route", "get", &to]).unwrap();
         assert!(
             route.contains(&format!("src {floating} ")),
@@ -61,7 +62,8 @@ fn floating_source_addresses_are_allowed_and_the_node_address_is_unchanged() {
         node.wait_until_healthy();
     }
     for (n, floating) in [1, 2].into_iter().zip(floating) {
-        let (entry, own) = (fixture.entry(n), fixture.lab.address(n).to_string());
+        let entry = fixture.entry(n);
+        let own = fixture.lab.address(n).to_string();
         assert_eq!(entry["ip"], own);
         assert_eq!(entry["metadata"]["addresses"], format!("{own},{floating}"));
     }
@@ -86,7 +88,8 @@ fn source_nat_is_reported_with_the_translated_address() {
     let nodes = [1, 2].map(|n| fixture.node(n).auto_address().start());
     for (n, node) in nodes.iter().enumerate() {
         let check = node.wait_for_reason("peers:reachable", "peer_sees_other_address");
-        let (peer, translated) = (2 - n, &translated[n]);
+        let peer = 2 - n;
+        let translated = &translated[n];
         let expected =
             format!("this node comes to grove-node-{peer} from {translated}, which its entry does not name");
         assert!(check["output"].as_str().unwrap().starts_with(&expected), "{check:#}");

@@ -86,7 +86,8 @@ impl Drop for SetOnDrop<'_> {
 fn a_forest_is_planted_grown_and_torn_down() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
     let mut session = TranscriptRecorder { laptop: &cli, text: String::new() };
-    let (ended, leaked) = (AtomicBool::new(false), AtomicBool::new(false));
+    let ended = AtomicBool::new(false);
+    let leaked = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !ended.load(Ordering::SeqCst) {

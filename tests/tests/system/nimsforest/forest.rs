@@ -111,7 +111,8 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     forest.start_node();
     // The node is clustered from the start, with the witness as the second member.
     forest.wait_until_healthy(2);
-    let (engines, witness) = (engine_pids(&forest), find_process(&forest, "witness.conf"));
+    let engines = engine_pids(&forest);
+    let witness = find_process(&forest, "witness.conf");
     let client = forest.client(1);
     // NimsForest's server places the second replica on the witness, because there is no other server yet.
     create_stream(&client, "LONE");

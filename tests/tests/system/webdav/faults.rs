@@ -63,7 +63,8 @@ fn suspended_writer_does_not_overwrite_a_later_update() {
 /// Runs one update that is suspended before request `pause_at`. Returns `false` if the update made no such request.
 fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at: usize) -> bool {
     let fixture = Arc::new(WebDavFixture::new(apache, client));
-    let (clock, limits) = (Arc::new(VirtualClock::new(Timestamp::now())), RegistryTimeouts::default());
+    let clock = Arc::new(VirtualClock::new(Timestamp::now()));
+    let limits = RegistryTimeouts::default();
     // The suspension and the other writer's wait exceed the default update timeout.
     let limits = RegistryTimeouts { overall: limits.stale_after * 10, ..limits };
     write_marker(&*fixture.backend(), &*clock, &remote_owner("first"), &limits, "first").unwrap();
@@ -71,7 +72,9 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
     let file = std::fs::File::open(fixture.dir().join("registry.json")).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
 
-    let (fs, virtual_clock, other_limits) = (fixture.dir(), Arc::clone(&clock), limits.clone());
+    let fs = fixture.dir();
+    let virtual_clock = Arc::clone(&clock);
+    let other_limits = limits.clone();
     let meanwhile = move || {
         virtual_clock.advance(other_limits.stale_after);
         let backend = forest_core::registry::FsBackend::open(&fs, None).unwrap();
@@ -144,7 +147,8 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);
-    let (lease_dir, attempts) = (fixture.dir().join(".registry.lease"), AtomicUsize::new(0));
+    let lease_dir = fixture.dir().join(".registry.lease");
+    let attempts = AtomicUsize::new(0);
     let backend = fixture.backend_with_transport(InterceptingHttp(
         Arc::clone(&client),
         move |client: &WebDavClient, request: HttpRequest| {
@@ -159,7 +163,8 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
             Ok(HttpResponse { status: if acquires_lease { 201 } else { response.status }, ..response })
         },
     ));
-    let (clock, limits) = (VirtualClock::new(Timestamp::now()), RegistryTimeouts::default());
+    let clock = VirtualClock::new(Timestamp::now());
+    let limits = RegistryTimeouts::default();
     let started_at = clock.boottime();
     write_marker(&*backend, &clock, &remote_owner("cli"), &limits, "cli").unwrap();
     assert!(

@@ -171,7 +171,8 @@ fn concurrent_creation_of_the_same_directory_succeeds_for_all() {
     let barrier = Barrier::new(THREAD_COUNT);
     std::thread::scope(|scope| {
         for _ in 0..THREAD_COUNT {
-            let (apache, barrier) = (&apache, &barrier);
+            let apache = &apache;
+            let barrier = &barrier;
             scope.spawn(move || {
                 let created = (0..ROUNDS).map(|round| {
                     let backend = apache.backend(&format!("{round}/below/registry.json"));
@@ -262,7 +263,8 @@ fn secrets_document_is_updated_like_the_registry() {
     let options =
         UpdateOptions { files: cluster_record::document_paths(&forest), create_missing: true, intent: None };
     let founder = "grove-node-1".parse().unwrap();
-    let (owner, limits) = (ProcessIdentity::current("test"), RegistryTimeouts::default());
+    let owner = ProcessIdentity::current("test");
+    let limits = RegistryTimeouts::default();
     for _ in 0..2 {
         update(&backend, &SystemClock, &owner, &limits, &options, |secrets: &ClusterDocument| {
             Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "mark", Timestamp::now()))

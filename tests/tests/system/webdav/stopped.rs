@@ -85,7 +85,8 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
             record_acks(names);
         });
     });
-    let (registry, acknowledged) = (fixture.registry(), acknowledged.into_inner().unwrap());
+    let registry = fixture.registry();
+    let acknowledged = acknowledged.into_inner().unwrap();
     let lost: Vec<_> = acknowledged.iter().filter(|name| !has_marker(&registry, name)).collect();
     assert!(lost.is_empty(), "lost: {lost:?}");
     assert!(acknowledged.len() >= 2 * KILL_COUNT + 5 * PAUSE_COUNT, "{acknowledged:?}");
@@ -152,7 +153,8 @@ fn run_writer(url: &str) -> ! {
     };
     let client = WebDavClient::new(&location, login).unwrap();
     let backend = WebDavBackend::new(location, Box::new(client));
-    let (owner, mut output) = (ProcessIdentity::current("writer"), std::io::stdout());
+    let owner = ProcessIdentity::current("writer");
+    let mut output = std::io::stdout();
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
         write_marker(&backend, &SystemClock, &owner, &limits(), &name).unwrap();

@@ -18,11 +18,11 @@ pub(crate) fn run() -> anyhow::Result<()> {
     );
     let mut grove = node_builder("grove-node-1", &nats::server()).start();
     grove.wait_until_healthy();
-    let (mut baseline_latencies, memory_before) =
-        (measure_latencies(&grove)?, process::resident_memory(grove.agent_pid()));
+    let mut baseline_latencies = measure_latencies(&grove)?;
+    let memory_before = process::resident_memory(grove.agent_pid());
     let flood = ConnectionFlood::start(grove.health_address(), CONNECTIONS);
-    let (mut flood_latencies, memory_during) =
-        (measure_latencies(&grove)?, process::resident_memory(grove.agent_pid()));
+    let mut flood_latencies = measure_latencies(&grove)?;
+    let memory_during = process::resident_memory(grove.agent_pid());
     drop(flood);
     print_latency_row("during the flood", &mut flood_latencies);
     print_latency_row("without other connections", &mut baseline_latencies);

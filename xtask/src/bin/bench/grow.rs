@@ -49,7 +49,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let config = format!("registry: {{ type: local, path: {}/registry.json }}\n", dir.path().display());
     std::fs::write(dir.path().join("config.yaml"), config)?;
 
-    let (mut concurrent, mut sequential) = (Vec::new(), Vec::new());
+    let mut concurrent = Vec::new();
+    let mut sequential = Vec::new();
     for _ in 0..PAIRS {
         let started_at = Instant::now();
         let mut command = Command::new(built_binary("morpheus"));

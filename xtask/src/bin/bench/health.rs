@@ -21,7 +21,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     println!(
         "== /health over {CONNECTIONS} connections, {ROUNDS} alternating rounds of {REQUESTS} requests each"
     );
-    let (backing, mountpoint) = (tempfile::tempdir()?, tempfile::tempdir()?);
+    let backing = tempfile::tempdir()?;
+    let mountpoint = tempfile::tempdir()?;
     let hang_fs = HangFs::mount(backing.path(), mountpoint.path())?;
     let mut grove = node_builder("grove-node-1", &nats::server())
         .registry(mountpoint.path().join("registry.json"))
@@ -29,8 +30,9 @@ pub(crate) fn run() -> anyhow::Result<()> {
     grove.wait_until_healthy();
     let agent = (grove.health_address(), "/health");
     let server = (SocketAddr::new(grove.ip.into(), 8222), "/healthz?js-enabled-only=true");
-    let (mut agent_samples, mut server_samples, mut hung_share_samples) =
-        (LatencySamples::default(), LatencySamples::default(), LatencySamples::default());
+    let mut agent_samples = LatencySamples::default();
+    let mut server_samples = LatencySamples::default();
+    let mut hung_share_samples = LatencySamples::default();
     for _ in 0..ROUNDS {
         agent_samples.measure_round(agent)?;
         server_samples.measure_round(server)?;
@@ -94,7 +96,8 @@ fn measure_latencies(address: SocketAddr, path: &str) -> anyhow::Result<Vec<Dura
 }
 
 fn read_response(reader: &mut BufReader<TcpStream>) -> anyhow::Result<()> {
-    let (mut line, mut length) = (String::new(), None);
+    let mut line = String::new();
+    let mut length = None;
     reader.read_line(&mut line)?;
     // Under this load, nats-server occasionally responds with 500.
     ensure!(line.contains(" 200 ") || line.contains(" 500 "), "unexpected HTTP status line {line:?}");

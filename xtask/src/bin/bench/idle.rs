@@ -24,8 +24,10 @@ const SCRAPE_INTERVAL_SECS: u64 = 15;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     println!("== idle agent in a three-node forest without clients (median of the three agents)");
-    let (server, dir) = (nats::server().display().to_string(), tempfile::tempdir()?);
-    let (mut cli_envs, mut subjects) = (Vec::new(), Vec::new());
+    let server = nats::server().display().to_string();
+    let dir = tempfile::tempdir()?;
+    let mut cli_envs = Vec::new();
+    let mut subjects = Vec::new();
     for build in builds_to_compare() {
         let cli = build.new_cli_env()?;
         cli.run_morpheus(&["plant", "local", "medium", "--name", build.name, "--engine-binary", &server])?;

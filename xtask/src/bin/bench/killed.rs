@@ -127,7 +127,8 @@ fn start_agent_nodes(registry: &Path) -> Vec<Node> {
 }
 
 fn start_shell_loop_server(round: u8, n: u8) -> anyhow::Result<ShellLoopServer> {
-    let (dir, address) = (tempfile::tempdir()?, |n| Ipv4Addr::new(127, 200, 201 + round, n));
+    let dir = tempfile::tempdir()?;
+    let address = |n| Ipv4Addr::new(127, 200, 201 + round, n);
     std::fs::write(dir.path().join("conf"), plant::bare_server_config(dir.path(), n, 3, address))?;
     let mut shell = Command::new("sh");
     shell.args(["-c", r#"while [ -e conf ]; do "$0" -c conf -P pid; done"#]).arg(nats::server());
@@ -172,7 +173,8 @@ fn kill_and_time_recovery<S: SupervisedServer>(
     process::signal(pid, Signal::KILL);
     wait_until("the killed server has exited", || (!process::is_running(pid)).then_some(()));
     let publisher = BackgroundPublisher::start(vec![client_address(victim)], STREAM);
-    let (mut time_to_ack, mut time_to_healthy) = (None, None);
+    let mut time_to_ack = None;
+    let mut time_to_healthy = None;
     let times = wait_until("the killed server has recovered", || {
         let is_healthy = || victim.pid().is_some_and(|current_pid| current_pid != pid) && victim.is_healthy();
         time_to_ack =

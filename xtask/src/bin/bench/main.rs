@@ -77,7 +77,8 @@ fn run(names: &[String]) -> anyhow::Result<()> {
 fn bench_startup() -> anyhow::Result<()> {
     println!("== time from start until healthy ({PAIRS} alternating pairs)");
     let server = nats::server();
-    let (mut times, mut baseline_times) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut baseline_times = Vec::new();
     for _ in 0..PAIRS {
         let started_at = Instant::now();
         let mut grove = node_builder("grove-node-1", &server).start();
@@ -108,7 +109,8 @@ fn bench_startup() -> anyhow::Result<()> {
 /// Compares the full registry update algorithm with a plain flock, temporary file and rename.
 fn bench_registry_updates() -> anyhow::Result<()> {
     println!("== registry updates, {THREADS} threads x {UPDATES}, total time ({PAIRS} alternating pairs)");
-    let (mut times, mut baseline_times) = (Vec::new(), Vec::new());
+    let mut times = Vec::new();
+    let mut baseline_times = Vec::new();
     for _ in 0..PAIRS {
         let dir = tempfile::tempdir()?;
         times.push(run_concurrent_updates(dir.path(), update_with_lease)?);

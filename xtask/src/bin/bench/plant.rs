@@ -52,7 +52,8 @@ pub(crate) fn bench_bootstrap() -> anyhow::Result<()> {
 
 fn time_plant(build: &BenchBuild, nodes: u8, server: &Path) -> anyhow::Result<Duration> {
     let cli = build.new_cli_env()?;
-    let (server, count) = (server.display().to_string(), nodes.to_string());
+    let server = server.display().to_string();
+    let count = nodes.to_string();
     let started_at = Instant::now();
     cli.run_morpheus(&["plant", "local", "--nodes", &count, "--name", "bench", "--engine-binary", &server])?;
     let elapsed = started_at.elapsed();
@@ -98,7 +99,8 @@ fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
 /// Returns the configuration of bare server `n` out of `nodes`.
 pub(crate) fn bare_server_config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
     let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
-    let (ip, routes) = (address(n), routes.join(", "));
+    let ip = address(n);
+    let routes = routes.join(", ");
     let cluster = match nodes {
         1 => String::new(),
         _ => format!("cluster {{ name: bare, listen: \"{ip}:6222\", routes: [{routes}] }}\n"),

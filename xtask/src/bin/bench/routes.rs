@@ -24,7 +24,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
     println!(
         "== {MESSAGES} messages of {MESSAGE_BYTES} bytes over a route, {name} ({PAIRS} alternating pairs)"
     );
-    let (mut unencrypted, mut encrypted) = (Vec::new(), Vec::new());
+    let mut unencrypted = Vec::new();
+    let mut encrypted = Vec::new();
     for _ in 0..PAIRS {
         unencrypted.push(measure_route(&server, None)?);
         let ca = CertificateAuthority::generate(&"grove".parse()?, Timestamp::now())?;
@@ -94,7 +95,8 @@ fn write_server_config(
 
 async fn time_message_transfer() -> anyhow::Result<Duration> {
     let client = async |ip: Ipv4Addr| async_nats::connect(format!("nats://{ip}:4222")).await;
-    let (sender, receiver) = (client(SERVER_IPS[0]).await?, client(SERVER_IPS[1]).await?);
+    let sender = client(SERVER_IPS[0]).await?;
+    let receiver = client(SERVER_IPS[1]).await?;
     let mut messages = receiver.subscribe("bench").await?;
     receiver.flush().await?;
     // The first delivered message shows that the subscription has propagated to the sending server.

@@ -74,7 +74,8 @@ fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Du
     let started_at = Instant::now();
     std::thread::scope(|scope| {
         for writer in 0..WRITERS {
-            let (apache, client) = (&apache, Arc::clone(&client));
+            let apache = &apache;
+            let client = Arc::clone(&client);
             scope.spawn(move || {
                 write_updates(
                     &apache.backend_with_transport("registry.json", client),

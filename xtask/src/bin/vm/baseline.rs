@@ -45,7 +45,8 @@ struct BootTimes {
 
 pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
     forest_tests::wait::disable_backoff();
-    let (mut baseline_times, mut agent_times) = (Vec::new(), Vec::new());
+    let mut baseline_times = Vec::new();
+    let mut agent_times = Vec::new();
     for pair in 0..env_number("FOREST_VM_ROUNDS").unwrap_or(PAIRS) {
         for with_agent in [pair % 2 == 1, pair % 2 == 0] {
             let guest = boot_vm(fixture, with_agent, "")?;

@@ -33,7 +33,8 @@ struct BinaryFile {
 impl VmFixture {
     /// Creates the fixture, with the workspace's own agent build and the newest nats-server.
     pub(super) fn new(dir: &Path, image: &Path, log_dir: &Path) -> anyhow::Result<Self> {
-        let (agent, engine) = (dir.join("forest-agent"), nats::server());
+        let agent = dir.join("forest-agent");
+        let engine = nats::server();
         strip(&built_binary("forest-agent"), &agent)?;
         let fixture = Self {
             agent: BinaryFile::read(&agent)?,
@@ -99,7 +100,8 @@ impl VmFixture {
     pub(super) fn create_guest(&self, n: u8, user_data: &UserData) -> anyhow::Result<GuestVm> {
         let text = user_data.render()?;
         let text = text.expose();
-        let (engine, replacement) = ("\n    engine:\n", "\n    firewall: { manage: false }\n    engine:\n");
+        let engine = "\n    engine:\n";
+        let replacement = "\n    firewall: { manage: false }\n    engine:\n";
         ensure!(text.matches(engine).count() == 1, "expected exactly one `engine:` key in the user data");
         self.lab.create_guest(n, &text.replace(engine, replacement))
     }

@@ -63,7 +63,8 @@ fn run_scenarios(args: &[String]) -> anyhow::Result<bool> {
     };
     let selected = select_scenarios(names)?;
     let mut fixture = VmFixture::new(Path::new(dir), Path::new(image), Path::new(log_dir))?;
-    let (mut passed, mut failures) = (0, Vec::new());
+    let mut passed = 0;
+    let mut failures = Vec::new();
     for scenario in selected {
         let Err(first_error) = run_attempt(&mut fixture, scenario)? else {
             passed += 1;

@@ -108,7 +108,8 @@ fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> any
     fixture.lab.storage.start_samba(false)?;
     let mut acknowledged = Vec::new();
     for writer in writers {
-        let (name, outcome) = (writer.name.clone(), writer.join()?);
+        let name = writer.name.clone();
+        let outcome = writer.join()?;
         if let Some(first) = outcome.errors.lines().next() {
             print_observation(&format!("    {name}'s first failure"), first);
         }
@@ -188,7 +189,8 @@ fn try_kill_lease_holder(
         );
     }
     for (writer, is_victim) in writers.into_iter().zip([false, true, false]) {
-        let (name, outcome) = (writer.name.clone(), writer.join()?);
+        let name = writer.name.clone();
+        let outcome = writer.join()?;
         let count = outcome.names.len();
         ensure!(is_victim || count == UPDATES, "{name} completed only {count} updates: {}", outcome.errors);
         print_observation(
@@ -286,7 +288,8 @@ impl RegistryWriter {
         let shared_count = Arc::clone(&count);
         let label = name.to_owned();
         let thread = std::thread::spawn(move || {
-            let (owner, forest) = (ProcessIdentity::current(&label), FOREST.parse()?);
+            let owner = ProcessIdentity::current(&label);
+            let forest = FOREST.parse()?;
             let mut outcome = WriterResult::default();
             while outcome.names.len() < UPDATES {
                 let marker = format!("{label}-{}", outcome.names.len());

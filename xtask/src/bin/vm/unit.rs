@@ -136,8 +136,9 @@ fn restart_count(guest: &GuestVm) -> anyhow::Result<u64> {
 }
 
 fn check_restart_after_freeze(guest: &mut GuestVm) -> anyhow::Result<()> {
-    let (pid, servers, restarts) =
-        (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
+    let pid = unit_property(guest, "MainPID")?;
+    let servers = server_processes(guest)?;
+    let restarts = restart_count(guest)?;
     guest.sh(&format!("kill -STOP {pid}"))?;
     check_agent_restarted(
         guest,
@@ -153,8 +154,9 @@ fn check_restart_after_freeze(guest: &mut GuestVm) -> anyhow::Result<()> {
 }
 
 fn check_restart_after_kill(guest: &mut GuestVm) -> anyhow::Result<()> {
-    let (pid, servers, restarts) =
-        (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
+    let pid = unit_property(guest, "MainPID")?;
+    let servers = server_processes(guest)?;
+    let restarts = restart_count(guest)?;
     guest.sh(&format!("kill -KILL {pid}"))?;
     check_agent_restarted(guest, "killed (SIGKILL), and restarted", restarts, &pid, &servers)
 }
@@ -184,8 +186,9 @@ fn check_restart_while_share_hangs(fixture: &VmFixture, guest: &mut GuestVm) -> 
 
 /// Replaces the agent's binary and checks that `systemctl reload` upgrades the running agent in place.
 fn check_in_place_upgrade(guest: &mut GuestVm) -> anyhow::Result<()> {
-    let (pid, servers_before, restarts_before) =
-        (unit_property(guest, "MainPID")?, server_processes(guest)?, restart_count(guest)?);
+    let pid = unit_property(guest, "MainPID")?;
+    let servers_before = server_processes(guest)?;
+    let restarts_before = restart_count(guest)?;
     let new_inode = guest
         .sh("cp /usr/local/bin/forest-agent /usr/local/bin/newer && echo >>/usr/local/bin/newer && \
          mv /usr/local/bin/newer /usr/local/bin/forest-agent && stat -c %i /usr/local/bin/forest-agent")?;
@@ -195,7 +198,8 @@ fn check_in_place_upgrade(guest: &mut GuestVm) -> anyhow::Result<()> {
         Ok((running_inode == new_inode && unit_property(guest, "SubState")? == "running").then_some(()))
     })?;
     guest.wait_until_healthy()?;
-    let (state, restarts) = (unit_property(guest, "ActiveState")?, restart_count(guest)?);
+    let state = unit_property(guest, "ActiveState")?;
+    let restarts = restart_count(guest)?;
     ensure!(
         state == "active" && restarts == restarts_before && unit_property(guest, "MainPID")? == pid,
         "the agent was not upgraded in place: unit {state}, {restarts} restarts"

@@ -109,7 +109,8 @@ impl EngineModel {
         self.auto_restart = true;
         self.start();
         if let EngineAction::Reload(pid, config) = action {
-            let (all_routes_up, server) = (self.all_routes_up, self.server.as_mut().unwrap());
+            let all_routes_up = self.all_routes_up;
+            let server = self.server.as_mut().unwrap();
             assert!(
                 server.pid == pid && server.is_responding,
                 "the reload signal would kill a starting server"
@@ -273,7 +274,8 @@ const RUNNING: ChildSummary = ChildSummary { pid: Some(7), active: true, stopped
 
 #[test]
 fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
-    let (fault, state) = (Fault::new(Reason::NoWitness, "none"), &mut EngineStepState::default());
+    let fault = Fault::new(Reason::NoWitness, "none");
+    let state = &mut EngineStepState::default();
     let [hold, id_conflict] = [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
     state.record_request(EngineRunRequest::Run(Box::new(EngineModel::new().spec)));
     assert!(matches!(decide_with(&hold, RUNNING, state, ActualEngine::default()), Decision::Waiting(_)));
@@ -295,7 +297,8 @@ fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
 /// A launch digest recorded from the wrong launch spec would report a pending restart forever.
 #[test]
 fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
-    let (spec, state) = (EngineModel::new().spec, &mut EngineStepState::default());
+    let spec = EngineModel::new().spec;
+    let state = &mut EngineStepState::default();
     state.record_request(EngineRunRequest::Run(Box::new(spec.clone())));
     let DesiredEngine::Run(mut run) = desired_run(&spec) else { unreachable!() };
     assert!(run.spec_for(Some(EngineKind::Nimsforest)).is_none() && run.spec_for(None).is_none());
@@ -312,7 +315,8 @@ fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
 
 #[test]
 fn engine_is_not_restarted_if_its_binary_could_not_start_again() {
-    let (model, state) = (EngineModel::new(), &mut EngineStepState::default());
+    let model = EngineModel::new();
+    let state = &mut EngineStepState::default();
     state.record_request(EngineRunRequest::Run(Box::new(model.spec.clone())));
     let actual = |blocker: Option<Reason>| ActualEngine {
         config_written_at: Some(Timestamp::UNIX_EPOCH),

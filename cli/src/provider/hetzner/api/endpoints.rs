@@ -208,7 +208,8 @@ impl HetznerClient {
         resource: &str,
         query: &[(&'static str, &str)],
     ) -> Result<Vec<T>, ApiError> {
-        let (mut items, mut page) = (Vec::new(), 1);
+        let mut items = Vec::new();
+        let mut page = 1;
         for _ in 0..MAX_PAGES {
             let mut request = ApiRequest::new(Method::GET, format!("/{resource}"));
             request.query = query.iter().map(|(key, value)| (*key, (*value).to_owned())).collect();

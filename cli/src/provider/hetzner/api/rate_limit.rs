@@ -47,7 +47,8 @@ mod tests {
 
     #[test]
     fn requests_are_paced_at_the_refill_rate_when_the_quota_is_low() {
-        let (mut limiter, now) = (RateLimiter::default(), Instant::now());
+        let mut limiter = RateLimiter::default();
+        let now = Instant::now();
         assert_eq!(limiter.reserve(now), Duration::ZERO, "no delay while the quota is unknown");
         limiter.update(&headers("3600", "3599"));
         assert_eq!(limiter.reserve(now), Duration::ZERO, "no delay while most of the quota remains");

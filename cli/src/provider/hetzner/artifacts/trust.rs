@@ -114,7 +114,8 @@ pub fn select_trusted_binaries(
     local: Option<&Binaries>,
     args: &args::BinaryArgs,
 ) -> Result<Binaries, CliError> {
-    let (mut trusted, mut untrusted) = (recorded.clone(), Vec::new());
+    let mut trusted = recorded.clone();
+    let mut untrusted = Vec::new();
     for (role, binary) in recorded.with_roles() {
         let local_binary = local.and_then(|local| local.by_role(role));
         if deployed.contains(role, binary) || local_binary == Some(binary) {
@@ -257,7 +258,8 @@ mod tests {
 
     #[test]
     fn binary_known_only_from_the_registry_is_not_deployed() {
-        let (recorded, local_binary) = (binaries('e', '1'), binaries('1', '1'));
+        let recorded = binaries('e', '1');
+        let local_binary = binaries('1', '1');
         let no_args = binary_args(false, false);
         let rejection = |deployed: &DeployedBinaries, local: Option<&Binaries>, args: &args::BinaryArgs| {
             select_trusted_binaries(&recorded, deployed, local, args).unwrap_err().message

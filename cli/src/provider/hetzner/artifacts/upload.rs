@@ -78,7 +78,8 @@ impl HetznerProvider {
         plan: &HetznerForestPlan,
         launch_inputs: &LaunchInputs,
     ) -> Result<LaunchOptions, CliError> {
-        let (forest, forest_labels) = (&plan.id, plan.forest_labels());
+        let forest = &plan.id;
+        let forest_labels = plan.forest_labels();
         if launch_inputs.launch_options.is_empty() {
             let recorded = self.deployment_records.launch_options(&forest_labels);
             if recorded == plan.launch_options {
@@ -109,7 +110,8 @@ impl HetznerProvider {
         plan: &mut HetznerForestPlan,
         preflight: &HetznerPreflight,
     ) -> Result<(), CliError> {
-        let (forest, binaries) = (plan.id.clone(), &preflight.binaries);
+        let forest = plan.id.clone();
+        let binaries = &preflight.binaries;
         if plan.binaries.as_ref() != Some(binaries) {
             // Another CLI host may have recorded different binaries since the preflight checks.
             if plan.binaries.is_some() && plan.binaries != preflight.recorded_binaries {
@@ -148,7 +150,8 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::UploadFailed, message));
             };
             let bytes = binary_set.load_contents(binary, progress).await?;
-            let (task, length) = (format!("uploading {}", binary.file), bytes.len() as u64);
+            let task = format!("uploading {}", binary.file);
+            let length = bytes.len() as u64;
             progress.set_transfer_progress(&task, 0, length);
             self.artifact_store
                 .upload(SHARE_BIN_DIR, &binary.file, &bytes, |sent| {

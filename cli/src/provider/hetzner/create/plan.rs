@@ -227,7 +227,8 @@ fn server_steps(
             .iter()
             .find(|candidate| candidate.name == group)
             .map_or(0, |candidate| candidate.id);
-        let (firewall, key) = (prerequisites.firewall.id, prerequisites.key);
+        let firewall = prerequisites.firewall.id;
+        let key = prerequisites.key;
         steps.push(CreateStep::CreateServer { node: node.clone(), offer, firewall, group, key });
     }
     Ok(steps)

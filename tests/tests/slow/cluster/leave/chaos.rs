@@ -60,7 +60,8 @@ fn leave_completes_without_data_loss_despite_random_kills() {
         assert_eq!(lost, [&0; 0], "round {seed}: acknowledged messages were lost");
         assert_eq!(client.run(|js| async move { stored_numbers(&js, "alone").await }).len(), 1);
         forest.stop();
-        let (count, gap) = (published.acknowledged.len(), published.longest_gap);
+        let count = published.acknowledged.len();
+        let gap = published.longest_gap;
         format!("{}; {count} acknowledged, none lost, longest gap {gap:.1?}", history.join(", "))
     });
 }

@@ -37,7 +37,8 @@ fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
     let server = nats::server();
     let mut forest = TestForest::with_healthy_nodes(&server, 2);
     let record = forest.cluster_record_json();
-    let (founder, witness_node) = (record["founder"].as_str().unwrap(), &record["witness"]["node"]);
+    let founder = record["founder"].as_str().unwrap();
+    let witness_node = &record["witness"]["node"];
     assert_eq!(witness_node, founder);
     let dead_index = forest.nodes.iter().position(|node| node.id == founder).unwrap();
     let survivor_index = 1 - dead_index;

@@ -196,7 +196,8 @@ impl CloudProject {
 
 /// Returns hooks that forward server creation and deletion to `sender`, and make the API report each VM's real address.
 fn hooks(sender: Sender<VmRequest>) -> ApiHooks {
-    let (created_sender, deleted_sender) = (sender.clone(), sender);
+    let created_sender = sender.clone();
+    let deleted_sender = sender;
     ApiHooks {
         server_network: Arc::new(|id| format!("{}/64", lab_address(subnet_number(id), 0))),
         on_server_created: Some(Arc::new(move |id, request| {

@@ -58,7 +58,8 @@ impl GuestVm {
         image: &Path,
         user_data: &str,
     ) -> anyhow::Result<Self> {
-        let (dir, image) = (dir.to_owned(), image.to_owned());
+        let dir = dir.to_owned();
+        let image = image.to_owned();
         let this = Self { number, host, dir, image, process: None, clock_ticker: None };
         this.write_seed(user_data)?;
         Ok(this)
@@ -91,7 +92,8 @@ impl GuestVm {
     }
 
     fn build_seed_iso(&self) -> anyhow::Result<()> {
-        let (iso, seed) = (self.dir.join("seed.iso"), self.dir.join("seed").display().to_string());
+        let iso = self.dir.join("seed.iso");
+        let seed = self.dir.join("seed").display().to_string();
         let iso = iso.to_string_lossy();
         let result =
             run("xorriso", &["-as", "genisoimage", "-quiet", "-o", &iso, "-V", "cidata", "-J", "-r", &seed]);
@@ -116,7 +118,8 @@ impl GuestVm {
     /// Fails if the VM is already on or User-Mode Linux cannot be started.
     pub(crate) fn power_on(&mut self) -> anyhow::Result<()> {
         ensure!(self.process.is_none(), "{} is already powered on", self.name());
-        let (dir, n) = (self.dir.display(), self.number);
+        let dir = self.dir.display();
+        let n = self.number;
         let console = File::create(self.console_file())?;
         let child = Command::new("linux.uml")
             .env("TMPDIR", &self.dir)

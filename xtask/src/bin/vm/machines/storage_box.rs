@@ -208,7 +208,8 @@ impl StorageBox {
     /// # Errors
     /// Fails if the file cannot be written.
     pub(crate) fn replace(&self, name: &str, content: &[u8]) -> anyhow::Result<()> {
-        let (new, path) = (self.forest_dir().join("replacement"), self.forest_dir().join(name));
+        let new = self.forest_dir().join("replacement");
+        let path = self.forest_dir().join(name);
         fs::write(&new, content).with_context(|| format!("failed to write {}", new.display()))?;
         run("chown", &[&format!("{FILE_OWNER}:"), &new.to_string_lossy()])?;
         fs::rename(&new, &path).with_context(|| format!("failed to replace {}", path.display()))
@@ -258,7 +259,8 @@ impl StorageBox {
     fn write_samba_config(&self, read_only: bool) -> anyhow::Result<String> {
         let path = self.dir.join("samba/smb.conf");
         let dir = self.dir.join("samba");
-        let (dir, share) = (dir.display(), self.dir.join("share"));
+        let dir = dir.display();
+        let share = self.dir.join("share");
         let users = self.dir.join("samba/users");
         fs::write(&users, format!("{FILE_OWNER} = {USER}\n"))?;
         let private =

@@ -1,18 +1,20 @@
 #!/bin/sh
-# Apache's WebDAV from 2.4.72 on writes a file whatever If-Unmodified-Since says.
+# Apache 2.4.72 ignores If-Unmodified-Since on WebDAV PUT and DELETE requests.
 #
-# A client that edits one file beside others guards its PUT: with If-Match where the ETag is strong, and with
-# If-Unmodified-Since for the second or two in which Apache gives a weak ETag, which no If-Match ever matches. 2.4.68
-# answers 412 to a PUT or DELETE whose date lies before the last change, as RFC 9110 (13.1.4) has it; 2.4.72, a security
-# update of Debian 12, answers 204 and has done it. GET still answers 412, so that a probe by GET does not find out.
-# Whoever has to know looks at the file right before, or waits until the ETag is strong.
+# A client that shares a file with other writers makes its PUT conditional. It uses If-Match when the ETag is strong.
+# For a second or two after a change, Apache returns a weak ETag, which never satisfies If-Match, so the client uses
+# If-Unmodified-Since instead. Apache 2.4.68 returns 412 if that date is before the last change, as RFC 9110 (13.1.4)
+# requires. Apache 2.4.72, a Debian 12 security update, performs the request and returns 204. GET still returns 412, so
+# probing with GET does not detect the problem.
 #
-# Seen with Debian's packages apache2-bin 2.4.68-1~deb12u1 and 2.4.72-1~deb12u1:
+# Workaround: check the file immediately before writing it, or wait until its ETag is strong.
+#
+# Observed with Debian's apache2-bin 2.4.68-1~deb12u1 and 2.4.72-1~deb12u1:
 #
 #     2.4.68  PUT 412  DELETE 412  GET 412
 #     2.4.72  PUT 204  DELETE 204  GET 412
 #
-# Needs apt-get of Debian 12 with its security updates, curl, and unshare where it is run by root.
+# Needs Debian 12's apt-get with the security repository, and curl. As root, it also needs unshare.
 set -eu
 tmp=$(mktemp -d)
 trap 'kill "$server" 2>/dev/null || true; rm -rf "$tmp"' EXIT
@@ -21,15 +23,15 @@ server=
 port=$((20000 + $$ % 10000))
 url=http://127.0.0.1:$port/note.txt
 
-# answer METHOD [CURL'S OPTION…]: the status of a request that holds only if the file is older than 2020.
-answer() {
+# status METHOD [CURL_OPTION...]: prints the HTTP status of a request that requires the file to be older than 2020.
+status() {
     method=$1
     shift
     curl -s -o /dev/null -w '%{http_code}' -X "$method" -H 'If-Unmodified-Since: Wed, 01 Jan 2020 00:00:00 GMT' "$@" "$url"
 }
 
-# seen VERSION: what that version answers.
-seen() {
+# probe VERSION: prints how that version of Apache responds.
+probe() {
     dir=$tmp/$1
     mkdir -p "$dir/root" "$dir/package"
     (cd "$dir" && apt-get -q -o APT::Sandbox::User=root download "apache2-bin=$1-1~deb12u1" >/dev/null &&
@@ -48,19 +50,19 @@ seen() {
         echo "DocumentRoot $dir/root"
         printf '<Directory %s/root>\nDav on\nRequire all granted\n</Directory>\n' "$dir"
     } >"$dir/apache.conf"
-    # Apache serves nothing as root.
-    as=
-    [ "$(id -u)" != 0 ] || as="unshare --user --map-user=1000 --map-group=1000"
-    $as "$dir/package/usr/sbin/apache2" -f "$dir/apache.conf" -DFOREGROUND &
+    # Apache refuses to serve as root.
+    as_user=
+    [ "$(id -u)" != 0 ] || as_user="unshare --user --map-user=1000 --map-group=1000"
+    $as_user "$dir/package/usr/sbin/apache2" -f "$dir/apache.conf" -DFOREGROUND &
     server=$!
     curl -s -o /dev/null --retry 50 --retry-connrefused --retry-delay 0 --retry-max-time 30 -T "$0" "$url"
-    echo "$1  PUT $(answer PUT -d new)  DELETE $(answer DELETE)  GET $(curl -s -o /dev/null -T "$0" "$url"; answer GET)"
+    echo "$1  PUT $(status PUT -d new)  DELETE $(status DELETE)  GET $(curl -s -o /dev/null -T "$0" "$url"; status GET)"
     kill "$server"
     wait "$server" || true
 }
 
-due='2.4.68  PUT 412  DELETE 412  GET 412
+expected='2.4.68  PUT 412  DELETE 412  GET 412
 2.4.72  PUT 204  DELETE 204  GET 412'
-found=$(seen 2.4.68; seen 2.4.72)
-echo "$found"
-[ "$found" = "$due" ] || { echo "this has changed; it was:"; echo "$due"; exit 1; }
+actual=$(probe 2.4.68; probe 2.4.72)
+echo "$actual"
+[ "$actual" = "$expected" ] || { echo "the behaviour has changed; expected:"; echo "$expected"; exit 1; }

@@ -1,15 +1,15 @@
 #!/bin/sh
-# lighttpd answers a GET with a file that is no longer there: for up to a second after another program has replaced it.
+# lighttpd serves the old contents of a file for up to a second after another process has replaced the file.
 #
-# lighttpd keeps what it knows of a file it has just served, the open file itself among that, until its clock's next
-# second (server.stat-cache-engine, `simple` by default). Where a directory is written from two sides, over WebDAV and
-# on the disk, a client that reads a file, changes it and writes it back undoes what was written meanwhile, and If-Match
-# does not help: the ETag is as old as the text. A COPY that the server makes is of the file as it is, and a GET of the
-# copy, under its new name, shows that. A change over WebDAV itself is seen at once.
+# lighttpd caches the metadata and the open descriptor of a file that it has served until the next second of its clock
+# (server.stat-cache-engine, `simple` by default). If a directory is written both over WebDAV and directly on disk, a
+# client's read-modify-write can overwrite a newer change. If-Match does not help, because the ETag is equally stale.
+# Changes made over WebDAV are visible immediately.
 #
-# Seen with Debian 12's lighttpd 1.4.69. Of 20 files that were replaced right after a GET:
+# Workaround: a server-side COPY reads the current file, so COPY it to a new name and GET the copy.
 #
-#     GET shows the old text of most, a copy of none
+# Observed with Debian 12's lighttpd 1.4.69, for 20 files that were each replaced right after a GET: most plain GETs
+# returned the old contents, and no GET of a copy did.
 #
 # Needs lighttpd, lighttpd-mod-webdav and curl.
 set -eu
@@ -31,15 +31,15 @@ CONF
 server=$!
 curl -s -o /dev/null --retry 50 --retry-connrefused --retry-delay 0 --retry-max-time 30 "$url/"
 
-get=0 copy=0
+stale_gets=0 stale_copies=0
 for n in $(seq 20); do
     echo old >"$tmp/root/$n"
     curl -s -o /dev/null "$url/$n"
     echo new >"$tmp/new"
     mv "$tmp/new" "$tmp/root/$n"
-    [ "$(curl -s "$url/$n")" = new ] || get=$((get + 1))
+    [ "$(curl -s "$url/$n")" = new ] || stale_gets=$((stale_gets + 1))
     curl -s -o /dev/null -X COPY -H "Destination: $url/$n.copy" "$url/$n"
-    [ "$(curl -s "$url/$n.copy")" = new ] || copy=$((copy + 1))
+    [ "$(curl -s "$url/$n.copy")" = new ] || stale_copies=$((stale_copies + 1))
 done
-echo "GET shows the old text of $get, a copy of $copy"
-[ "$get" -ge 10 ] && [ "$copy" = 0 ] || { echo "this has changed"; exit 1; }
+echo "stale responses: $stale_gets with GET, $stale_copies with COPY and GET"
+[ "$stale_gets" -ge 10 ] && [ "$stale_copies" = 0 ] || { echo "the behaviour has changed"; exit 1; }

@@ -62,7 +62,7 @@ fn fuzz_lease(bytes: &[u8]) {
     assert!(LeaseHolder::parse(bytes).to_string().len() < 32 << 10);
 }
 
-/// Fuzzes the parser of config.yaml. agent.yaml uses the assert_round_trip YAML reader.
+/// Fuzzes the parser of config.yaml. agent.yaml uses the same YAML reader.
 fn fuzz_config(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
     if let Err(err) = CliConfig::parse(text, Path::new("config.yaml"), &Environment::default()) {

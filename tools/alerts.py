@@ -1,10 +1,10 @@
-"""Looks at a real forest by packaging/prometheus, as tools/alerts.sh asks for it.
+"""Tests the alert rules and the dashboard in packaging/prometheus against a real forest. tools/alerts.sh runs it.
 
 usage: alerts.py STATE
 
-STATE is where the forest `grove` of three, which is well, has its state; a file system of its own, if its disk is to be
-filled. Prometheus finds every panel of the dashboard filled, and nobody is called. Then the forest has one fault after
-another, and promtool says who would be called five minutes later, by what the nodes tell Prometheus of it."""
+STATE is the state directory of a healthy three-node forest named `grove`. The full-disk test runs only if STATE is a
+mount point. The script first checks that every dashboard panel has data and that no alert fires. It then injects one
+fault at a time, scrapes the nodes, and uses promtool to compute which alerts would fire five minutes later."""
 
 import json
 import os
@@ -19,7 +19,7 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
-from publisher import Client, make_stream
+from publisher import Client, create_stream
 
 RULES = Path("packaging/prometheus/alerts.yaml").resolve()
 MORPHEUS = "target/debug/morpheus"
@@ -31,18 +31,18 @@ def status():
     return json.loads(subprocess.run([MORPHEUS, "status", "grove", "--json"], capture_output=True, check=False).stdout)
 
 
-def until(what, is_so, patience=180):
-    """Until is_so() says nothing against it."""
-    end = time.time() + patience
-    while against := is_so():
-        if time.time() > end:
-            sys.exit(f"waited in vain for {what}: {against}")
+def wait_until(description, check, timeout=180):
+    """Polls check(), which returns the remaining problems, until there are none."""
+    deadline = time.time() + timeout
+    while problems := check():
+        if time.time() > deadline:
+            sys.exit(f'timed out after {timeout} s waiting for "{description}": {problems}')
         time.sleep(0.5)
-    print(f"{what}")
+    print(description)
 
 
-def prometheus_is_content(nodes, state):
-    """With the dashboard's questions."""
+def check_dashboard(nodes, state):
+    """Runs Prometheus, and waits until every dashboard panel has data and no alert is active."""
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
         "rule_files": [str(RULES)],
@@ -51,33 +51,33 @@ def prometheus_is_content(nodes, state):
     (state / "prometheus.yml").write_text(json.dumps(config))
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
-        at = f"127.0.0.1:{free.getsockname()[1]}"
-    words = [f"--config.file={state}/prometheus.yml", f"--storage.tsdb.path={state}/data", f"--web.listen-address={at}"]
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    args = [f"--config.file={state}/prometheus.yml", f"--storage.tsdb.path={state}/data", f"--web.listen-address={address}"]
     panels = json.load(open("packaging/prometheus/dashboard.json"))["panels"]
 
     def get(path):
         try:
-            return json.load(urllib.request.urlopen(f"http://{at}/api/v1/{path}", timeout=5))["data"]
+            return json.load(urllib.request.urlopen(f"http://{address}/api/v1/{path}", timeout=5))["data"]
         except OSError:
             return {}
 
-    def found(panel):
+    def query(panel):
         return get("query?" + urllib.parse.urlencode({"query": panel["targets"][0]["expr"]})).get("result", [])
 
-    def against():
+    def problems():
         alerts = {alert["labels"]["alertname"] for alert in get("alerts").get("alerts", [])}
-        return sorted(alerts) + [f"panel without data: {panel['title']}" for panel in panels if len(found(panel)) < 3]
+        return sorted(alerts) + [f"panel without data: {panel['title']}" for panel in panels if len(query(panel)) < 3]
 
-    with open(state / "prometheus.log", "w") as log, subprocess.Popen([".tools/prometheus", *words], stderr=log) as server:
+    with open(state / "prometheus.log", "w") as log, subprocess.Popen([".tools/prometheus", *args], stderr=log) as server:
         try:
-            until("well: the dashboard is full, and there is no alert", against)
+            wait_until("healthy: every panel has data and no alert is active", problems)
         finally:
             server.terminate()
 
 
-def told(nodes, later=0):
-    """What the nodes that answer tell Prometheus, by series; times are seconds from `later` seconds after now."""
-    series, now = {}, time.time() + later
+def scrape(nodes, time_offset=0):
+    """Returns the metrics of all reachable nodes by series. Timestamps are relative to now plus `time_offset`."""
+    series, now = {}, time.time() + time_offset
     for ip in nodes.values():
         request = urllib.request.Request(f"http://{ip}:8223/metrics", headers={"Accept": "text/plain"})
         try:
@@ -93,8 +93,8 @@ def told(nodes, later=0):
     return series
 
 
-def called(series):
-    """Whom the rules call when that has been so for five minutes: each alert with the number of those it names."""
+def firing_alerts(series):
+    """Returns the number of instances of each alert that fires after `series` has been constant for five minutes."""
     expected = {"expr": 'count by (alertname) (ALERTS{alertstate="firing"})', "eval_time": "5m", "exp_samples": []}
     values = [{"series": name, "values": f"{value:f}+0x40"} for name, value in series.items()]
     test = {"interval": "15s", "input_series": values, "promql_expr_test": [expected]}
@@ -102,38 +102,38 @@ def called(series):
         json.dump({"rule_files": [str(RULES)], "evaluation_interval": "15s", "tests": [test]}, file)
         file.flush()
         run = subprocess.run([".tools/promtool", "test", "rules", file.name], capture_output=True, text=True, check=False)
-    said = run.stdout + run.stderr
-    got = said.split("got:", 1)[-1]
-    alerts = dict(re.findall(r'alertname="(\w+)"[^}]*\} (\d+)', got))
+    output = run.stdout + run.stderr
+    actual = output.split("got:", 1)[-1]
+    alerts = dict(re.findall(r'alertname="(\w+)"[^}]*\} (\d+)', actual))
     if run.returncode and not alerts:
-        sys.exit(f"promtool cannot tell: {said}")
+        sys.exit(f"promtool failed to evaluate the rules: {output}")
     return {name: int(count) for name, count in alerts.items()}
 
 
-def calls(what, nodes, wanted, later=0):
-    """Waits until exactly these alerts come of it; a count of None is any."""
+def expect_alerts(scenario, nodes, expected, time_offset=0):
+    """Waits until exactly the expected alerts fire. A count of None matches any number of instances."""
 
-    def against():
-        found = called(told(nodes, later))
-        same = found.keys() == wanted.keys() and all(count in (None, found[name]) for name, count in wanted.items())
-        return None if same else f"{found} and not {wanted}"
+    def problems():
+        firing = firing_alerts(scrape(nodes, time_offset))
+        same = firing.keys() == expected.keys() and all(count in (None, firing[name]) for name, count in expected.items())
+        return None if same else f"got {firing}, expected {expected}"
 
-    until(f"{what}: {', '.join(wanted) or 'nobody'}", against)
+    wait_until(f"{scenario}: {', '.join(expected) or 'no alerts'}", problems)
 
 
-def kill(state, node):
-    """Its host dies: all its processes at once."""
+def kill_node(state, node):
+    """Simulates a host failure by killing all processes of the node."""
     for process in Path("/proc").glob("[0-9]*"):
         try:
-            words = (process / "cmdline").read_bytes()
-            if str(state).encode() in words and f"/{node}/".encode() in words:
+            cmdline = (process / "cmdline").read_bytes()
+            if str(state).encode() in cmdline and f"/{node}/".encode() in cmdline:
                 os.kill(int(process.name), signal.SIGKILL)
         except OSError:
             pass
 
 
-def fill(state, ip):
-    """Takes the room that is left, and more is published."""
+def fill_disk(state, ip):
+    """Fills the disk, and then publishes more messages."""
     with open(state / "ballast", "wb", buffering=0) as ballast:
         try:
             while True:
@@ -151,21 +151,24 @@ def fill(state, ip):
 def main(state):
     nodes = {node["node_id"]: node["ip"] for node in status()["nodes"]}
     first, second, third = nodes
-    make_stream(nodes[first], "ORDERS", "orders")
-    prometheus_is_content(nodes, state)
-    calls("well", nodes, {})
-    calls("80 days later, and no certificate renewed", nodes, {"ForestCertificateExpiring": 3}, later=80 * DAY)
-    kill(state, third)
-    calls("a node has died", nodes, {"ForestNodeMissing": 2})
-    kill(state, second)
-    calls("the next one too", nodes, {"ForestNodeMissing": 1, "ForestLeaderless": 1, "ForestStreamLeaderless": 1})
-    subprocess.run([MORPHEUS, "grow", "grove", "--repair"], check=True, stdout=subprocess.DEVNULL)
-    calls("both are back", nodes, {})
+    create_stream(nodes[first], "ORDERS", "orders")
+    check_dashboard(nodes, state)
+    expect_alerts("healthy", nodes, {})
+    expect_alerts("80 days later without certificate renewal", nodes, {"ForestCertificateExpiring": 3}, time_offset=80 * DAY)
+    kill_node(state, third)
+    expect_alerts("one node is down", nodes, {"ForestNodeUnreachable": 2})
+    kill_node(state, second)
+    expect_alerts("two nodes are down", nodes, {"ForestNodeUnreachable": 1, "ForestLeaderless": 1, "ForestStreamLeaderless": 1})
+    subprocess.run([MORPHEUS, "repair", "grove"], check=True, stdout=subprocess.DEVNULL)
+    expect_alerts("both nodes are repaired", nodes, {})
     if os.path.ismount(state):
-        fill(state, nodes[first])
-        until("the disk is full: ForestStoreFails", lambda: None if "ForestStoreFails" in called(told(nodes)) else "no alert")
+        fill_disk(state, nodes[first])
+        wait_until(
+            "the disk is full: ForestStoreFailing",
+            lambda: None if "ForestStoreFailing" in firing_alerts(scrape(nodes)) else "no alert",
+        )
         (state / "ballast").unlink()
-        calls("it has room again", nodes, {})
+        expect_alerts("the disk has free space again", nodes, {})
 
 
 main(Path(sys.argv[1]))

@@ -1,6 +1,7 @@
 #!/bin/sh
-# `make alerts`: a real forest of three is looked at by packaging/prometheus, while it is well and with one fault after another
-# (tools/alerts.py). Needs a build; filling its disk needs root.
+# `make alerts`: tests the alert rules and the dashboard in packaging/prometheus against a real three-node forest, first
+# healthy and then with one fault at a time (see tools/alerts.py). It needs a debug build. The full-disk test needs
+# root.
 set -eu
 cd "$(dirname "$0")/.."
 tools/install.sh prometheus
@@ -8,18 +9,18 @@ tools/install.sh prometheus
 dir=$(mktemp -d)
 export XDG_STATE_HOME="$dir" XDG_CONFIG_HOME="$dir/config"
 morpheus=target/debug/morpheus
-end() {
+cleanup() {
     rm -f "$dir/ballast"
     $morpheus teardown grove --yes >/dev/null || true
     if mountpoint -q "$dir"; then umount -l "$dir"; fi
     rm -rf "$dir"
 }
-trap end EXIT
+trap cleanup EXIT
 trap 'exit 130' INT TERM
 if [ "$(id -u)" = 0 ]; then
     mount -t tmpfs -o size=1G,mode=0700 forest-alerts "$dir"
 else
-    echo "alerts: a disk that is full is tried as root alone"
+    echo "alerts: skipping the full-disk test, which needs root"
 fi
 $morpheus plant local medium --name grove --engine-binary "$PWD/.tools/nats-server-2.15.1"
 node=$($morpheus status grove --json | python3 -c 'import json, sys; print(json.load(sys.stdin)["nodes"][0]["ip"])')

@@ -1,11 +1,11 @@
 #!/bin/sh
-# `make book`: docs/ as a book to be read in a browser, at target/book/docs/index.html. Fails where a link leads nowhere.
+# `make book`: renders docs/ as HTML at target/book/docs/index.html. It fails if a link is broken.
 set -eu
 cd "$(dirname "$0")/.."
 tools/install.sh book
 rm -rf target/book
 "$(ls -d "$PWD"/.tools/mdbook-*)" build
-# What documents link to beside themselves.
+# Copy the files outside docs/ that the pages link to.
 for path in agent/agent.example.yaml packaging/prometheus; do
     mkdir -p "target/book/$(dirname "$path")"
     cp -r "$path" "target/book/$path"

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs optional development tools into .tools/, which git ignores. It changes nothing outside the checkout and needs
-# no root. If a system package is missing, it names the package and stops. `make tools` installs the pinned nats-servers.
+# no root. If a system package is missing, it names the package and stops. `make tools` installs the pinned
+# nats-servers.
 #
 #   tools/install.sh bench       monit and the Prometheus node exporter, which `make bench` compares with
 #   tools/install.sh book        mdBook, for `make book`
@@ -62,7 +63,7 @@ install_python_packages() {
     log "installed .tools/$1"
 }
 
-# install_from_debian PACKAGE NAME: extracts one program to .tools/NAME. Installing the package would start a service.
+# install_from_debian PACKAGE NAME: extracts one binary to .tools/NAME. Installing the package would start a service.
 install_from_debian() {
     [ ! -x ".tools/$2" ] || return 0
     command -v apt-get >/dev/null || fail "apt-get is missing; copy ${2##*/} to .tools/$2 and try again"

@@ -1,44 +1,44 @@
 #!/bin/sh
-# On a Debian without Rust and without a clone: the packages of `make dist`, which lie in /dist, are installed, used by an
-# ordinary user as README says, installed again, and removed. tools/fresh.sh makes such a machine.
+# Tests the packages from `make dist`, which are in /dist, on a Debian system without Rust or the source code. It
+# installs them, uses them as an ordinary user, reinstalls them and removes them. tools/fresh.sh creates that system.
 set -eux
 useradd -m -s /bin/bash you
-as_you() { setpriv --reuid you --regid you --init-groups env HOME=/home/you USER=you PATH="$PATH" "$@"; }
-# typed COMMAND…: by that user; what is shown is kept.
-typed() {
+as_user() { setpriv --reuid you --regid you --init-groups env HOME=/home/you USER=you PATH="$PATH" "$@"; }
+# record COMMAND...: runs the command as that user, and appends it and its output to the transcript.
+record() {
     printf '$ %s\n' "$*" >>/transcript.txt
-    as_you "$@" >/said 2>&1 || { cat /said; exit 1; }
-    # Without what `set -x` says of it.
-    { sed '/^+ /d' /said; echo; } | tee -a /transcript.txt
+    as_user "$@" >/output 2>&1 || { cat /output; exit 1; }
+    # Drop the trace lines of `set -x`.
+    { sed '/^+ /d' /output; echo; } | tee -a /transcript.txt
 }
-# Without root, from the archive.
-typed sh /dist/install.sh --prefix /home/you/.local
-typed /home/you/.local/bin/morpheus --version
-as_you rm -r /home/you/.local
-# Not what this script was made with: nothing is installed.
+# Install from the tarball, without root.
+record sh /dist/install.sh --prefix /home/you/.local
+record /home/you/.local/bin/morpheus --version
+as_user rm -r /home/you/.local
+# A file with the wrong digest must not be installed.
 cp -r /dist /damaged
 echo >>"$(echo /damaged/*.tar.gz)"
-! as_you sh /damaged/install.sh --prefix /home/you/.local
+! as_user sh /damaged/install.sh --prefix /home/you/.local
 [ ! -e /home/you/.local ]
 apt-get update -q >/dev/null
 sh /dist/install.sh >/dev/null
-typed morpheus --version
-typed morpheus plant local medium --name grove
-typed morpheus status grove
-typed morpheus grow grove --nodes 1
+record morpheus --version
+record morpheus plant local medium --name grove
+record morpheus status grove
+record morpheus grow grove --nodes 1
 apt-get install -y -q --reinstall /dist/*.deb >/dev/null
-typed morpheus status grove
-typed morpheus teardown grove --yes
-as_you bash -c '. /usr/share/bash-completion/completions/morpheus && complete -p morpheus'
+record morpheus status grove
+record morpheus teardown grove --yes
+as_user bash -c '. /usr/share/bash-completion/completions/morpheus && complete -p morpheus'
 printf 'forest_id: grove\nnode_id: grove-node-1\n' >/tmp/agent.yaml
 forest-agent check --config /tmp/agent.yaml || true
-# Settings that were never put in force keep nobody from removing the package.
+# A configuration that was never applied must not prevent the removal of the package.
 mkdir -p /etc/morpheus
 cp /tmp/agent.yaml /etc/morpheus/agent.yaml
 apt-get remove -y -q forest-agent morpheus >/dev/null
 [ ! -e /usr/bin/morpheus ]
 [ -e /etc/morpheus/agent.yaml ]
-# What nobody has agreed to is not deleted.
+# A purge must not delete data without confirmation.
 sh /dist/install.sh forest-agent >/dev/null
 DEBIAN_FRONTEND=noninteractive apt-get purge -y -q forest-agent >/dev/null
 [ -e /etc/morpheus/agent.yaml ]

@@ -1,4 +1,4 @@
-"""Fails where a page of the book links to a file or a heading that is not there. Asks nobody outside."""
+"""Fails if a page of the book links to a missing file or heading. External links are not checked."""
 
 import pathlib
 import sys
@@ -7,7 +7,7 @@ from html.parser import HTMLParser
 
 
 class Page(HTMLParser):
-    """What a page links to, and what can be linked to in it."""
+    """The outgoing links and the anchors of one HTML page."""
 
     def __init__(self, path):
         super().__init__()
@@ -22,7 +22,7 @@ class Page(HTMLParser):
                 self.links.add(value)
 
 
-def dead(pages):
+def broken_links(pages):
     for path, page in pages.items():
         for link in page.links:
             url = urllib.parse.urlsplit(link)
@@ -32,13 +32,13 @@ def dead(pages):
             target = target / "index.html" if target.is_dir() and (target / "index.html").exists() else target
             heading = urllib.parse.unquote(url.fragment)
             if not target.exists() or heading and target in pages and heading not in pages[target].ids:
-                yield f"{path.name} links to {link}, which is not there"
+                yield f"{path.name} links to {link}, which does not exist"
 
 
 book = pathlib.Path(sys.argv[1]).resolve()
-# print.html is all pages in one, with links of its own.
+# print.html repeats all pages with rewritten links, so skip it.
 pages = {path: Page(path) for path in book.rglob("*.html") if path.name not in {"print.html", "toc.html"}}
-assert len(pages) > 20, f"{book} is no book"
-complaints = sorted(dead(pages))
-print("\n".join(complaints), file=sys.stderr)
-sys.exit(1 if complaints else 0)
+assert len(pages) > 20, f"{book} has too few pages to be the rendered book"
+errors = sorted(broken_links(pages))
+print("\n".join(errors), file=sys.stderr)
+sys.exit(1 if errors else 0)

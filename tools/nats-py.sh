@@ -1,6 +1,6 @@
 #!/bin/sh
-# A client of nats-py, by its defaults, stays with a node of NimsForest (played by the stand-in) while its engine is
-# killed again and again: what was acknowledged is in the stream. Run `make tools` first.
+# Checks that a nats-py client with default options loses no acknowledged message while the engine of a NimsForest node
+# is killed repeatedly. The engine is the fake NimsForest from the test kit. Run `make tools` first.
 set -eu
 cd "$(dirname "$0")/.."
 dir=$(mktemp -d)
@@ -14,8 +14,9 @@ tools/install.sh nats-py
 server=$PWD/.tools/nats-server-2.12.8
 cat >"$dir/forest" <<END
 #!/bin/sh
-export STAND_IN_FAULT=server_only STAND_IN_MONITOR=28222 STAND_IN_CLUSTER=26222 STAND_IN_NATS_SERVER=$server
-exec $PWD/target/debug/stand-in-nimsforest "\$@"
+export FAKE_NIMSFOREST_FAULT=server_only FAKE_NIMSFOREST_MONITOR=28222 FAKE_NIMSFOREST_CLUSTER=26222
+export FAKE_NIMSFOREST_NATS_SERVER=$server
+exec $PWD/target/debug/fake-nimsforest "\$@"
 END
 chmod 755 "$dir/forest"
 cat >"$dir/agent.yaml" <<END
@@ -40,21 +41,21 @@ import asyncio, json, os, signal, time, urllib.error, urllib.request
 import nats
 
 
-def engine():
+def engine_pid():
     while True:
         try:
-            with urllib.request.urlopen("http://127.99.1.2:8223/health") as answer:
-                return json.load(answer)["engine"]["pid"]
+            with urllib.request.urlopen("http://127.99.1.2:8223/health") as response:
+                return json.load(response)["engine"]["pid"]
         except urllib.error.HTTPError:
-            time.sleep(0.1)  # It is not back yet.
+            time.sleep(0.1)  # The engine has not restarted yet.
 
 
-async def quiet(_error):
+async def ignore_error(_error):
     pass
 
 
-async def patient(call):
-    """Asks until it is answered: after each kill JetStream has no leader for some seconds."""
+async def retry(call):
+    """Retries until the call succeeds. JetStream has no leader for a few seconds after each kill."""
     while True:
         try:
             return await call()
@@ -63,22 +64,22 @@ async def patient(call):
 
 
 async def main():
-    client = await nats.connect("nats://127.99.1.2:4222", error_cb=quiet)
+    client = await nats.connect("nats://127.99.1.2:4222", error_cb=ignore_error)
     stream = client.jetstream()
-    await patient(lambda: stream.add_stream(name="ORDERS", subjects=["orders"]))
+    await retry(lambda: stream.add_stream(name="ORDERS", subjects=["orders"]))
     acknowledged, last, gap, kills = set(), time.monotonic(), 0, 0
     while len(acknowledged) < 2000:
         number = str(len(acknowledged))
-        await patient(lambda: stream.publish("orders", number.encode(), 1, headers={"Nats-Msg-Id": number}))
+        await retry(lambda: stream.publish("orders", number.encode(), 1, headers={"Nats-Msg-Id": number}))
         acknowledged.add(number)
         gap, last = max(gap, time.monotonic() - last), time.monotonic()
         if len(acknowledged) % 500 == 250:
-            os.kill(engine(), signal.SIGKILL)
+            os.kill(engine_pid(), signal.SIGKILL)
             kills += 1
-    kept = (await patient(lambda: stream.stream_info("ORDERS"))).state.messages
-    print(f"{len(acknowledged)} acknowledged, {kept} in the stream, {kills} kills, longest gap {gap:.1f} s")
+    stored = (await retry(lambda: stream.stream_info("ORDERS"))).state.messages
+    print(f"{len(acknowledged)} acknowledged, {stored} in the stream, {kills} kills, longest gap {gap:.1f} s")
     await client.close()
-    assert kept == len(acknowledged)
+    assert stored == len(acknowledged)
 
 
 asyncio.run(main())

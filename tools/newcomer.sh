@@ -1,40 +1,41 @@
 #!/bin/sh
-# Types what README says under "Quick start" and "A forest on your own machine", line by line, and keeps what is shown in
-# ~/transcript.txt. For a machine of its own: tools/fresh.sh makes one. Ends with the first command that fails.
+# Runs the commands in the README sections "Quick start" and "Plant a forest", and records their output in
+# ~/transcript.txt. Stops at the first command that fails. Run it on a disposable machine; tools/fresh.sh creates one.
 set -eu
 cd "$(dirname "$0")/.."
 transcript=$HOME/transcript.txt
 : >"$transcript"
 
-# What stands there indented, without the words behind it; FILE is a nats-server.
+# Prints the lines of the `sh` code blocks in those sections, without comments and without `make test`.
 commands() {
-    awk '/^## / { told = /^## (Quick start|A forest on your own machine)$/ }
-        told && /^    / && !/^    make test/ { sub(/^    /, ""); sub(/   .*/, ""); sub(/ FILE$/, " \"$PWD/.tools/nats-server-2.15.1\""); print }' \
-        README.md
+    awk '/^## / { in_section = /^## (Quick start|Plant a forest)$/ }
+        /^```/ { in_block = /^```sh$/; next }
+        in_section && in_block && !/^make test/ { sub(/ +# .*/, ""); print }' README.md
 }
 
 # Filters out cargo's and apt's progress lines and terminal control sequences, and appends the rest to the transcript.
-shown() {
+record() {
     sed -u -e 's/\r$//' -e 's/.*\r//' -e 's/\x1b\[[0-9;?]*[a-zA-Z]//g' \
         -e '/^Get:[0-9]\|^Fetched /d' -e '/^ *\(Compiling\|Downloading\|Downloaded\|Updating\|Locking\|Adding\) /d' | tee -a "$transcript"
 }
 
 commands >"$HOME/commands"
+if ! grep -q '^make demo' "$HOME/commands" || ! grep -q '^morpheus plant ' "$HOME/commands"; then
+    echo "newcomer.sh: failed to find the commands in README.md; check its section headings" >&2
+    exit 1
+fi
 while IFS= read -r line <&3; do
     printf '$ %s\n' "$line" | tee -a "$transcript"
     case $line in
         *"export PATH"*)
-            # What it sets holds for those after it.
-            eval "$line" >"$HOME/said" 2>&1 || { cat "$HOME/said"; exit 1; }
-            shown <"$HOME/said"
-            ;;
-        *" -f" | *" watch "*)
-            timeout --signal INT 5 sh -c "$line" 2>&1 | head -n 12 | shown
+            # Run it in this shell, so that it applies to the following commands.
+            eval "$line" >"$HOME/output" 2>&1 || { cat "$HOME/output"; exit 1; }
+            record <"$HOME/output"
             ;;
         *)
-            # At a terminal; some of them ask for the forest's name.
+            # Run it in a terminal. `shrink` and `teardown` prompt for the forest's name.
             case $line in *" shrink "* | *" teardown "*) answer=grove ;; *) answer= ;; esac
-            { echo "$answer" | script -qec "$line" /dev/null || touch "$HOME/failed"; } | shown
+            { echo "$answer" | script -qec "$line" /dev/null || touch "$HOME/failed"; } | record
             [ ! -e "$HOME/failed" ] || exit 1
             ;;
     esac

@@ -1,4 +1,4 @@
-"""Draws what stands on a terminal, with its colours, as SVG: terminal.py TITLE WIDTH <TEXT >SVG"""
+"""Renders terminal output with ANSI colours as SVG. Usage: terminal.py TITLE WIDTH <TEXT >SVG"""
 
 import re
 import sys
@@ -9,7 +9,7 @@ from rich.console import Console
 from rich.terminal_theme import TerminalTheme
 from rich.text import Text
 
-# Legible on a light page and on a dark one.
+# These colours are legible on both light and dark pages.
 THEME = TerminalTheme(
     (24, 26, 31),
     (220, 223, 228),
@@ -18,5 +18,5 @@ THEME = TerminalTheme(
 console = Console(record=True, width=int(sys.argv[2]), file=open("/dev/null", "w"), force_terminal=True, color_system="standard")
 console.print(Text.from_ansi(sys.stdin.read().rstrip()), soft_wrap=True)
 picture = console.export_svg(title=sys.argv[1], theme=THEME, unique_id="t")
-# Fonts of elsewhere would be fetched by whoever looks at it.
+# Remove the web fonts, so that viewing the image makes no external requests.
 print(re.sub(r"@font-face \{.*?\}\s*", "", picture, flags=re.DOTALL))

@@ -1,8 +1,8 @@
 #!/bin/sh
-# `make vm`: the scenarios on virtual machines (xtask/src/bin/vm), in namespaces of their own. When this ends, by
-# itself or interrupted, the kernel ends everything in them: guests, servers, networks, mounts.
+# `make vm`: runs the virtual machine scenarios (xtask/src/bin/vm) in private namespaces. When this script exits or is
+# interrupted, the kernel removes everything in them: guests, servers, networks and mounts.
 #
-#   tools/vm.sh [SCENARIO…]      those named, one after another; or all that are played unasked, in two lanes at once
+#   tools/vm.sh [SCENARIO...]    runs the named scenarios in order, or else the default ones in two parallel lanes
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -15,11 +15,11 @@ if [ ! -x target/debug/vm ]; then
     exit 1
 fi
 image=$(tools/vm-image.sh)
-# What the laptop of the scenarios trusts.
+# The certificate that morpheus trusts in the scenarios.
 export SSL_CERT_FILE="$image/box.crt"
 
-# lane [WORD…]: the scenarios that the words choose, in place of this shell. Where the kernel shares the processors out
-# by process session (autogroup), `nice` counts within one alone: so the lane has its own, as nice as the caller.
+# lane [ARGUMENT...]: replaces this shell with a run of the selected scenarios. With autogroup scheduling, `nice`
+# applies only within a session, so each lane gets its own session and sets that session's niceness to the caller's.
 lane() {
     exec unshare --mount --net --pid --fork --kill-child --mount-proc setsid sh -c '
         nice 2>/dev/null >/proc/self/autogroup || true
@@ -29,15 +29,15 @@ lane() {
     ' vm /mnt "$image" "$PWD/target/vm/kept" "$@"
 }
 
-# unshare blocks INT and TERM while it waits, and jobs in the background ignore INT: only KILL ends a lane, and
-# by --kill-child everything in its process namespace with it.
+# unshare blocks INT and TERM while it waits, and background jobs ignore INT, so only KILL stops a lane. --kill-child
+# then kills everything in the lane's PID namespace.
 first=
-end() {
+kill_lanes() {
     for lane in $first "${!-}"; do
         [ -z "$lane" ] || kill -KILL "$lane" 2>/dev/null || true
     done
 }
-trap end EXIT
+trap kill_lanes EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 trap 'exit 129' HUP
@@ -47,18 +47,18 @@ if [ $# -gt 0 ]; then
     lane "$@" &
     wait $! || failed=$?
 else
-    # Most of a scenario is waiting: for a boot, an outage, a patience. What the second lane says comes after the
-    # first's.
+    # Scenarios mostly wait for boots, outages and timeouts, so two can run at once. The output of the second lane is
+    # printed after that of the first.
     mkdir -p target/vm
-    said=target/vm/second-lane.log
+    second_log=target/vm/second-lane.log
     lane --lane 1 &
     first=$!
-    lane --lane 2 >"$said" 2>&1 &
+    lane --lane 2 >"$second_log" 2>&1 &
     wait "$first" || failed=1
     first=
     wait $! || failed=1
-    cat "$said"
+    cat "$second_log"
 fi
-# Both have ended: their numbers may be others' by now.
+# The lanes have exited, and their PIDs may have been reused, so do not kill them.
 trap - EXIT
 exit "$failed"

@@ -44,7 +44,7 @@ fn to_file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) ->
     move |source| FileError { action, path, source }
 }
 
-/// A temporary file that will replace its target. Dropping it without [`Pending::commit`] deletes it.
+/// A temporary file that will replace its target. Dropping it without [`AtomicFile::commit`] deletes it.
 #[derive(Debug)]
 pub struct AtomicFile {
     file: NamedTempFile,
@@ -166,8 +166,8 @@ pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
     result.map_err(to_file_error("create the directory", path))
 }
 
-/// Creates a private directory and verifies it with [`check_trusted_dir`]. This is for directories whose files the agent trusts
-/// and starts its children from.
+/// Creates a private directory and verifies it with [`check_trusted_dir`]. This is for directories whose files the
+/// agent trusts and starts its children from.
 pub fn create_trusted_dir(path: &Path) -> Result<(), FileError> {
     create_private_dir(path)?;
     check_trusted_dir(path)

@@ -92,7 +92,7 @@ pub enum AgentCommand {
     #[command(after_help = "Examples:\n  forest-agent restart\n  forest-agent restart --wait 5m")]
     Restart {
         /// Maximum time to wait for the engine to become healthy
-        #[arg(long, value_name = "TIME", value_parser = time::parse_duration, default_value = "180s")]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
         /// Allow an older server version, if it can read all streams
         #[arg(long)]
@@ -108,7 +108,7 @@ pub enum AgentCommand {
     #[command(after_help = "Examples:\n  forest-agent promote\n  forest-agent promote --wait 5m")]
     Promote {
         /// Maximum time to wait for NimsForest to run on this node
-        #[arg(long, value_name = "TIME", value_parser = time::parse_duration, default_value = "180s")]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
         wait: Duration,
         /// Options shared by all commands.
         #[command(flatten)]
@@ -156,7 +156,7 @@ pub enum AgentCommand {
     #[command(after_help = "Examples:\n  forest-agent status\n  forest-agent status --wait 2m")]
     Status {
         /// Wait for all checks to pass; give up after this long without progress (for example 60s or 2m)
-        #[arg(long, value_name = "TIME", value_parser = time::parse_duration)]
+        #[arg(long, value_name = "DURATION", value_parser = time::parse_duration)]
         wait: Option<Duration>,
         /// Options shared by all commands.
         #[command(flatten)]
@@ -195,7 +195,7 @@ pub struct UpgradeArgs {
     #[arg(long)]
     pub dry_run: bool,
     /// Maximum time to wait for the engine to become healthy
-    #[arg(long, value_name = "TIME", value_parser = time::parse_duration, default_value = "180s")]
+    #[arg(long, value_name = "DURATION", value_parser = time::parse_duration, default_value = "180s")]
     pub wait: Duration,
 }
 
@@ -281,9 +281,7 @@ mod tests {
     fn upgrade_requires_a_supported_url_together_with_a_valid_digest() {
         let parse_engine =
             |args: &[&str]| match AgentCli::try_parse_from([&["forest-agent", "upgrade"], args].concat()) {
-                Ok(AgentCli { command: AgentCommand::Upgrade { args: parse_engine, .. } }) => {
-                    Ok(parse_engine.engine())
-                }
+                Ok(AgentCli { command: AgentCommand::Upgrade { args, .. } }) => Ok(args.engine()),
                 Ok(_) => Ok(None),
                 Err(err) => Err(err.kind()),
             };

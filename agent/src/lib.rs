@@ -33,7 +33,7 @@ mod share;
 mod signals;
 mod state_file;
 mod steps;
-pub mod store_import;
+mod store_import;
 mod supervisor;
 mod systemd;
 #[doc(hidden)]

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 /// Time without activity after which the node counts as idle.
 const IDLE_DELAY: Duration = Duration::from_secs(30);
-/// Factor by which an idle node stretches `poll_interval`. The constant below caps the stretched interval.
+/// Factor by which an idle node stretches `poll_interval`.
 const IDLE_INTERVAL_FACTOR: u32 = 5;
+/// Cap on the stretched interval.
 const MAX_IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Tracks the time of the last activity and of the last poll.

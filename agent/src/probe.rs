@@ -56,7 +56,7 @@ pub async fn run(
     let mut client = CachedClient::default();
     let mut usage = UsageProber::default();
     let mut fast_probes = 0;
-    let mut previous_key = ProbeTriggerState::default();
+    let mut previous_trigger = ProbeTriggerState::default();
     // Peers that had a route at the previous probe.
     let mut routed_peers: BTreeSet<String> = BTreeSet::new();
     loop {
@@ -82,14 +82,16 @@ pub async fn run(
         };
         let peer_connects =
             targets.iter().map(|peer| check_peer_reachable(peer, routed_peers.contains(peer.id.as_str())));
-        let api = startup.and_then(|startup| startup.api_address);
-        let application = async {
-            match api {
-                Some(at) => Some(monitor.check_nimsforest_health(at).await.map_err(|err| err.to_string())),
+        let api_address = startup.and_then(|startup| startup.api_address);
+        let nimsforest_probe = async {
+            match api_address {
+                Some(address) => {
+                    Some(monitor.check_nimsforest_health(address).await.map_err(|err| err.to_string()))
+                }
                 None => None,
             }
         };
-        let probes = async { tokio::join!(servers, join_all(peer_connects), application) };
+        let probes = async { tokio::join!(servers, join_all(peer_connects), nimsforest_probe) };
         let ((engine, view), peer_connects, nimsforest_health) = tokio::select! {
             outputs = probes => outputs,
             // The engine process changed. The old one will not respond, so start again with the new one.
@@ -108,7 +110,7 @@ pub async fn run(
         routed_peers = peers.iter().filter(|peer| peer.has_route).map(|peer| peer.node.clone()).collect();
         let proxy_error = proxy_errors.as_ref().and_then(|proxy_errors| proxy_errors.borrow().clone());
         let finished_at = Instant::now();
-        let observation = ProbeResult {
+        let result = ProbeResult {
             pid,
             engine,
             witness,
@@ -124,18 +126,17 @@ pub async fn run(
                 .nimsforest_runs
                 .pid()
                 .is_some_and(|_| state.nimsforest_runs.not_ready_fault(started_at).is_none());
-        let is_engine_ok =
-            observation.is_engine_healthy() && observation.is_jetstream_healthy() && is_nimsforest_ok;
-        let key = ProbeTriggerState::from_observed(&state);
+        let is_engine_ok = result.is_engine_healthy() && result.is_jetstream_healthy() && is_nimsforest_ok;
+        let trigger = ProbeTriggerState::from_observed(&state);
         // Probe faster during transitions that finish within seconds, because something is waiting for them.
         let is_transitioning =
-            (observation.engine.is_some() && !is_engine_ok) || key.is_membership_changing(&observation);
-        let is_healthy = is_engine_ok && !is_transitioning && !observation.has_connectivity_problem();
-        if results.send(observation).await.is_err() {
+            (result.engine.is_some() && !is_engine_ok) || trigger.is_membership_changing(&result);
+        let is_healthy = is_engine_ok && !is_transitioning && !result.has_connectivity_problem();
+        if results.send(result).await.is_err() {
             return;
         }
-        fast_probes = if is_transitioning && previous_key == key { fast_probes + 1 } else { 0 };
-        previous_key = key;
+        fast_probes = if is_transitioning && previous_trigger == trigger { fast_probes + 1 } else { 0 };
+        previous_trigger = trigger;
         // The interval is measured from start to start, so that a probe that waited for an unreachable peer does not
         // delay the next one.
         let normal_delay = settings.poll_interval.saturating_sub(started_at.elapsed());
@@ -153,7 +154,7 @@ pub async fn run(
         tokio::select! {
             () = tokio::time::sleep(delay.max(MIN_PROBE_INTERVAL.min(settings.poll_interval))) => {}
             changed = engine_pid.changed() => if changed.is_err() { return },
-            () = wait_for_state(&mut observed, |observed| ProbeTriggerState::from_observed(observed) != previous_key || (is_idle && !observed.is_idle)) => {}
+            () = wait_for_state(&mut observed, |observed| ProbeTriggerState::from_observed(observed) != previous_trigger || (is_idle && !observed.is_idle)) => {}
             // An unhealthy engine may log endlessly and is already probed often enough.
             () = wait_for_log_line(&mut status), if is_healthy => {}
         }

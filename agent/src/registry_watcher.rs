@@ -99,11 +99,11 @@ impl RegistryWatcher {
         files: [PathBuf; 2],
         intervals: PollIntervals,
     ) -> io::Result<(Self, RegistryChanges)> {
-        let ((notify_tx, notifications), (deadline_tx, poll_deadline)) =
-            (mpsc::channel(1), watch::channel(Instant::now()));
+        let (notify_tx, notifications) = mpsc::channel(1);
+        let (deadline_tx, poll_deadline) = watch::channel(Instant::now());
         let (stop_tx, stop_rx) = thread_mpsc::channel();
         let work = move || run_watch_loop(&dir, files, intervals, &notify_tx, &deadline_tx, &stop_rx);
-        std::thread::Builder::new().name("registry-follow".to_owned()).spawn(work)?;
+        std::thread::Builder::new().name("registry-watch".to_owned()).spawn(work)?;
         Ok((Self { _stop_on_drop: stop_tx }, RegistryChanges { notifications, poll_deadline }))
     }
 }

@@ -39,7 +39,7 @@ impl ServiceUser {
     /// Looks up the user `name`. Returns `None` if no name is given or this process already runs as that user.
     ///
     /// # Errors
-    /// Fails with `engine_user` if the user does not exist or this process may not start programs as another user.
+    /// Fails with `engine_user` if the user does not exist or this process may not start processes as another user.
     pub fn lookup(name: Option<&str>) -> Result<Option<Self>, Fault> {
         let Some(name) = name else { return Ok(None) };
         let fault = |message: String| Fault::new(Reason::EngineUser, message);
@@ -126,8 +126,8 @@ impl ServiceUser {
                 continue;
             }
             // Open the entry before inspecting it, so that it cannot be swapped between the check and the chown.
-            let fd = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-            let fd = match rustix::fs::openat(dir, name, fd, Mode::empty()) {
+            let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let fd = match rustix::fs::openat(dir, name, flags, Mode::empty()) {
                 Err(Errno::NOENT) => continue,
                 fd => fd?,
             };

@@ -5,8 +5,8 @@
 //! reaches the new agent. ([`exec_replace`] performs that exec and leaves the signals blocked.)
 //!
 //! Child processes must start with no signals blocked, but the standard library passes the mask on. They are therefore
-//! spawned inside [`with_signals_unblocked`]. A signal that arrives during that moment goes to a handler, which produces the same
-//! request as the queue would.
+//! spawned inside [`with_signals_unblocked`]. A signal that arrives during that moment goes to a handler, which
+//! produces the same request as the queue would.
 
 use std::convert::Infallible;
 use std::ffi::{CString, OsString};

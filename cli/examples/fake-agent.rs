@@ -86,8 +86,8 @@ fn env_equals(variable: &str, node: &str) -> bool {
     std::env::var(variable).is_ok_and(|value| value == node)
 }
 
-fn to_pid(engine_pid: i32) -> Pid {
-    Pid::from_raw(engine_pid).expect("invalid pid")
+fn to_pid(pid: i32) -> Pid {
+    Pid::from_raw(pid).expect("invalid pid")
 }
 
 /// Returns the PID of the fake engine process, starting one if none is running.
@@ -144,10 +144,10 @@ fn health_body(config: &AgentConfigFile, engine_pid: i32) -> Value {
     let is_unhealthy = env_equals("FAKE_WARN", &node);
     let passing_check = |unit: &str| json!([{"status": "pass", "time": "2026-11-22T20:16:55Z", "observedValue": 1, "observedUnit": unit}]);
     let failing_check = json!([{"status": "warn", "time": "2026-11-22T20:16:55Z", "observedValue": null, "observedUnit": "nodes",
-                      "reason": "jetstream_no_leader", "output": "no leader here"}]);
+                      "reason": "jetstream_no_leader", "output": "the meta group has no leader"}]);
     json!({
         "status": if is_unhealthy { "warn" } else { "pass" }, "version": "1", "releaseId": "0", "serviceId": node,
-        "role": "none", "cpu_hour": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
+        "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": config.string_at("forest_id"), "node_id": node, "address": config.string_at("address"),
         "uptime_seconds": 1, "step": "ready",

@@ -45,7 +45,7 @@ pub struct GlobalArgs {
     pub config: Option<PathBuf>,
 }
 
-/// Who may reach the NATS monitoring port (8222) of new machines.
+/// The access policy for the NATS monitoring port (8222) of new machines.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MonitoringAccess {
@@ -63,8 +63,8 @@ pub struct LaunchOptionArgs {
     /// Pass this variable from your environment to the engines; repeatable
     #[arg(long, value_name = "NAME")]
     pub env: Vec<String>,
-    /// Pass the variables in this file of NAME=value lines to the engines; only you may have access to the
-    /// file
+    /// Pass the variables in this file of NAME=value lines to the engines; the file must not be accessible
+    /// to other users
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
     /// Copy this file to the nodes for NimsForest: its forest.yaml, and each file that forest.yaml refers to;

@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn checksum_is_matched_by_the_whole_file_name() {
-        let expected = Sha256::digest("wanted");
+        let expected = Sha256::digest("expected");
         let other = Sha256::digest("other");
         let checksums = format!("{other}  a.tar.gz.sig\n{other}  extra.tar.gz\n{expected}  a.tar.gz\n");
         assert_eq!(find_checksum(&checksums, "a.tar.gz"), Some(expected));

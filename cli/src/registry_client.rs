@@ -49,8 +49,8 @@ impl RegistryClient {
     ///
     /// # Errors
     /// Returns a [`CliError`] if the directory does not exist or the HTTP client cannot be created.
-    pub fn open_configured(location: RegistryConfig) -> Result<Self, CliError> {
-        match location {
+    pub fn open_configured(config: RegistryConfig) -> Result<Self, CliError> {
+        match config {
             RegistryConfig::Directory(path) => Self::open_directory(&path, None),
             RegistryConfig::Storagebox(webdav_location, credentials) => {
                 let client = WebDavClient::new(&webdav_location, credentials)?;
@@ -214,9 +214,9 @@ pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
     let file = format!(".registry.gone.{:032x}.json", rand::random::<u128>());
     let files = DocumentPaths { last_good: format!("{file}.good"), file };
     let options = UpdateOptions { create_missing: true, files, intent: None };
-    let limits = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
+    let timeouts = RegistryTimeouts { overall: TRIAL_LEASE_TIMEOUT, ..RegistryTimeouts::default() };
     let result = ["first", "second"].into_iter().try_for_each(|status| {
-        run_update(backend, &limits, &options, |registry: &Registry| {
+        run_update(backend, &timeouts, &options, |registry: &Registry| {
             let forest =
                 ForestId::from_str("check").map_err(|err| CliError::new(Reason::Usage, err.to_string()))?;
             let edit =
@@ -240,12 +240,12 @@ pub fn run_trial_update(backend: &dyn Backend) -> Result<(), CliError> {
 
 fn run_update<D: SharedDocument>(
     backend: &dyn Backend,
-    limits: &RegistryTimeouts,
+    timeouts: &RegistryTimeouts,
     options: &UpdateOptions,
     change: impl FnMut(&D) -> Result<Option<D>, CliError>,
 ) -> Result<(), CliError> {
     let _update_guard = interrupt::RegistryUpdateGuard::new();
-    match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), limits, options, change) {
+    match update(backend, &SystemClock, &ProcessIdentity::current("morpheus"), timeouts, options, change) {
         Ok(UpdateOutcome::Unchanged | UpdateOutcome::Committed { .. }) => Ok(()),
         Err(UpdateError::Change(error)) => Err(error),
         Err(UpdateError::Backend(err)) => Err(backend_error(&err)),

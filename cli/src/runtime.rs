@@ -27,7 +27,7 @@ type CommandResult = Result<CommandOutput, CliError>;
 pub fn run(cli: Cli, env: Environment, ui: &Ui) -> ExitCode {
     match run_with_runtime(cli, env, ui) {
         Ok(output) => ui.print_result(&output),
-        Err(error) => ui.report_failure(&error),
+        Err(error) => ui.report_error(&error),
     }
 }
 

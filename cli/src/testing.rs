@@ -71,7 +71,7 @@ pub mod provider {
             pub use crate::provider::hetzner::create::ServerCreation;
         }
         pub mod record {
-            pub use crate::provider::hetzner::record::{HetznerForestPlan, MembershipStatus};
+            pub use crate::provider::hetzner::record::{HetznerForestRecord, MembershipStatus};
         }
     }
 }

@@ -1,6 +1,7 @@
 //! The schema of agent.yaml, the agent's only configuration file.
 //!
-//! Programs that write the file use the structs. The agent uses the key lists to read it with [`crate::yaml::ConfigTable`].
+//! Programs that write the file use the structs. The agent uses the key lists to read it with
+//! [`crate::yaml::ConfigTable`].
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

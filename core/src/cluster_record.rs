@@ -2,8 +2,9 @@
 //! which its servers authenticate each other. It is updated with the same algorithm and under the same lease as the
 //! registry.
 //!
-//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeaveRecord`] records a node that is
-//! leaving, [`JoinSlot`] the join slots, [`rotation`] a credential rotation, and [`ExternalClients`] the external clients.
+//! Unknown keys are preserved. Neither `Debug` output nor errors contain passwords. [`LeaveRecord`] records a node that
+//! is leaving, [`JoinSlot`] the join slots, [`rotation`] a credential rotation, and [`ExternalClients`] the external
+//! clients.
 
 use std::fmt;
 
@@ -163,8 +164,8 @@ impl ClusterDocument {
         secrets
     }
 
-    /// Records the bootstrap of the forest by `node`, which also runs the first witness. `bootstrap_id` is the bootstrap
-    /// id, which `node` has already persisted locally.
+    /// Records the bootstrap of the forest by `node`, which also runs the first witness. `node` must already have
+    /// persisted `bootstrap_id` locally.
     ///
     /// Returns `None` if the forest is already bootstrapped.
     #[must_use]

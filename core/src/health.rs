@@ -394,7 +394,7 @@ impl HealthCheck {
 }
 
 impl HealthReport {
-    /// Returns whether all checks are [settled](Check::is_settled), so that further waiting would not improve the
+    /// Returns whether all checks are [settled](HealthCheck::is_settled), so that further waiting would not improve the
     /// report.
     #[must_use]
     pub fn is_settled(&self) -> bool {

@@ -20,8 +20,8 @@ pub enum NodeInfoError {
 /// preserved in their order.
 ///
 /// # Errors
-/// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write [`render_new`]
-/// instead.
+/// Returns [`NodeInfoError`] if `existing` is not a JSON object. The caller should then log the error and write
+/// [`render_new`] instead.
 pub fn render_updated(
     existing: &str,
     forest: &ForestId,

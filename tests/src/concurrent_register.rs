@@ -19,14 +19,14 @@ pub const CONCURRENT_FOREST_ID: &str = "concurrent";
 ///
 /// # Panics
 /// Panics if a node cannot register within ten minutes.
-pub fn register_concurrently<D: Backend>(
-    open: impl Fn() -> D + Sync,
+pub fn register_concurrently<B: Backend>(
+    open: impl Fn() -> B + Sync,
     label: &str,
     count: usize,
     group_commit: bool,
 ) -> Duration {
     let forest: ForestId = CONCURRENT_FOREST_ID.parse().expect("invalid forest id");
-    let limits = RegistryTimeouts { overall: Duration::from_secs(600), ..RegistryTimeouts::default() };
+    let timeouts = RegistryTimeouts { overall: Duration::from_secs(600), ..RegistryTimeouts::default() };
     let register_one = |number: usize| {
         let name = format!("{label}-{number}");
         let registration = unique_registration(&forest, &name, SystemClock.now());
@@ -34,7 +34,7 @@ pub fn register_concurrently<D: Backend>(
         let options = UpdateOptions { create_missing: true, intent, ..UpdateOptions::default() };
         let change = |registry: &Registry| register(registry, &registration).map(|change| change.registry);
         let result =
-            update(&open(), &SystemClock, &ProcessIdentity::current(&name), &limits, &options, change);
+            update(&open(), &SystemClock, &ProcessIdentity::current(&name), &timeouts, &options, change);
         result.unwrap_or_else(|err| panic!("failed to register {name}: {err}"));
     };
     let start = Instant::now();

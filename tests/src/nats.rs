@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::programs;
+use crate::executables;
 
 /// The version of [`server`].
 pub const NEWEST_VERSION: &str = "2.15.1";
@@ -47,7 +47,7 @@ pub fn legacy() -> PathBuf {
 /// Panics if the file cannot be written.
 pub fn write_unsupported(path: &Path) {
     let script = format!("#!/bin/sh\n[ \"$1\" = --version ] && echo 'nats-server: v{UNSUPPORTED_VERSION}'\n");
-    programs::write_script(path, &script);
+    executables::write_script(path, &script);
 }
 
 fn pinned_binary(version: &str, installed_by: &str) -> PathBuf {

@@ -225,7 +225,7 @@ fn run_ip(args: &[&str]) -> anyhow::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs `work` like [`Lab::in_namespace`], in the network namespace named `host`.
+/// Runs `work` like [`TestNetwork::in_namespace`], in the network namespace named `host`.
 pub(crate) fn run_in_namespace<T: Send>(host: &str, work: impl FnOnce() -> T + Send) -> T {
     let namespace = File::open(format!("/run/netns/{host}")).expect("failed to open the network namespace");
     std::thread::scope(|scope| {

@@ -10,8 +10,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
+pub use crate::executables::built_binary;
 use crate::http::{self, HttpResponse};
-pub use crate::programs::built_binary;
 use crate::wait::{wait_for_value, wait_until};
 use crate::{command, netns, process};
 
@@ -170,14 +170,14 @@ impl NodeBuilder {
         };
         let config = format!(
             "forest_id: grove\nnode_id: {id}\naddress: \"{address}\"\nregistry: {registry}\npoll_interval: {poll}\n\
-             engine:\n  kind: {kind}\n  binary: {engine}\n  data_dir: {data}\n{given}\
+             engine:\n  kind: {kind}\n  binary: {engine}\n  data_dir: {data}\n{engine_config}\
              {listen}firewall: {firewall}\nstate_dir: {state}\nruntime_dir: {runtime}\nnode_info: {info}\n{extra}",
             id = self.id,
             registry = registry.display(),
             poll = self.poll_interval,
             kind = self.engine_kind,
             engine = self.engine.display(),
-            given = self.engine_config,
+            engine_config = self.engine_config,
             firewall = self.firewall,
             data = path_of("jetstream"),
             state = path_of("state"),
@@ -250,7 +250,7 @@ const DOCTOR_FIRST_REASONS: [&str; 19] = [
     "secrets_lost",
     "standalone_store",
     "store_missing",
-    "store_other",
+    "store_mismatch",
 ];
 
 /// Returns the path of the forest-agent binary from the same build as the tests.

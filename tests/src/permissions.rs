@@ -10,7 +10,7 @@ use rustix::process::{geteuid, umask};
 
 use crate::command;
 
-/// Runs the body of a test that needs umask 0, so that only the programs under test restrict the modes of their files.
+/// Runs the body of a test that needs umask 0, so that only the binaries under test restrict the modes of their files.
 /// The body receives the function that clears the umask, and calls it after it has written its own fixtures.
 ///
 /// The umask belongs to the whole process, so the test binary is started again for this test alone.

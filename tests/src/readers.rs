@@ -52,7 +52,7 @@ impl ReadStats {
 }
 
 /// Reads the registry once, with the same algorithm as the agent and the CLI.
-pub fn read_once<D: Backend, E: std::fmt::Display>(open: impl Fn() -> Result<D, E>) -> ReadOutcome {
+pub fn read_once<B: Backend, E: std::fmt::Display>(open: impl Fn() -> Result<B, E>) -> ReadOutcome {
     let backend = match open() {
         Ok(backend) => backend,
         Err(err) => return ReadOutcome::Failed(err.to_string()),

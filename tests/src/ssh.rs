@@ -12,9 +12,9 @@ use tempfile::TempDir;
 
 use crate::cloud::cli_host::run_command;
 use crate::cloud::{CapturedOutput, SimulatedMachine};
+use crate::executables::write_script;
 use crate::netns::TestNetwork;
 use crate::node::built_binary;
-use crate::programs::write_script;
 use crate::wait::wait_until;
 
 /// The sshd configuration. It selects a cheap key exchange, because the default one takes longer than most of the
@@ -173,13 +173,13 @@ impl SshMachines {
         command
     }
 
-    /// Returns a command that runs `program` on the operator's host and inherits none of the test's environment.
+    /// Returns a command that runs `binary` on the operator's host and inherits none of the test's environment.
     #[must_use]
-    pub fn command(&self, program: &str) -> Command {
+    pub fn command(&self, binary: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.network.namespace(1), "env"]);
         command.arg(format!("PATH={}:/usr/sbin:/usr/bin:/sbin:/bin", self.path("bin").display()));
-        command.arg(program).env_clear().current_dir(self.home.path()).stdin(Stdio::null());
+        command.arg(binary).env_clear().current_dir(self.home.path()).stdin(Stdio::null());
         command.env("HOME", self.home.path()).env("MORPHEUS_CONFIG", "config.yaml");
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
         command

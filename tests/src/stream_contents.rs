@@ -1,4 +1,4 @@
-//! Reads back the numbered messages that a [`Publisher`](crate::client::BackgroundPublisher) sent to a stream.
+//! Reads back the numbered messages that a [`crate::client::BackgroundPublisher`] sent to a stream.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -19,9 +19,9 @@ pub async fn stored_numbers(js: &Context, name: &str) -> HashSet<u64> {
     loop {
         match tokio::time::timeout(Duration::from_secs(20), read_all(js, name)).await {
             Ok(Ok(numbers)) => return numbers,
-            failed if start.elapsed() < WAIT_TIMEOUT => drop(failed),
-            failed => {
-                panic!("failed to read stream {name}: {failed:?}\n{:#?}", stream_diagnostics(js, name).await)
+            result if start.elapsed() < WAIT_TIMEOUT => drop(result),
+            result => {
+                panic!("failed to read stream {name}: {result:?}\n{:#?}", stream_diagnostics(js, name).await)
             }
         }
         sleep(Duration::from_millis(200)).await;

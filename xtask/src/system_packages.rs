@@ -1,7 +1,7 @@
 //! Installs Debian packages for the system tests without starting or enabling their services.
 //!
-//! The tests start their own sshd, Apache and Samba in private namespaces. Debian would also start those services on the
-//! host and enable them at boot, so this module prevents the first and reverts the second.
+//! The tests start their own sshd, Apache and Samba in private namespaces. Debian would also start those services on
+//! the host and enable them at boot, so this module prevents the first and reverts the second.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -63,7 +63,8 @@ pub(crate) fn install(packages: &[&str]) -> anyhow::Result<()> {
 fn apt_get(args: &[&str]) -> anyhow::Result<String> {
     let mut command = Command::new("apt-get");
     command.arg("-q").args(args).env("DEBIAN_FRONTEND", "noninteractive").stdin(Stdio::null());
-    // In its own process group, Ctrl-C cannot leave packages half configured. A later `dpkg --configure` would start them.
+    // In its own process group, Ctrl-C cannot leave packages half configured. A later `dpkg --configure` would start
+    // them.
     let output = command.process_group(0).output().context("failed to run apt-get")?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     let stderr = String::from_utf8_lossy(&output.stderr);

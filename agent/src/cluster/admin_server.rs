@@ -74,7 +74,7 @@ impl AdminServer {
         Self { settings, binary, supervisor_tx }
     }
 
-    /// Starts an admin server, retries the request `request` through it until that succeeds, and stops the server.
+    /// Starts an admin server, retries `request` through it until that succeeds, and stops the server.
     ///
     /// # Errors
     /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.
@@ -116,7 +116,7 @@ impl AdminServer {
         let settings = &self.settings;
         let binary = self.binary.clone()?;
         let listen = settings.witness_listen();
-        let name = format!("c-{}", settings.node);
+        let name = format!("a-{}", settings.node);
         let config = NatsConfig {
             name: &name,
             role: ServerRole::Admin,

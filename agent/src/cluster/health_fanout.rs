@@ -91,11 +91,11 @@ impl HealthFanout {
 
     async fn system_client(&self) -> Result<NatsClient, RequestError> {
         let sys = SystemEndpoint::select(&self.settings, &self.observed.borrow());
-        let SystemEndpoint { address: addr, credentials, .. } = sys.ok_or_else(|| RequestError {
+        let SystemEndpoint { address, credentials, .. } = sys.ok_or_else(|| RequestError {
             request: "failed to connect to the system account".to_owned(),
             cause: "no local server accepts system requests yet".to_owned(),
         })?;
-        self.cached_client.lock().await.get_or_connect(addr, Some(&credentials), CONNECT_TIMEOUT).await
+        self.cached_client.lock().await.get_or_connect(address, Some(&credentials), CONNECT_TIMEOUT).await
     }
 
     async fn query_over_nats(&self, responses: &mut BTreeMap<String, Option<NodeHealth>>) -> Option<()> {
@@ -131,7 +131,7 @@ impl HealthFanout {
 }
 
 fn system_credentials(settings: &AgentSettings, observed: &ObservedState) -> Option<Credentials> {
-    SystemEndpoint::select(settings, observed).map(|addr| addr.credentials)
+    SystemEndpoint::select(settings, observed).map(|endpoint| endpoint.credentials)
 }
 
 /// Serializes the health report with the recent events under the extra key `events`.

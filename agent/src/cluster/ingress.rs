@@ -21,7 +21,7 @@ const CONFIG_FILE_NAME: &str = "ingress.conf";
 
 /// Returns the server name of a node's ingress server.
 pub fn ingress_server_name(node: &NodeId) -> String {
-    format!("f-{node}")
+    format!("i-{node}")
 }
 
 /// Inputs for the ingress server's command line and configuration.

@@ -64,7 +64,7 @@ impl MembershipInputs {
         };
         let store = store::classify(&settings.engine.data_dir)?;
         let view = &observed.view;
-        let plan = plan_membership(&MembershipPlanInputs {
+        let mut plan = plan_membership(&MembershipPlanInputs {
             local_node: settings.node.as_str(),
             nodes: &nodes,
             record: record.as_ref(),
@@ -80,7 +80,6 @@ impl MembershipInputs {
                 && view.responding_pid == observed.engine.pid,
             group: view.meta_group.as_ref(),
         });
-        let mut plan = plan;
         let has_peers = !peer_set.peers.is_empty();
         let is_nimsforest_cluster = has_peers && settings.engine.kind == EngineKind::Nimsforest;
         if plan.witness == WitnessPlan::AssignHere

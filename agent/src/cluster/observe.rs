@@ -91,12 +91,12 @@ async fn fetch_group_from_leader(
 
 async fn query_system_account(
     cached_client: &mut CachedClient,
-    target: SystemEndpoint,
+    endpoint: SystemEndpoint,
     request_timeout: Duration,
 ) -> (Option<MetaGroup>, Vec<WitnessReplica>) {
-    let SystemEndpoint { address: target, credentials, witness } = target;
+    let SystemEndpoint { address, credentials, witness } = endpoint;
     let log_failure = |err| tracing::debug!(%err, "system account query failed");
-    let nats = match cached_client.get_or_connect(target, Some(&credentials), request_timeout).await {
+    let nats = match cached_client.get_or_connect(address, Some(&credentials), request_timeout).await {
         Ok(nats) => nats,
         Err(err) => {
             log_failure(err);

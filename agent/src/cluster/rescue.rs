@@ -23,8 +23,8 @@ const RESCUE_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// on a busy machine.
 const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The error code with which nats-server 2.12 answers a JetStream request that it does not know, if the system account sent
-/// it. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
+/// The error code with which nats-server 2.12 answers a JetStream request that it does not know, if the system account
+/// sent it. See `findings/nats-server-blames-the-account-for-an-unknown-request.sh`.
 const NOT_ENABLED_FOR_ACCOUNT: u64 = 10039;
 
 async fn system_client(settings: &AgentSettings, record: &ClusterRecord) -> Result<NatsClient, Fault> {
@@ -125,10 +125,10 @@ pub async fn restore_quorum(settings: &AgentSettings, record: &ClusterRecord) ->
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // See `findings/nats-server-accepts-a-rescue-that-it-cannot-finish.sh`.
-    let advice = "bring one of the other nodes back; a server that has had no route since it started \
+    let remedy = "bring one of the other nodes back; a server that has had no route since it started \
                   does not hold an election";
     Err(to_fault(format!("no meta leader elected within {} s", RESCUE_ELECTION_TIMEOUT.as_secs()))
-        .with_remedy(advice))
+        .with_remedy(remedy))
 }
 
 fn unreachable_fault(err: &RequestError) -> Fault {

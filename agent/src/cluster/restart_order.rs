@@ -83,7 +83,7 @@ pub fn next_restart_action(inputs: &RestartOrderInputs<'_>) -> RestartOrderActio
     }
 }
 
-/// Returns whether the node at index `node_index` may begin a restart at the time `unix_time`.
+/// Returns whether the node at `node_index` may begin a restart at `unix_time`.
 fn is_in_time_slot(node_index: usize, nodes: usize, unix_time: u64) -> bool {
     unix_time % TIME_SLOT_SECS < RESTART_WINDOW_SECS
         && usize::try_from(unix_time / TIME_SLOT_SECS).is_ok_and(|time_slot| time_slot % nodes == node_index)

@@ -139,7 +139,8 @@ impl StoreIdentity {
     /// acceptable but the marker or `store.json` still has to be written.
     ///
     /// # Errors
-    /// Fails with `store_missing` or `store_mismatch` for the wrong store, and with `data_dir` if it cannot be inspected.
+    /// Fails with `store_missing` or `store_mismatch` for the wrong store, and with `data_dir` if it cannot be
+    /// inspected.
     pub fn check(&self) -> Result<bool, Fault> {
         let record = self.record_file.read();
         let mismatch = match self.verify(record.as_ref())? {

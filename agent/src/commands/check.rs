@@ -65,9 +65,9 @@ impl StepPrediction {
 impl StepPrediction {
     /// Downgrades a failure to "would change" if an earlier pending step would provide what is missing.
     fn account_for_pending_steps(self, earlier: &[Self]) -> Self {
-        let provides_it =
+        let provides_missing =
             |line: &&Self| line.status == PredictedOutcome::WouldChange && line.reason == self.reason;
-        match earlier.iter().find(provides_it).filter(|_| self.reason.is_some()) {
+        match earlier.iter().find(provides_missing).filter(|_| self.reason.is_some()) {
             Some(line) if self.status == PredictedOutcome::WouldFail => {
                 let detail = format!("can be checked only after step `{}` is applied", line.name);
                 Self { status: PredictedOutcome::WouldChange, detail, reason: None, ..self }
@@ -202,8 +202,8 @@ fn health_check_for_step(name: StepName, report: &HealthReport) -> Option<&Healt
 
 async fn predict_step(name: StepName, step: &dyn Step, observed: &mut ObservedState) -> StepPrediction {
     let outcome = step.check(observed.clone()).await;
-    for fact in outcome.facts {
-        observed.apply_update(fact);
+    for update in outcome.updates {
+        observed.apply_update(update);
     }
     let is_drifted = matches!(outcome.result, Ok(StepCheck::Drifted(_)));
     let result = match outcome.result {
@@ -247,10 +247,10 @@ async fn predict_engine(
         return StepPrediction::new(name.as_str(), Err(fault));
     }
     // An old binary that a pending download will replace is not a failure.
-    let is_final = outcome_of_step(StepName::Binaries, lines) == PredictedOutcome::Ok;
+    let is_binary_in_sync = outcome_of_step(StepName::Binaries, lines) == PredictedOutcome::Ok;
     if let Err(fault) = downgrade_guard.check_binary(&settings.engine.binary)
         && (fault.reason == Reason::EngineDowngrade
-            || (fault.reason == Reason::EngineUnsupported && is_final))
+            || (fault.reason == Reason::EngineUnsupported && is_binary_in_sync))
     {
         return StepPrediction::new(name.as_str(), Err(fault));
     }

@@ -133,7 +133,7 @@ impl ForgetCommand<'_> {
         let leader = rescue::wait_for_meta_leader(self.settings, &record, self.node.as_str()).await?;
         if leader.is_none() && !self.rescue {
             let message = format!("cannot peer-remove {}: the meta group has no leader", self.node);
-            let advice = match self.settings.engine.kind {
+            let remedy = match self.settings.engine.kind {
                 EngineKind::NatsServer => {
                     format!(
                         "if the node is permanently lost, run `forest-agent forget {} --rescue`",
@@ -144,7 +144,7 @@ impl ForgetCommand<'_> {
                     "restart the dead node; --rescue is not supported with NimsForest".to_owned()
                 }
             };
-            return Err(Fault::new(Reason::QuorumLost, message).with_remedy(advice).into());
+            return Err(Fault::new(Reason::QuorumLost, message).with_remedy(remedy).into());
         }
         // The rescue comes first. If it fails, the node must remain a member so that the operator can bring it back.
         let rescued = leader.is_none();

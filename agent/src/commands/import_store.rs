@@ -235,11 +235,11 @@ impl ImportCommand<'_> {
             ),
             _ => {
                 let message = format!("the store at {store} disappeared during the import");
-                let advice = format!(
+                let remedy = format!(
                     "move the store back, or delete {} to abandon the import",
                     self.journal_file.path().display()
                 );
-                Fault::new(Reason::StoreImportFailed, message).with_remedy(advice)
+                Fault::new(Reason::StoreImportFailed, message).with_remedy(remedy)
             }
         };
         let old_store = journal.map(|journal| &journal.old_store_path).filter(|old_store| old_store.exists());
@@ -336,7 +336,7 @@ impl ImportCommand<'_> {
         let Some(stream) = journal.streams.iter().find(|stream| stream.name == name) else { return Ok(None) };
         print_diagnostic(&format!("restoring stream {name}: {} messages", stream.range.messages));
         let restored = snapshot::restore_stream(nats, stream, &self.snapshot_dir()).await?;
-        verify_restored_extent(stream, &restored).map_err(CommandError::from)?;
+        verify_restored_range(stream, &restored).map_err(CommandError::from)?;
         self.verify_consumers(nats, journal, name).await?;
         Ok(Some((name.to_owned(), ObservedStream::Present { range: restored, consumers: BTreeSet::new() })))
     }
@@ -413,7 +413,7 @@ fn has_new_messages(
 
 /// Checks that the restored stream matches the journal. A stream with `max_age` may have fewer messages, because some
 /// may have expired.
-fn verify_restored_extent(stream: &ImportedStream, restored: &MessageRange) -> Result<(), Fault> {
+fn verify_restored_range(stream: &ImportedStream, restored: &MessageRange) -> Result<(), Fault> {
     let recorded = &stream.range;
     let has_max_age =
         stream.config.get("max_age").and_then(serde_json::Value::as_u64).is_some_and(|age| age > 0);

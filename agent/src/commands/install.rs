@@ -105,7 +105,7 @@ fn needs_daemon_reload() -> anyhow::Result<bool> {
         "systemctl",
         &[&["show", "--property=NeedDaemonReload", "--value"], &unit::UNIT_NAMES[..]].concat(),
     )?;
-    Ok(output.lines().any(|output| output == "yes"))
+    Ok(output.lines().any(|line| line == "yes"))
 }
 
 pub(super) fn systemctl(args: &[&str]) -> anyhow::Result<()> {

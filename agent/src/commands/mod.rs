@@ -100,18 +100,18 @@ fn resolve_executable(argv0: Option<OsString>, current_exe: Option<PathBuf>) -> 
 }
 
 impl ProcessEnv {
-    /// Returns the `PATH` used to find programs.
+    /// Returns the `PATH` used to find binaries.
     fn search_path(&self) -> Option<&OsStr> {
         let path = self.child_env.iter().find(|(name, _)| name == "PATH");
         path.map(|(_, value)| value.as_os_str())
     }
 
     /// Returns the dependencies needed to construct the steps.
-    fn step_deps<'a>(&'a self, cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
+    fn step_deps<'a>(&'a self, registry_cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
         let timeouts = self.registry_timeouts.clone();
         let search_path = self.search_path();
         let share_socket = self.share_socket.as_deref();
-        StepDeps { timeouts, registry_cache: cache, search_path, versions, share_socket }
+        StepDeps { timeouts, registry_cache, search_path, versions, share_socket }
     }
 }
 
@@ -237,8 +237,8 @@ impl CommandError {
         Self { error: error.into(), reason: reason.to_owned(), exit_code: 1 }
     }
 
-    fn with_exit_code(mut self, exit: u8) -> Self {
-        self.exit_code = exit;
+    fn with_exit_code(mut self, exit_code: u8) -> Self {
+        self.exit_code = exit_code;
         self
     }
 }

@@ -118,9 +118,10 @@ async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault
     if current.lease.failover_disabled {
         return Err(too_few_nodes_fault());
     }
-    let contents = streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS).await.map_err(to_fault)?;
+    let stream_state =
+        streams::fetch_state(&nats, &streams::HOLDER_MANAGED_STREAMS).await.map_err(to_fault)?;
     let is_lagging = |stream: &&_| has_lagging_replica(stream, local_node);
-    if let Some(stream) = contents.streams.iter().find(is_lagging) {
+    if let Some(stream) = stream_state.streams.iter().find(is_lagging) {
         let message = format!("the replica of stream {} on {local_node} is not current", stream.name);
         return Err(Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when it has caught up"));
     }

@@ -105,7 +105,7 @@ pub(super) async fn open_registry_dir(
     let step = RegistryDirStep::new(settings, io_worker);
     for attempt in 0..2 {
         let outcome = step.check(crate::node::ObservedState::default()).await;
-        let dir = outcome.facts.into_iter().find_map(|fact| match fact {
+        let dir = outcome.updates.into_iter().find_map(|update| match update {
             StateUpdate::ShareDir(dir, _) => Some(dir),
             _ => None,
         });
@@ -202,10 +202,10 @@ fn registry_or_empty(
     }
 }
 
-/// Converts a fault to a failure. A permission error gets the configuration exit code, which signals that a retry will
-/// not help.
+/// Converts a fault to a command error. A permission error gets the configuration exit code, which signals that a retry
+/// will not help.
 fn to_command_error(fault: Fault) -> CommandError {
     let is_denied = fault.remedy_override.as_deref() == Some(SUDO_REMEDY);
-    let failure = CommandError::from(fault);
-    if is_denied { failure.with_exit_code(EXIT_CONFIG) } else { failure }
+    let error = CommandError::from(fault);
+    if is_denied { error.with_exit_code(EXIT_CONFIG) } else { error }
 }

@@ -168,8 +168,8 @@ impl RemountCommand<'_> {
     /// first detaches anything that an earlier attempt left there.
     async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), CommandError> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
-        let mountpoint = temp_path("share.tried");
-        let password_file = temp_path("share.tried.password");
+        let mountpoint = temp_path("share.trial");
+        let password_file = temp_path("share.trial.password");
         atomic_file::write_atomic(&password_file, format!("{}\n", password.expose()).as_bytes(), 0o600)?;
         let share = ShareSettings {
             mountpoint: mountpoint.clone(),

@@ -116,7 +116,7 @@ pub(super) async fn wait_until_healthy(
         if let Ok(report) = status::fetch_report_once(settings).await {
             let pid = report.engine.pid;
             let since = healthy_since
-                .filter(|(previous_value, _)| *previous_value == pid)
+                .filter(|(healthy_pid, _)| *healthy_pid == pid)
                 .map_or_else(Instant::now, |(_, since)| since);
             // A healthy standby server runs while NimsForest's next start is prepared, and must not count.
             let has_regained_role =
@@ -127,8 +127,8 @@ pub(super) async fn wait_until_healthy(
                 move_leadership_to_newest(settings).await;
                 return Ok(report);
             }
-            let previous_value = cause.as_ref().map(|(rank, _)| *rank);
-            cause = first_failing_check(&report).filter(|(rank, _)| Some(*rank) >= previous_value).or(cause);
+            let previous_rank = cause.as_ref().map(|(rank, _)| *rank);
+            cause = first_failing_check(&report).filter(|(rank, _)| Some(*rank) >= previous_rank).or(cause);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -35,7 +35,7 @@ use crate::registry_watcher::RegistryWatcher;
 use crate::signals::{BlockedSignals, SignalRequest, exec_replace};
 use crate::state_file::format;
 use crate::steps::{self, RegistryCache};
-use crate::supervisor::{LogFilter, Redactor, SupervisorFactory, SupervisorLimits as ChildLimits};
+use crate::supervisor::{LogFilter, Redactor, SupervisorFactory, SupervisorLimits};
 use crate::{logging, probe, systemd};
 
 /// Timeout for a new agent binary to print its version. Ten seconds proved too short on a machine with a slow disk and
@@ -79,10 +79,10 @@ pub(super) fn run(
         let runtime =
             runtime.worker_threads(2).thread_keep_alive(BLOCKING_THREAD_IDLE_TIMEOUT).enable_all().build();
         let runtime = runtime.map_err(|err| CommandError::new("no_runtime", err))?;
-        let exit_action = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
+        let shutdown_mode = runtime.block_on(serve(Arc::clone(settings), common, environment, &signals));
         // A thread that is blocked on the share must not delay the shutdown.
         runtime.shutdown_background();
-        match exit_action? {
+        match shutdown_mode? {
             ShutdownMode::Stop => return Ok(ExitCode::SUCCESS),
             // A stop request arrived too late for the reconciler. Loop again to adopt the children and stop them.
             ShutdownMode::Reload if signals.is_stop_requested() => {}
@@ -139,17 +139,17 @@ async fn serve(
     environment: &ProcessEnv,
     signals: &BlockedSignals,
 ) -> Result<ShutdownMode, CommandError> {
-    let (requests, request_rx) = mpsc::unbounded_channel();
+    let (signal_tx, signal_requests) = mpsc::unbounded_channel();
     if signals.is_stop_requested() {
         // The send cannot fail, because the receiver is still in scope.
-        let _ = requests.send(SignalRequest::Stop);
+        let _ = signal_tx.send(SignalRequest::Stop);
     }
-    let listener = signals.listen(requests).map_err(|err| CommandError::new("no_signals", err))?;
+    let listener = signals.listen(signal_tx).map_err(|err| CommandError::new("no_signals", err))?;
     let stop = CancellationToken::new();
     // This also creates the instance id, which identifies the installation to other nodes and to local commands.
-    let children =
+    let factory =
         SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, environment.child_env.clone())?;
-    let children = children.with_log_filter(build_log_filter(&settings));
+    let factory = factory.with_log_filter(build_log_filter(&settings));
     let (snapshots, snapshot_rx) = watch::channel(Arc::new(initial_snapshot(&settings)));
     let proxy = start_client_proxy(&settings, &snapshot_rx, &stop)?;
     let versions = VersionCache::default();
@@ -159,7 +159,7 @@ async fn serve(
         let release = proxy.release_handle();
         engine_hook = engine_hook.preceded_by(move || release.release_blocking());
     }
-    let supervise = |name, hook| children.supervise_with_hook(Some(hook), name, ChildLimits::default());
+    let supervise = |name, hook| factory.supervise_with_hook(Some(hook), name, SupervisorLimits::default());
     let children = ChildSupervisors {
         engine: supervise("engine", engine_hook),
         witness: supervise("witness", downgrade_guard::witness_downgrade_hook(&settings, &versions)),
@@ -167,9 +167,9 @@ async fn serve(
         ingress: supervise("ingress", versions.supported_version_hook()),
     };
     let cache = RegistryCache::new(&settings);
-    let (role_tx, role_rx) = watch::channel(FailoverStatus::default());
+    let (failover_tx, failover_rx) = watch::channel(FailoverStatus::default());
     let observed = ObservedState {
-        failover_status: FailoverStatusReceiver(role_rx),
+        failover_status: FailoverStatusReceiver(failover_rx),
         ..restore_observed_state(&settings, &cache)
     };
     let (observed_tx, observed_rx) = watch::channel(observed.clone());
@@ -189,32 +189,32 @@ async fn serve(
         certificate_file,
         stop.clone(),
     );
-    let (engine_pid_tx, running_rx) = watch::channel(None);
+    let (engine_pid_tx, engine_pid_rx) = watch::channel(None);
     let (probe_tx, probe_results) = mpsc::channel(4);
-    let proxy_fault = proxy.as_ref().map(ClientProxy::listen_error);
+    let proxy_errors = proxy.as_ref().map(ClientProxy::listen_error);
     let status = children.engine.status();
     let prober = tokio::spawn(probe::run(
         Arc::clone(&settings),
-        running_rx,
+        engine_pid_rx,
         status,
         observed_rx,
         probe_tx,
-        proxy_fault,
+        proxy_errors,
     ));
     let (_registry_watcher, registry_changes) =
         RegistryWatcher::start(&settings).map_err(|err| CommandError::new("no_thread", err))?;
     let (desired_tx, desired_runs) = mpsc::unbounded_channel();
     let step_deps = environment.step_deps(cache, &versions);
-    let (steps, updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
+    let (steps, registry_updates) = steps::for_daemon(&settings, step_deps, &desired_tx);
     let client_gate_task =
         tokio::spawn(client_gate::run_client_gate(Arc::clone(&settings), shared_observed_rx.clone()));
     let failover_task = tokio::spawn(controller::run_failover_controller(
         Arc::clone(&settings),
         shared_observed_rx,
         desired_tx,
-        role_tx,
+        failover_tx,
     ));
-    let parts = ReconcilerDeps {
+    let deps = ReconcilerDeps {
         steps,
         observed,
         children,
@@ -224,11 +224,11 @@ async fn serve(
         engine_pid_tx,
         desired_runs,
         snapshots,
-        signal_requests: request_rx,
+        signal_requests,
         reload_check: reload_check(common.config.clone(), environment.executable.clone()),
         settings,
     };
-    let exit_action = Reconciler::new(parts, systemd::SystemdNotifier::from_env()).run().await;
+    let shutdown_mode = Reconciler::new(deps, systemd::SystemdNotifier::from_env()).run().await;
     prober.abort();
     client_gate_task.abort();
     failover_task.abort();
@@ -240,11 +240,11 @@ async fn serve(
     if let Some(proxy) = proxy {
         proxy.join().await;
     }
-    if !updates.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
+    if !registry_updates.wait_until_idle(REGISTRY_UPDATE_TIMEOUT).await {
         tracing::warn!("stopping with a registry update unfinished; the next writer will break its lease");
     }
     listener.close().await;
-    Ok(exit_action)
+    Ok(shutdown_mode)
 }
 
 /// Starts the client proxy if the engine is NimsForest.

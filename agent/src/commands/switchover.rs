@@ -81,21 +81,22 @@ async fn find_successor(settings: &AgentSettings) -> SuccessorSearch {
             if current.lease.holder == settings.node.as_str() && !current.lease.failover_disabled => {}
         Ok(_) => return SuccessorSearch::NotApplicable,
     }
-    let contents = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
-    let successor = contents.ok().and_then(|contents| select_successor(&contents, settings.node.as_str()));
+    let stream_state = streams::fetch_state(&nats, &HOLDER_MANAGED_STREAMS).await;
+    let successor =
+        stream_state.ok().and_then(|stream_state| select_successor(&stream_state, settings.node.as_str()));
     successor.map_or(SuccessorSearch::NotReady, |successor| {
         SuccessorSearch::Ready(Box::new(lease_stream), successor)
     })
 }
 
 /// Returns the first other node that has a current replica of every NimsForest stream.
-fn select_successor(contents: &NimsforestStreams, local_node: &str) -> Option<String> {
+fn select_successor(stream_state: &NimsforestStreams, local_node: &str) -> Option<String> {
     let has_all_replicas = |node: &String| {
         let has_current_replica = |stream: &&_| streams::has_current_replica_on(stream, node);
-        contents.streams.len() == HOLDER_MANAGED_STREAMS.len()
-            && contents.streams.iter().filter(has_current_replica).count() == HOLDER_MANAGED_STREAMS.len()
+        stream_state.streams.len() == HOLDER_MANAGED_STREAMS.len()
+            && stream_state.streams.iter().filter(has_current_replica).count() == HOLDER_MANAGED_STREAMS.len()
     };
-    let first = contents.streams.first()?;
+    let first = stream_state.streams.first()?;
     let nodes = first.leader.iter().chain(first.followers.iter().map(|(node, _)| node));
     nodes.filter(|node| *node != local_node).find(|node| has_all_replicas(node)).cloned()
 }
@@ -113,7 +114,7 @@ mod tests {
 
     #[test]
     fn successor_is_the_first_node_with_current_replicas_of_all_streams() {
-        let contents = |replicas: [(&str, bool); 2]| {
+        let stream_state = |replicas: [(&str, bool); 2]| {
             let stream = |name: &str| StreamStatus {
                 name: name.to_owned(),
                 leader: Some("n1".to_owned()),
@@ -125,9 +126,15 @@ mod tests {
                 ..NimsforestStreams::default()
             }
         };
-        assert_eq!(select_successor(&contents([("n2", true), ("n3", true)]), "n1").as_deref(), Some("n2"));
-        assert_eq!(select_successor(&contents([("n2", false), ("n3", true)]), "n1").as_deref(), Some("n3"));
-        assert_eq!(select_successor(&contents([("n2", false), ("n3", false)]), "n1"), None);
+        assert_eq!(
+            select_successor(&stream_state([("n2", true), ("n3", true)]), "n1").as_deref(),
+            Some("n2")
+        );
+        assert_eq!(
+            select_successor(&stream_state([("n2", false), ("n3", true)]), "n1").as_deref(),
+            Some("n3")
+        );
+        assert_eq!(select_successor(&stream_state([("n2", false), ("n3", false)]), "n1"), None);
         assert_eq!(select_successor(&NimsforestStreams::default(), "n1"), None);
     }
 }

@@ -154,9 +154,9 @@ async fn stop_orphaned_children(
         )
     })?;
     let env = environment.child_env.clone();
-    let children = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?;
+    let factory = SupervisorFactory::open(&settings.state_dir, &settings.runtime_dir, env)?;
     for name in ["engine", "witness", "admin-server", "ingress"] {
-        children.supervise(name, SupervisorLimits::default()).shutdown().await?;
+        factory.supervise(name, SupervisorLimits::default()).shutdown().await?;
     }
     Ok(())
 }
@@ -195,8 +195,8 @@ impl UninstallReport {
             Err(err) => return self.failed.push(format!("failed to delete {}: {err}", path.display())),
         }
         // Also remove the forest's own parent directories if they are empty.
-        let owned = |dir: &&Path| FOREST_DIRS.iter().any(|owned| dir.starts_with(owned));
-        for dir in path.ancestors().skip(1).take_while(owned) {
+        let is_forest_dir = |dir: &&Path| FOREST_DIRS.iter().any(|root| dir.starts_with(root));
+        for dir in path.ancestors().skip(1).take_while(is_forest_dir) {
             let _ = fs::remove_dir(dir);
         }
     }
@@ -210,7 +210,7 @@ impl UninstallReport {
             *path != self.config
                 && agent_files
                     .iter()
-                    .any(|owned| name == *owned || owned.ends_with('-') && name.starts_with(owned))
+                    .any(|stem| name == *stem || stem.ends_with('-') && name.starts_with(stem))
         };
         let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         let paths: Vec<_> = entries.filter(is_agent_file).collect();

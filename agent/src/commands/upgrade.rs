@@ -167,7 +167,7 @@ impl UpgradeCommand<'_> {
         let downgrade_guard = DowngradeGuard::for_engine(self.settings, &VersionCache::default());
         let display_url = redact_url(&engine.url);
         let is_installed = has_digest(binary, engine).await?;
-        let path = if is_installed { binary.clone() } else { with_suffix(binary, "tried") };
+        let path = if is_installed { binary.clone() } else { with_suffix(binary, "candidate") };
         if !is_installed {
             print_diagnostic(&format!("fetching {display_url}"));
             download_to(engine, &path).await?;
@@ -243,8 +243,8 @@ impl UpgradeCommand<'_> {
                 daemon_path.display(),
                 target.display()
             );
-            let advice = format!("run `{} upgrade …` instead", daemon_path.display());
-            return Err(Fault::new(Reason::AgentStart, message).with_remedy(advice).into());
+            let remedy = format!("run `{} upgrade …` instead", daemon_path.display());
+            return Err(Fault::new(Reason::AgentStart, message).with_remedy(remedy).into());
         }
         print_diagnostic(&format!("fetching {}", redact_url(&download.url)));
         let staged = with_suffix(target, "new");
@@ -273,9 +273,9 @@ impl UpgradeCommand<'_> {
                 "failed to update engine.download in {}: it is missing, or cannot be edited automatically",
                 path.display()
             );
-            let advice = "set engine.download manually, or omit it and install the new binary at \
+            let remedy = "set engine.download manually, or omit it and install the new binary at \
                  engine.binary; then run `forest-agent restart`";
-            CommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(advice))
+            CommandError::from(Fault::new(Reason::NotSupported, message).with_remedy(remedy))
         };
         let current = self.settings.engine.download.as_ref().ok_or_else(manual_edit_error)?;
         if current == download {
@@ -432,9 +432,9 @@ async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), Com
         return Ok(fetch_http(download, target, DownloadLimits::default()).await?);
     };
     let limits = DownloadLimits::default();
-    let desired = download.clone();
+    let download = download.clone();
     let target = target.to_owned();
-    let total = limits.total_timeout;
+    let total_timeout = limits.total_timeout;
     let source_name = source.display().to_string();
     let to_fault = move |cause: String| {
         Fault::new(Reason::DownloadFailed, format!("failed to copy {source_name}: {cause}"))
@@ -442,10 +442,10 @@ async fn download_to(download: &DownloadSource, target: &Path) -> Result<(), Com
     let to_open_fault = to_fault.clone();
     let result = spawn_blocking(move || {
         let mut file = open_configured(&source).map_err(|err| to_open_fault(err.to_string()))?;
-        copy(&mut file, &desired, &target, limits)
+        copy(&mut file, &download, &target, limits)
     });
     // Give up on a hung share. The blocked thread exits with this process.
-    let result = timeout(total, result).await.map_err(|_| to_fault("timed out".to_owned()))?;
+    let result = timeout(total_timeout, result).await.map_err(|_| to_fault("timed out".to_owned()))?;
     Ok(result.map_err(|err| to_fault(err.to_string()))??)
 }
 

@@ -1,8 +1,8 @@
 //! The agent's configuration. agent.yaml is validated completely before the agent acts, so other modules can trust its
 //! values.
 //!
-//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. Only `main`
-//! reads the environment, so `${VAR}` in a value is not expanded.
+//! The text is parsed into a YAML tree ([`forest_core::yaml::raw`]) and then converted to [`AgentSettings`]. Only
+//! `main` reads the environment, so `${VAR}` in a value is not expanded.
 
 mod launch_options;
 mod load;
@@ -214,7 +214,7 @@ pub struct FirewallSettings {
     /// Whether the agent may write firewall rules.
     pub manage: bool,
     /// Sources, in addition to the forest's nodes, that may reach the monitoring port. They also apply to the health
-    /// port, except for [`Sources::Peers`].
+    /// port, except for [`AllowedSources::Peers`].
     pub monitoring_from: AllowedSources,
 }
 

@@ -136,7 +136,7 @@ impl CertificateManager {
         })
     }
 
-    /// Returns the TLS files for `address` and the additional addresses `extra_addresses`. With `None`, the previous certificate's
+    /// Returns the TLS files for `address` and `extra_addresses`. With `None`, the previous certificate's
     /// additional addresses are kept.
     fn ensure_valid(
         &self,
@@ -205,8 +205,8 @@ impl CertificateManager {
         let validity = issued.validity;
         let certificate = issued.certificate;
         let key = issued.key;
-        let ca = ca.fingerprint();
-        Ok(StoredCertificate { ca_fingerprint: ca, address, extra_addresses, validity, certificate, key })
+        let ca_fingerprint = ca.fingerprint();
+        Ok(StoredCertificate { ca_fingerprint, address, extra_addresses, validity, certificate, key })
     }
 
     fn tls_files(&self, trust: TrustedCas<'_>, stored: &StoredCertificate) -> TlsFiles {
@@ -215,7 +215,7 @@ impl CertificateManager {
         // dropping the previous one requires a reload.
         let previous_ca = trust
             .previous
-            .map(|previous_ca| format!(" beside {}", previous_ca.fingerprint()))
+            .map(|previous_ca| format!(" also trusting {}", previous_ca.fingerprint()))
             .unwrap_or_default();
         TlsFiles {
             cert_and_key: (
@@ -333,15 +333,15 @@ mod tests {
     fn no_certificate_is_issued_without_a_ca_or_for_nimsforest() {
         let dir = tempfile::tempdir().unwrap();
         let mut settings = crate::state_file::tests::settings(dir.path());
-        let certified =
+        let with_ca =
             record_with_ca(&CertificateAuthority::generate(&settings.forest, Timestamp::now()).unwrap());
         let address = "fd00::1".parse().unwrap();
-        let without_ca = ClusterRecord { ca: None, ..certified.clone() };
+        let without_ca = ClusterRecord { ca: None, ..with_ca.clone() };
         let tls_for = |settings: &AgentSettings, record| {
             CertificateManager::new(Arc::new(settings.clone())).current(record, address)
         };
         assert!(tls_for(&settings, &without_ca).unwrap().is_none());
         settings.engine.kind = EngineKind::Nimsforest;
-        assert!(tls_for(&settings, &certified).unwrap().is_none());
+        assert!(tls_for(&settings, &with_ca).unwrap().is_none());
     }
 }

@@ -80,7 +80,7 @@ pub async fn shut_down(pid: u32, log: &Path) -> bool {
     false
 }
 
-/// Returns whether the server has transferred its leaderships, given its log output `log_output` and the time spent in lame
+/// Returns whether the server has transferred its leaderships, given its log output and the time spent in lame
 /// duck mode.
 fn has_transferred_leadership(log_output: &str, elapsed: Duration) -> bool {
     log_output.contains(SHUTDOWN_DONE_LOG_LINE)

@@ -91,7 +91,7 @@ impl LaunchSpec {
 /// Writes a file for a server that runs as `user`, with mode 0600, or 0640 for that user's group.
 ///
 /// # Errors
-/// Fails like [`Planned::write`].
+/// Fails like [`LaunchSpec::write`].
 pub fn write_for_user(user: Option<&str>, file: &Path, text: &str) -> Result<(), Fault> {
     let dir = file.parent().unwrap_or(Path::new("/"));
     let fault = |err: &dyn std::error::Error| Fault::new(Reason::StateDir, format_chain(err));

@@ -194,16 +194,16 @@ impl ClusterConfig<'_> {
     }
 
     fn routes(&self) -> Vec<RouteUrl> {
-        let urls = |to: &SocketAddr| {
+        let urls = |target: &SocketAddr| {
             let url = |RouteDialCredentials { credentials: Credentials { user, password }, url_suffix }: &RouteDialCredentials<'_>| {
-                format!("nats://{user}:{}@{to}{url_suffix}", password.expose())
+                format!("nats://{user}:{}@{target}{url_suffix}", password.expose())
             };
             let urls = if self.dial_credentials.is_empty() {
-                vec![format!("nats://{to}")]
+                vec![format!("nats://{target}")]
             } else {
                 self.dial_credentials.iter().map(url).collect()
             };
-            urls.into_iter().map(|url| RouteUrl { target: *to, url }).collect::<Vec<_>>()
+            urls.into_iter().map(|url| RouteUrl { target: *target, url }).collect::<Vec<_>>()
         };
         let mut routes: Vec<_> = self.routes.iter().flat_map(urls).collect();
         // Pad the list to the expected size with the server's own address. The server drops these routes once it
@@ -255,8 +255,8 @@ fn render_external_clients(text: &mut ConfigWriter, users: &[ExternalUser], tls:
 
 /// Renders the `permissions` field of a user entry, or nothing for an unrestricted user.
 ///
-/// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever its
-/// publish list says. Responders get explicit publish permissions on inbox prefixes instead.
+/// Never add `allow_responses`: it lets a user publish to the reply subject of any message that it receives, whatever
+/// its publish list says. Responders get explicit publish permissions on inbox prefixes instead.
 fn render_permissions(user: &ExternalUser) -> String {
     let Some(lists) = user.permissions.allow_lists() else { return String::new() };
     let inboxes = lists.respond.iter().map(InboxPrefix::wildcard);

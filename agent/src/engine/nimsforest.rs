@@ -55,7 +55,7 @@ pub enum SingleNodeMode {
     OpenClusterPort,
 }
 
-/// Renders the registry view for `node` and its peers `peers`. `own_address` is the node's address in the registry, and
+/// Renders the registry view for `node` and its `peers`. `own_address` is the node's address in the registry, and
 /// `first_address` is the address that NimsForest takes as its own (see `first_ipv6`).
 ///
 /// Peers keep their order, and their addresses are normalized. A peer with one of this node's addresses is stale and is

@@ -1,5 +1,5 @@
-//! Probes a running engine through its monitoring port and a client round trip. [`crate::node::nats_checks`] evaluates the
-//! results.
+//! Probes a running engine through its monitoring port and a client round trip. [`crate::node::nats_checks`] evaluates
+//! the results.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -35,7 +35,8 @@ pub struct EngineProbe {
 }
 
 impl EngineProbe {
-    /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times that.
+    /// Creates a probe with a timeout of `request_timeout` per request. A full probe takes at most about five times
+    /// that.
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
         let monitor = MonitoringClient::new(request_timeout)?;
         let nats_client = CachedClient::default();
@@ -43,8 +44,8 @@ impl EngineProbe {
     }
 
     /// Sets the pid that the next probe refers to.
-    pub fn set_pid(&mut self, process: Option<u32>) {
-        self.pid = process;
+    pub fn set_pid(&mut self, pid: Option<u32>) {
+        self.pid = pid;
     }
 
     /// Runs all requests and returns their results. Cancel safe.
@@ -117,7 +118,7 @@ impl EngineProbe {
         self.discovered_port.map(|(_, port)| port)
     }
 
-    /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader (`has_leader`),
+    /// Runs the client round trip and the JetStream API request. The latter is skipped without a meta leader,
     /// because it would get no response and delay the detection of a new leader by the full timeout.
     async fn probe_as_client(
         &mut self,
@@ -126,12 +127,12 @@ impl EngineProbe {
     ) -> (Result<RoundTripResult, RequestError>, Result<(), RequestError>) {
         let request_timeout = self.monitor.request_timeout();
         let request = async {
-            let api = self.nats_client.get_or_connect(address, None, request_timeout).await?;
-            Ok::<_, RequestError>((api.round_trip(request_timeout).await?, api))
+            let client = self.nats_client.get_or_connect(address, None, request_timeout).await?;
+            Ok::<_, RequestError>((client.round_trip(request_timeout).await?, client))
         };
         match request.await {
             Ok((round_trip, _)) if !has_leader => (Ok(round_trip), Err(no_leader_error())),
-            Ok((round_trip, api)) => (Ok(round_trip), api.check_api_ready(request_timeout).await),
+            Ok((round_trip, client)) => (Ok(round_trip), client.check_api_ready(request_timeout).await),
             Err(err) => (Err(err.clone()), Err(err)),
         }
     }

@@ -26,8 +26,8 @@ use crate::engine::nats_config::{RenderedConfig, RouteDialCredentials, RouteUrl}
 /// effect.
 const NEW_URL_SUFFIX: &str = "/";
 
-/// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old password had
-/// stopped being accepted.
+/// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old
+/// password had stopped being accepted.
 pub fn engine_dial_credentials(
     record: &ClusterRecord,
     new_password_only: bool,
@@ -55,8 +55,8 @@ fn route_targets(config: &RenderedConfig) -> BTreeSet<SocketAddr> {
     config.routes.iter().map(|route| route.target).collect()
 }
 
-/// Returns whether a server that has loaded `loaded` must reload to get `desired`. The flag is whether it has a route
-/// to every node.
+/// Returns whether a server that has loaded `loaded` must reload to get `desired`. `all_routes_up` is whether it has a
+/// route to every node.
 pub fn needs_reload(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> bool {
     let differs_only_in_urls = loaded.without_routes() == desired.without_routes()
         && route_targets(loaded) == route_targets(desired);

@@ -34,7 +34,7 @@ pub enum StoreKind {
     Standalone,
 }
 
-/// Classifies the store in the `store_dir` `dir`.
+/// Classifies the store in `dir`, which is a server's `store_dir`.
 ///
 /// # Errors
 /// Fails with `data_dir` if the store cannot be read, because it must not be mistaken for an empty one.
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn store_is_classified_as_empty_standalone_initialized_or_clustered() {
+    fn store_is_classified_as_empty_standalone_never_joined_or_clustered() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(classify(&dir.path().join("nothing")), Ok(StoreKind::Empty));
         fs::create_dir_all(dir.path().join("jetstream/$G/streams")).unwrap();

@@ -57,7 +57,8 @@ impl VersionCache {
         Ok(version)
     }
 
-    /// Returns the version of `binary` like [`Self::version_of`], and checks that it is supported. An unknown version passes.
+    /// Returns the version of `binary` like [`Self::version_of`], and checks that it is supported. An unknown version
+    /// passes.
     ///
     /// # Errors
     /// Fails with `engine_unsupported` if the version is too old, and with the errors of [`Self::version_of`].
@@ -121,12 +122,12 @@ fn query_version(binary: &Path) -> Result<Option<NatsVersion>, Fault> {
 /// Reads the first line on a separate thread, because pipe reads have no timeout. The thread ends at the latest when
 /// the last writer closes the pipe.
 fn read_first_line(mut reader: impl io::BufRead + Send + 'static) -> mpsc::Receiver<String> {
-    let (line, receiver) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let mut text = Vec::new();
         let _ = reader.read_until(b'\n', &mut text);
         // Sending fails if the caller has timed out.
-        let _ = line.send(String::from_utf8_lossy(&text).into_owned());
+        let _ = sender.send(String::from_utf8_lossy(&text).into_owned());
     });
     receiver
 }

@@ -39,8 +39,8 @@ pub fn find_blocking_chain(
         .input_chains()
         .iter()
         .filter(|chain| chain.table != own_table || chain.family != table::TABLE_FAMILY);
-    let blockers = foreign.map(|chain| blocked_ports_of(&ruleset, chain, &packets));
-    Ok(blockers.into_iter().find(|blocker| !blocker.ports.is_empty()))
+    let chains = foreign.map(|chain| blocked_ports_of(&ruleset, chain, &packets));
+    Ok(chains.into_iter().find(|chain| !chain.ports.is_empty()))
 }
 
 fn blocked_ports_of(

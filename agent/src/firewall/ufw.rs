@@ -151,8 +151,8 @@ mod tests {
     #[test]
     fn parse_separates_agent_rules_from_third_party_rules() {
         let observed = UfwRules::parse(RULES_FILE, TAG);
-        let ours = [rule(&[8222, 8223], "10.0.0.0/8"), rule(&[6222, 6223], "fd00::7/128")];
-        assert_eq!(observed.managed, BTreeSet::from(ours));
+        let managed = [rule(&[8222, 8223], "10.0.0.0/8"), rule(&[6222, 6223], "fd00::7/128")];
+        assert_eq!(observed.managed, BTreeSet::from(managed));
         assert_eq!(observed.unmanaged, BTreeSet::from([rule(&[6222], "any")]));
         assert_eq!(UfwRules::parse(RULES_FILE, "forest_agent_a").managed, BTreeSet::new());
     }

@@ -21,8 +21,8 @@ struct TestServer {
 }
 
 impl TestServer {
-    async fn new(max_total: usize, max_per_address: usize, patience: ConnTimeouts) -> Self {
-        Self::with_certificate(max_total, max_per_address, patience, "/nowhere".into()).await
+    async fn new(max_total: usize, max_per_address: usize, timeouts: ConnTimeouts) -> Self {
+        Self::with_certificate(max_total, max_per_address, timeouts, "/nowhere".into()).await
     }
 
     /// Starts a server that uses the certificate in the given file.
@@ -143,9 +143,9 @@ async fn connection_over_the_limit_evicts_an_older_one() {
 #[tokio::test]
 async fn partial_requests_and_idle_connections_have_separate_timeouts() {
     // Long enough for a response on a busy machine.
-    let short = Duration::from_secs(1);
-    let long = Duration::from_millis(400);
-    let server = TestServer::new(9, 9, connection_timeouts(short, TEST_TIMEOUT)).await;
+    let request_timeout = Duration::from_secs(1);
+    let idle_timeout = Duration::from_millis(400);
+    let server = TestServer::new(9, 9, connection_timeouts(request_timeout, TEST_TIMEOUT)).await;
     let mut partial = server.connect_from(1).await;
     partial.write_all(&GET_REQUEST[..20]).await.unwrap();
     assert_eq!(read_until_closed(partial).await, "");
@@ -158,13 +158,13 @@ async fn partial_requests_and_idle_connections_have_separate_timeouts() {
     });
     slow_writes.await.expect("the server should close the connection");
     let mut idle_client = server.connect_from(1).await;
-    tokio::time::sleep(2 * short).await;
+    tokio::time::sleep(2 * request_timeout).await;
     assert!(
         send_request(&mut idle_client).await.contains("200"),
         "an idle connection should outlast the request timeout"
     );
 
-    let server = TestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, long)).await;
+    let server = TestServer::new(9, 9, connection_timeouts(TEST_TIMEOUT, idle_timeout)).await;
     assert_eq!(read_until_closed(server.connect_from(1).await).await, "");
 }
 

@@ -121,9 +121,9 @@ mod tests {
         #[test]
         fn flood_from_a_few_networks_does_not_evict_another_network(flood in prop::collection::vec(1u8..6, 0..200)) {
             let mut limiter = limiter_with(16, 8, &["192.0.2.1"]);
-            for (n, sources) in flood.into_iter().enumerate() {
+            for (n, last_octet) in flood.into_iter().enumerate() {
                 let key = n + 1;
-                let ip = IpAddr::from([10, 0, 0, sources]);
+                let ip = IpAddr::from([10, 0, 0, last_octet]);
                 match limiter.decide(ip) {
                     AdmitDecision::Admit => {}
                     AdmitDecision::Evict(other) => limiter.remove(other),

@@ -23,7 +23,7 @@ pub struct NodeHealth {
     pub events: Vec<EventRecord>,
 }
 
-/// The response of each node by name, as returned by [`Forest::query_all_nodes`].
+/// The response of each node by name, as returned by [`ForestHealthSource::query_all_nodes`].
 pub(super) type HealthByNode = Arc<BTreeMap<String, Option<NodeHealth>>>;
 
 /// A shared query that resolves to its completion time and result.
@@ -104,8 +104,8 @@ mod tests {
         let cache = ForestHealthCache::new(Arc::new(CountingSource::default()));
         // A caller that gives up leaves its query running for the others.
         assert!(timeout(Duration::from_secs(1), cache.get()).await.is_err());
-        let result = join_all((0..500).map(|_| cache.get())).await;
-        assert!(result.iter().all(|result| result.contains_key("1")));
+        let results = join_all((0..500).map(|_| cache.get())).await;
+        assert!(results.iter().all(|result| result.contains_key("1")));
         assert!(cache.get().await.contains_key("1"));
         sleep(CACHE_TTL).await;
         assert!(cache.get().await.contains_key("2"), "an expired result should trigger a new query");

@@ -14,8 +14,9 @@ use crate::node::EventRecord;
 
 const STYLE: &str = include_str!("page/style.css");
 const SCRIPT: &str = include_str!("page/live.js");
-/// Centre of the diagram. The next constant holds the radii of the ring of nodes.
+/// Centre of the diagram.
 const DIAGRAM_CENTRE: (f64, f64) = (160.0, 120.0);
+/// Horizontal and vertical radius of the ring of nodes.
 const RING_RADII: (f64, f64) = (110.0, 78.0);
 const NODE_RADIUS: f64 = 14.0;
 /// Maximum number of nodes for which routes are labelled with their latency, because more labels would overlap. Also
@@ -97,7 +98,7 @@ impl StatusPage<'_> {
         let description = format!(
             "{} nodes; {}",
             positions.len(),
-            leader.map_or("no meta leader".to_owned(), |it| format!("{it} is the meta leader"))
+            leader.map_or("no meta leader".to_owned(), |name| format!("{name} is the meta leader"))
         );
         html! {
             svg viewBox="0 0 320 250" role="img" aria-label=(description) {
@@ -170,7 +171,7 @@ impl StatusPage<'_> {
                                     td { (format_measurement(load.mem_mb, " MB")) }
                                     td { (load.connections.map_or("-".to_owned(), |count| count.to_string())) }
                                     td { (jetstream.as_ref().map_or("-".to_owned(), JetStreamReport::format_storage_usage)) }
-                                    td { (certificate.as_ref().and_then(|it| it.not_after.get(..10)).unwrap_or("-")) }
+                                    td { (certificate.as_ref().and_then(|certificate| certificate.not_after.get(..10)).unwrap_or("-")) }
                                 } @else { td colspan=(NODE_TABLE_HEADINGS.len() - 2) { "no response" } }
                             }
                         }

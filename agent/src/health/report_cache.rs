@@ -13,7 +13,7 @@ use crate::node::NodeSnapshot;
 /// Lifetime of a cached body. For a given snapshot only the ages change, and they are reported in whole seconds.
 const CACHE_TTL: Duration = Duration::from_millis(100);
 
-/// The most recent response for each audience.
+/// The most recent response for each trust level.
 #[derive(Default)]
 pub(super) struct ReportCache {
     trusted: Mutex<Option<CachedReport>>,
@@ -31,10 +31,10 @@ impl ReportCache {
     pub(super) fn get_or_render(
         &self,
         snapshot: &Arc<NodeSnapshot>,
-        audience: CallerTrust,
+        trust: CallerTrust,
         now: Instant,
     ) -> (HealthStatus, Bytes) {
-        let slot = match audience {
+        let slot = match trust {
             CallerTrust::Trusted => &self.trusted,
             CallerTrust::Untrusted => &self.untrusted,
         };
@@ -43,7 +43,7 @@ impl ReportCache {
             !Arc::ptr_eq(&cached.snapshot, snapshot) || now >= cached.rendered_at + CACHE_TTL
         });
         let render = || {
-            let report = build_report(snapshot, audience, now, Timestamp::now());
+            let report = build_report(snapshot, trust, now, Timestamp::now());
             let body = serde_json::to_vec(&report).unwrap_or_default();
             CachedReport {
                 snapshot: Arc::clone(snapshot),

@@ -81,7 +81,7 @@ fn fresh_snapshot_passes() {
 }
 
 #[test]
-fn cached_response_is_reused_only_briefly_for_the_same_audience_and_snapshot() {
+fn cached_response_is_reused_only_briefly_for_the_same_trust_level_and_snapshot() {
     let now = Instant::now();
     let cache = ReportCache::default();
     let first = Arc::new(healthy_snapshot(now));
@@ -126,7 +126,7 @@ fn stale_checks_warn_and_stale_fatal_checks_fail() {
 #[test]
 fn certificate_warning_starts_14_days_before_expiry() {
     let now = Instant::now();
-    let peers = |days: i64| {
+    let peers_check = |days: i64| {
         let not_after = (wall_clock() + SignedDuration::from_hours(days * 24 + 1)).to_string();
         let certificate =
             CertificateReport { fingerprint: "f".to_owned(), ca_fingerprint: "a".to_owned(), not_after };
@@ -134,8 +134,8 @@ fn certificate_warning_starts_14_days_before_expiry() {
         build_report(&snapshot, CallerTrust::Trusted, now, wall_clock()).checks[CheckName::PeersReachable]
             .clone()
     };
-    assert_eq!(peers(14).status, HealthStatus::Pass);
-    let expiring = peers(13);
+    assert_eq!(peers_check(14).status, HealthStatus::Pass);
+    let expiring = peers_check(13);
     assert!(
         expiring.has_reason(Reason::CertificateExpiring) && expiring.output.contains("expires in 13 days"),
         "{expiring:?}"
@@ -146,7 +146,7 @@ fn certificate_warning_starts_14_days_before_expiry() {
 fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
     let now = Instant::now();
     let snapshot = healthy_snapshot(now);
-    let peers = |ip: &str| {
+    let visible_to = |ip: &str| {
         let report = build_report(
             &snapshot,
             CallerTrust::for_address(ip.parse().unwrap(), &snapshot),
@@ -158,12 +158,12 @@ fn untrusted_callers_see_no_log_lines_or_peer_addresses() {
             report.checks[CheckName::PeersReachable].peers.as_ref().unwrap()[0].address.is_some(),
         )
     };
-    assert_eq!(peers("127.3.2.1"), (1, true));
-    assert_eq!(peers("::ffff:127.0.0.1"), (1, true));
-    assert_eq!(peers("fd00::3"), (1, true));
-    assert_eq!(peers("fd00::2"), (1, true), "the node itself");
-    assert_eq!(peers("fd00::4"), (0, false));
-    assert_eq!(peers("203.0.113.7"), (0, false));
+    assert_eq!(visible_to("127.3.2.1"), (1, true));
+    assert_eq!(visible_to("::ffff:127.0.0.1"), (1, true));
+    assert_eq!(visible_to("fd00::3"), (1, true));
+    assert_eq!(visible_to("fd00::2"), (1, true), "the node itself");
+    assert_eq!(visible_to("fd00::4"), (0, false));
+    assert_eq!(visible_to("203.0.113.7"), (0, false));
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn untrusted_callers_see_no_paths_hosts_users_or_pids() {
     let secrets = ["4711", "u12345", "your-storagebox", "/mnt", "12.5 GB", "10.0.0.7"];
     snapshot.engine.pid = Some(4711);
     let pass = |output: &str| CheckResult::pass(ObservedValue::Absent, output, now);
-    snapshot.checks[CheckName::EngineProcess] = pass("nats-server runs as pid 4711");
+    snapshot.checks[CheckName::EngineProcess] = pass("nats-server is running (pid 4711)");
     snapshot.checks[CheckName::ShareMounted] =
         pass("//u12345.your-storagebox.de/backup is mounted at /mnt/forest");
     let fault = Fault::new(Reason::RegistryFull, "/mnt/forest is full: 12.5 GB of 12.5 GB");

@@ -24,8 +24,8 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(250);
 const ABANDONED_RECONNECT_DELAY: Duration = Duration::from_hours(24 * 365);
 /// Timeout and retry interval for a subscription on another server to propagate to this one.
 const INTEREST_PROPAGATION_RETRY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(20));
-/// Minimum interval between reconnects of a [`CachedClient`] after timeouts, because every request times out while there is no
-/// leader.
+/// Minimum interval between reconnects of a [`CachedClient`] after timeouts, because every request times out while
+/// there is no leader.
 const MIN_RECONNECT_INTERVAL: Duration = Duration::from_secs(10);
 const NO_RESPONDERS_ERROR: &str = "no responders";
 
@@ -148,7 +148,8 @@ impl NatsClient {
         payload: Bytes,
         request_timeout: Duration,
     ) -> Result<Value, RequestError> {
-        let (started_at, (retry_timeout, retry_interval)) = (Instant::now(), INTEREST_PROPAGATION_RETRY);
+        let started_at = Instant::now();
+        let (retry_timeout, retry_interval) = INTEREST_PROPAGATION_RETRY;
         loop {
             match self.request(subject, payload.clone(), request_timeout).await {
                 Err(err) if err.cause == NO_RESPONDERS_ERROR && started_at.elapsed() < retry_timeout => {

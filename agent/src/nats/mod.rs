@@ -1,5 +1,5 @@
-//! Requests to NATS servers: through the monitoring port ([`monitor`]), the system account ([`system`]) and the JetStream
-//! API ([`jetstream`], [`client`]). Callers choose which servers to contact.
+//! Requests to NATS servers: through the monitoring port ([`monitor`]), the system account ([`system`]) and the
+//! JetStream API ([`jetstream`], [`client`]). Callers choose which servers to contact.
 
 pub mod client;
 pub mod evacuation;

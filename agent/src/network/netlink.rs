@@ -49,13 +49,13 @@ pub fn query_network(peers: impl IntoIterator<Item = IpAddr>) -> io::Result<Host
         .into_iter()
         .filter_map(|destination| netlink.lookup_route(destination))
         .collect();
-    let sources: BTreeSet<_> =
+    let peer_sources: BTreeSet<_> =
         peers.into_iter().filter_map(|peer| Some(netlink.lookup_route(peer)?.source)).collect();
     Ok(HostNetwork {
         links: links.iter().filter_map(|message| parse_link(message)).collect(),
         addresses: addresses.iter().filter_map(|message| parse_address(message)).collect(),
         uplinks,
-        peer_sources: sources,
+        peer_sources,
     })
 }
 
@@ -228,7 +228,7 @@ fn parse_route(message: &[u8]) -> Option<KernelRoute> {
     Some(KernelRoute { link: link?, source: NodeAddress::try_from(source?).ok()? })
 }
 
-/// Reads a native-endian `u32` at offset `offset`.
+/// Reads a native-endian `u32` at `offset`.
 fn read_u32(bytes: &[u8], offset: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(*bytes.get(offset..)?.first_chunk()?))
 }

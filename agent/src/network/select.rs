@@ -115,7 +115,7 @@ pub(super) fn rank_address(
     }
 }
 
-/// Formats the selected address with its interface, the reason `rationale`, and the addresses that were not selected.
+/// Formats the selected address with its interface, the `rationale`, and the addresses that were not selected.
 pub(super) fn explain_selection(network: &HostNetwork, address: NodeAddress, rationale: &str) -> String {
     let interface = network.find_address(address).and_then(|assigned| network.find_link(assigned.link));
     let interface_note = interface.map(|link| format!(" on {}", link.name)).unwrap_or_default();

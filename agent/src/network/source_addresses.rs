@@ -8,7 +8,7 @@ use forest_core::address::{AddressClass, NodeAddress};
 use super::interface_kind::classify_interface;
 use super::{HostNetwork, InterfaceAddress};
 
-/// Returns every source address that a node with address `own_address` may use, most important first. The result may include
+/// Returns every source address that a node with `own_address` may use, most important first. The result may include
 /// `own_address`.
 pub fn source_addresses(network: &HostNetwork, own_address: NodeAddress) -> Vec<NodeAddress> {
     if own_address.class() >= AddressClass::LinkLocal {

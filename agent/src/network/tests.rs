@@ -158,7 +158,7 @@ fn error_lists_every_rejected_address_when_none_is_usable() {
 }
 
 #[test]
-fn choice_explains_the_selected_and_rejected_addresses() {
+fn explanation_lists_the_selected_and_rejected_addresses() {
     let lines = ["eth0 uplink=192.0.2.1 192.0.2.1 192.0.2.9!deprecated", "br0 bridge fd00::1"];
     assert_eq!(
         select_best(&host_network(&lines)).unwrap().explanation,

@@ -1,5 +1,5 @@
 //! The failover controller: maintains the leader lease on each node of a forest that has or had three nodes, and
-//! performs the actions that [`machine`](super::plan) chooses until NimsForest can replace the standby server. The
+//! performs the actions that [`plan`](super::plan) chooses until NimsForest can replace the standby server. The
 //! engine step makes that swap, based on the [`DesiredRole`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +65,7 @@ struct FailoverController {
     down_nodes: BTreeMap<String, (Duration, bool)>,
     /// Sequence number of the last promote request, and the time at which it was first seen.
     last_promote_request: Option<(u64, Duration)>,
-    /// Nodes that must become meta leader once. See [`Claim::requested_meta_leader`].
+    /// Nodes that must become meta leader once. See [`LeaderLease::requested_meta_leader`].
     pending_leaders: PendingLeaders,
     /// Whether every stream had three or more replicas at the last check.
     is_fully_replicated: bool,
@@ -79,7 +79,7 @@ struct FailoverController {
 struct ForestMembers {
     /// All nodes except one that is leaving.
     remaining: BTreeSet<String>,
-    /// See [`Inputs::leaving_node`].
+    /// See [`FailoverInputs::leaving_node`].
     leaving_node: Option<String>,
     /// Whether failover from this node is disabled, because it is one of fewer than three remaining nodes.
     failover_disabled: bool,
@@ -126,14 +126,6 @@ pub async fn run_failover_controller(
     let held: Option<(String, HeldLease)> = held.and_then(|bytes| serde_json::from_slice(&bytes).ok());
     let held = held.filter(|(boot, _)| *boot == boot_id()).map(|(_, held)| held);
     let tracker = LeaseTracker::new(settings.node.as_str(), held);
-    let cached_client = CachedClient::default();
-    let cached_system_client = CachedClient::default();
-    let last_renewal = Duration::ZERO;
-    let down_nodes = BTreeMap::new();
-    let pending_leaders = PendingLeaders::default();
-    let last_promote_request = None;
-    let leader_transfer_since = None;
-    let last_action = None;
     let monitor = MonitoringClient::new(CONNECT_TIMEOUT).ok();
     let (lease_expiry_tx, lease_expiry_rx) = watch::channel(None);
     let fence = fence::run_fence(lease_expiry_rx, observed.clone(), supervisor_tx.clone());
@@ -143,16 +135,16 @@ pub async fn run_failover_controller(
         role_tx,
         lease_expiry_tx,
         tracker,
-        cached_client,
-        cached_system_client,
-        last_renewal,
-        down_nodes,
-        last_promote_request,
-        pending_leaders,
+        cached_client: CachedClient::default(),
+        cached_system_client: CachedClient::default(),
+        last_renewal: Duration::ZERO,
+        down_nodes: BTreeMap::new(),
+        last_promote_request: None,
+        pending_leaders: PendingLeaders::default(),
         is_fully_replicated: false,
         monitor,
-        leader_transfer_since,
-        last_action,
+        leader_transfer_since: None,
+        last_action: None,
     };
     let control_loop = async {
         loop {

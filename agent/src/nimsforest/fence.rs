@@ -1,5 +1,5 @@
-//! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::controller`] is waiting on a
-//! request.
+//! The fence: stops NimsForest if its lease was not renewed in time, even while the [`super::controller`] is waiting on
+//! a request.
 
 use std::time::Duration;
 

@@ -54,7 +54,6 @@ pub struct LeaderLease {
 /// A lease that was read, with its stream sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredLease {
-    /// The lease.
     pub lease: LeaderLease,
     /// Stream sequence number, which increases with every write.
     pub sequence: u64,
@@ -97,7 +96,7 @@ pub struct HeldLease {
     pub sequence: u64,
     /// Time since boot at which the last acknowledged renewal was sent.
     pub sent_at: Duration,
-    /// See [`Claim::failover_disabled`].
+    /// See [`LeaderLease::failover_disabled`].
     pub failover_disabled: bool,
     /// Whether the last write was rejected because of a sequence mismatch.
     #[serde(skip)]
@@ -178,18 +177,19 @@ impl LeaseTracker {
     }
 
     /// Returns the lease to write in order to acquire it, and the expected last sequence number. Pass the result of the
-    /// write to [`Tenure::record_write`].
+    /// write to [`LeaseTracker::record_write`].
     #[must_use]
     pub fn prepare_acquire(&self, failover_disabled: bool) -> (LeaderLease, u64) {
         let previous = self.last_lease().map(|stored| &stored.lease);
         let term = previous.map_or(0, |lease| lease.term) + 1;
         let last_holder = previous
             .map(|lease| if lease.holder.is_empty() { &lease.previous_holder } else { &lease.holder });
-        let previous = last_holder.filter(|node| **node != self.local_node).cloned().unwrap_or_default();
+        let previous_holder =
+            last_holder.filter(|node| **node != self.local_node).cloned().unwrap_or_default();
         let lease = LeaderLease {
             holder: self.local_node.clone(),
             term,
-            previous_holder: previous,
+            previous_holder,
             failover_disabled,
             ..LeaderLease::default()
         };
@@ -208,14 +208,14 @@ impl LeaseTracker {
             // acknowledgement is lost.
             (held.failover_disabled, held.sent_at) = (false, now);
         }
-        let previous = last_term
+        let previous_holder = last_term
             .filter(|(term, _)| *term == held.term)
             .map(|(_, previous)| previous)
             .unwrap_or_default();
         let lease = LeaderLease {
             holder: self.local_node.clone(),
             term: held.term,
-            previous_holder: previous,
+            previous_holder,
             failover_disabled,
             ..LeaderLease::default()
         };
@@ -228,17 +228,13 @@ impl LeaseTracker {
     pub fn prepare_release(&self, successor: &str) -> Option<(LeaderLease, u64)> {
         let held = self.held.as_ref()?;
         let term = held.term;
-        let previous = self.local_node.clone();
+        let previous_holder = self.local_node.clone();
         let successor = successor.to_owned();
-        Some((
-            LeaderLease { term, previous_holder: previous, successor, ..LeaderLease::default() },
-            held.sequence,
-        ))
+        Some((LeaderLease { term, previous_holder, successor, ..LeaderLease::default() }, held.sequence))
     }
 
     /// Records the result of writing `lease`, which was sent at `sent_at`. `sequence` is its sequence number, or `None`
-    /// if
-    /// it was rejected because another write came first. Do not call this after a timeout. The next read shows the
+    /// if it was rejected because another write came first. Do not call this after a timeout. The next read shows the
     /// outcome.
     pub fn record_write(&mut self, lease: &LeaderLease, sequence: Option<u64>, sent_at: Duration) {
         match sequence {

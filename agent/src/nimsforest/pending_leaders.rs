@@ -1,5 +1,5 @@
 //! Tracks the nodes that must become meta leader once, so that they snapshot the meta group's state. These are nodes
-//! that held the only replica of a stream that has since been scaled up. [`machine`](super::plan) explains why this
+//! that held the only replica of a stream that has since been scaled up. [`plan`](super::plan) explains why this
 //! matters. This module does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,9 @@
 //!
 //! NimsForest creates new consumers on `RIVER` at every start and never deletes them. A work queue allows only one
 //! consumer per subject, so the old ones must be deleted first. `decomposer` is kept, because NimsForest would
-//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`], [`Change::ScaleDown`] and [`create_streams`] must hold the lease, and
-//! NimsForest must be stopped or about to stop. [`super::plan`] ensures this.
+//! otherwise reprocess all of `HUMUS`. Callers of [`delete_observers`], [`StreamChange::ScaleDown`] and
+//! [`create_streams`] must hold the lease, and NimsForest must be stopped or about to stop. [`super::plan`] ensures
+//! this.
 
 use std::time::Duration;
 

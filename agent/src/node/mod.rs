@@ -1,7 +1,7 @@
 //! The known state of this node and its forest: plain data and pure functions of it.
 //!
-//! Only the reconciler updates [`ObservedState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This module does not
-//! depend on the code that probes, decides or applies.
+//! Only the reconciler updates [`ObservedState`] and publishes a [`NodeSnapshot`]. All other code gets copies. This
+//! module does not depend on the code that probes, decides or applies.
 
 mod cluster_view;
 mod cpu_history;

@@ -329,7 +329,7 @@ impl ObservedState {
         progress.filter(|_| applied.iter().all(|applied| *applied == progress))
     }
 
-    /// Applies a fact to the observed state.
+    /// Applies an update to the observed state.
     pub fn apply_update(&mut self, update: StateUpdate) {
         match update {
             StateUpdate::Address(addresses) => {

@@ -1,4 +1,5 @@
-//! Probe schedule: probes are frequent while the cluster is changing, and back off if the change takes long. Pure.
+//! Probe schedule: probes are frequent while the cluster is changing, and back off if the change takes long. This
+//! module does no I/O.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,13 +32,13 @@ impl ProbeTriggerState {
 
     /// Returns whether a server is joining, leaving or catching up. Always false on a node without an engine, because
     /// its probes would only fill its peers' logs.
-    pub(super) fn is_membership_changing(&self, observation: &ProbeResult) -> bool {
-        let Some(record) = self.record.as_ref().filter(|_| observation.engine.is_some()) else {
+    pub(super) fn is_membership_changing(&self, probe: &ProbeResult) -> bool {
+        let Some(record) = self.record.as_ref().filter(|_| probe.engine.is_some()) else {
             return false;
         };
-        let is_joined = record.join_slots.is_empty() && observation.peers.iter().all(|peer| peer.has_route);
+        let is_joined = record.join_slots.is_empty() && probe.peers.iter().all(|peer| peer.has_route);
         let is_witness_retiring = record.witness.as_ref().is_some_and(|assignment| assignment.retiring);
-        let mut members = observation.view.meta_group.iter().flat_map(|group| &group.members);
+        let mut members = probe.view.meta_group.iter().flat_map(|group| &group.members);
         !is_joined || is_witness_retiring || record.leaving.is_some() || members.any(|member| !member.current)
     }
 }

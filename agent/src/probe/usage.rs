@@ -35,7 +35,7 @@ impl UsageProber {
     pub(super) async fn probe(
         &mut self,
         monitor: &MonitoringClient,
-        at: SocketAddr,
+        address: SocketAddr,
         pid: Option<u32>,
         engine: Option<&EngineProbeResult>,
     ) -> Option<Arc<JetStreamReport>> {
@@ -48,12 +48,12 @@ impl UsageProber {
         // it.
         let has_leader =
             |stream: &HostedStream| stream.group.as_ref().is_none_or(|group| !group.leader.is_empty());
-        let is_fresh = |(at, cached_key): &(Instant, StreamCacheKey)| {
-            at.elapsed() < STREAM_REFRESH_INTERVAL && *cached_key == key
+        let is_fresh = |(queried_at, cached_key): &(Instant, StreamCacheKey)| {
+            queried_at.elapsed() < STREAM_REFRESH_INTERVAL && *cached_key == key
         };
         if !self.last_query.as_ref().is_some_and(is_fresh) || !self.streams.iter().all(has_leader) {
             // A server may time out during an election. In that case keep reporting the previous list.
-            match monitor.streams_without_config(at).await {
+            match monitor.streams_without_config(address).await {
                 Ok(streams) => self.streams = streams,
                 Err(_) if self.last_query.as_ref().is_some_and(|(_, cached_key)| cached_key.pid == pid) => {}
                 Err(_) => self.streams.clear(),

@@ -116,17 +116,17 @@ fn engine_process_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
         let steps =
             [StepName::Address, StepName::NodeInfo, StepName::DataDir, StepName::Binaries, StepName::Engine];
         let dependency_fault = || steps.into_iter().find_map(|step| failed_step_fault(inputs, step));
-        let notice = || {
+        let warning = || {
             find_nimsforest_warning(&status.significant_lines)
                 .or_else(|| nimsforest::no_failover_fault(inputs))
         };
         return hang_fault(inputs)
             .or_else(|| inputs.log_error.cloned())
             .or_else(dependency_fault)
-            .or_else(notice);
+            .or_else(warning);
     }
-    if let Some(since) = &inputs.observed.removed_at {
-        return Some(removal_marker::removed_fault(inputs.settings, since));
+    if let Some(removed_at) = &inputs.observed.removed_at {
+        return Some(removal_marker::removed_fault(inputs.settings, removed_at));
     }
     if let ChildPhase::Stopping { reason, .. } = &status.phase {
         return Some(match reason {
@@ -264,12 +264,13 @@ fn quorum_lost_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     let reachable: Vec<&str> =
         probe.peers.iter().filter(|peer| peer.reachable).map(|peer| peer.node.as_str()).collect();
     let own_id = inputs.settings.node.as_str();
-    let witness = match witness_assignment(inputs) {
+    let is_witness_reachable = match witness_assignment(inputs) {
         Some(assignment) if assignment.node == own_id => inputs.witness.pid().is_some(),
         Some(assignment) => reachable.contains(&assignment.node.as_str()),
         None => false,
     };
-    let reachable_count = u64::try_from(1 + reachable.len() + usize::from(witness)).unwrap_or(u64::MAX);
+    let reachable_count =
+        u64::try_from(1 + reachable.len() + usize::from(is_witness_reachable)).unwrap_or(u64::MAX);
     (view.meta_group_size > 0 && reachable_count * 2 <= view.meta_group_size).then(|| {
         let message = format!(
             "no quorum: only {reachable_count} of {} meta group members are reachable",
@@ -436,7 +437,7 @@ fn describe_ignored_entries(inputs: &HealthCheckInputs<'_>) -> Option<String> {
 }
 
 fn check_registry(inputs: &HealthCheckInputs<'_>) -> CheckResult {
-    let last_read = inputs.observed.registry.as_ref().and_then(|last_read| last_read.read_at);
+    let last_read = inputs.observed.registry.as_ref().and_then(|snapshot| snapshot.read_at);
     let observed_value = last_read.map_or(ObservedValue::Absent, ObservedValue::Since);
     let Some(record) = inputs.machine.record(StepName::Registry) else {
         return CheckResult::starting();

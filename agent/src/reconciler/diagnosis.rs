@@ -32,7 +32,7 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
                 .mark_public(),
         );
     }
-    let holder =
+    let port_owner =
         find_address_in_use(&status.log_tail).and_then(|address| ports::find_owner(address.ip, address.port));
     let spawn_failure = status.spawn_error.as_ref().map(|err| {
         let kind = match err.kind {
@@ -48,7 +48,7 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
         exit,
         log_tail: &status.log_tail,
         spawn_failure,
-        port_owner: holder.as_ref(),
+        port_owner: port_owner.as_ref(),
     });
     if status.crash_loop && fault.reason == Reason::EngineExited {
         let message = format!("the engine is crash-looping and restarts with backoff; {}", fault.message);

@@ -1,8 +1,8 @@
 //! Chooses the log level for changes in the health checks. This module does no I/O.
 //!
 //! Warnings may page an operator. Conditions that occur in every start, such as no leader yet or a peer that is still
-//! booting, are logged at info level first and become a warning after [`WARNING_DELAY`]. `/health` and `/events` report them
-//! immediately.
+//! booting, are logged at info level first and become a warning after [`WARNING_DELAY`]. `/health` and `/events` report
+//! them immediately.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -168,12 +168,12 @@ mod tests {
     #[test]
     fn non_transient_fault_logs_a_warning_immediately() {
         let refused = Reason::ShareWrongPassword;
-        let wait = Reason::EngineStarting;
+        let starting = Reason::EngineStarting;
         assert_eq!(logged_actions(&[(Some(refused), 50)]), [CheckLogAction::Warning(refused)]);
-        let after = logged_actions(&[(Some(wait), 2), (Some(refused), 50), (None, 2)]);
+        let after = logged_actions(&[(Some(starting), 2), (Some(refused), 50), (None, 2)]);
         assert_eq!(
             after,
-            [CheckLogAction::Info(wait), CheckLogAction::Warning(refused), CheckLogAction::Recovered]
+            [CheckLogAction::Info(starting), CheckLogAction::Warning(refused), CheckLogAction::Recovered]
         );
     }
 }

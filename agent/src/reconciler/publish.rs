@@ -144,7 +144,7 @@ impl StatusPublisher {
 /// Returns the name of the node's current step. It is `ready` only if all steps are in sync and no fatal check fails.
 fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'static str {
     let is_serving =
-        checks.iter().iter().all(|(name, checks)| !name.is_fatal() || checks.status != HealthStatus::Fail);
+        checks.iter().iter().all(|(name, check)| !name.is_fatal() || check.status != HealthStatus::Fail);
     match inputs.machine.first_out_of_sync() {
         Some(step) => step.as_str(),
         None if is_serving => "ready",

@@ -76,7 +76,8 @@ impl StepRecord {
     fn record_stage(&mut self, stage: &str) {
         if self.stages.len() < MAX_STAGES && self.stages.iter().all(|known| known != stage) {
             self.stages.push(stage.to_owned());
-            (self.failures, self.retry_at) = (0, None);
+            self.failures = 0;
+            self.retry_at = None;
         }
     }
 }

@@ -104,7 +104,7 @@ enum JobResult {
     ReloadChecked(Result<(), String>),
 }
 
-/// The reconciler. [`Driver::run`] is its main loop.
+/// The reconciler. [`Reconciler::run`] is its main loop.
 pub struct Reconciler {
     settings: Arc<AgentSettings>,
     children: ChildSupervisors,
@@ -310,7 +310,7 @@ impl Reconciler {
     fn handle_checked(&mut self, name: StepName, outcome: CheckOutcome) {
         let binary = self.observed.binary_identity;
         let addresses = self.observed.addresses();
-        for update in outcome.facts {
+        for update in outcome.updates {
             self.observed.apply_update(update);
         }
         // If the node's addresses changed, its registry entry must be updated.
@@ -374,7 +374,8 @@ impl Reconciler {
         self.update_watchdog_processes();
         // Probe results of an exited engine do not apply to the next one. The results for the peers remain valid.
         if let Some(probe) = self.last_probe.as_mut().filter(|_| pid.is_none() || pid != previous.pid) {
-            (probe.engine, probe.jetstream) = (None, None);
+            probe.engine = None;
+            probe.jetstream = None;
         }
         if pid.is_some() {
             self.diagnosis = None;
@@ -443,7 +444,7 @@ impl Reconciler {
     }
 
     fn publish(&mut self) {
-        let complaint = self.engine_log_error();
+        let log_error = self.engine_log_error();
         let inputs = HealthCheckInputs {
             settings: &self.settings,
             machine: &self.machine,
@@ -451,7 +452,7 @@ impl Reconciler {
             engine: &self.engine.borrow().clone(),
             witness: &self.witness.borrow().clone(),
             diagnosis: self.diagnosis.as_ref(),
-            log_error: complaint.as_ref(),
+            log_error: log_error.as_ref(),
             probe: self.last_probe.as_ref(),
             now: Instant::now(),
         };

@@ -1,5 +1,5 @@
 //! Watchdog: detects a server that is still running but hung. It does no I/O. The caller supplies probe results and
-//! times, and [`Vigil::detect_hang`] returns the result. A server counts as hung in these cases:
+//! times, and [`Watchdog::detect_hang`] returns the result. A server counts as hung in these cases:
 //!
 //! - Neither its monitoring port nor its client port responds to repeated probes.
 //! - Its store stays unusable after the disk was full or failed. No server version recovers from that on its own
@@ -93,7 +93,8 @@ struct WatchedProcess {
     /// Whether the failed probes are certainly caused by the process and not by the network or a firewall.
     is_process_at_fault: bool,
     jetstream: FailureStreak,
-    leader: FailureStreak,
+    /// Probes of the JetStream API, which must reach the meta leader.
+    api: FailureStreak,
     disk_was_full: bool,
     /// Time at which the process first logged a failed write.
     write_failed_at: Option<Instant>,
@@ -155,7 +156,7 @@ impl Watchdog {
     /// Records whether the process `pid` can reach its meta leader. `is_reachable` is also `true` if it has no leader.
     pub(super) fn record_api_reachable(&mut self, pid: u32, is_reachable: bool, at: Instant) {
         if let Some(process) = self.process.as_mut().filter(|process| process.pid == pid) {
-            process.leader.record(is_reachable, at);
+            process.api.record(is_reachable, at);
         }
     }
 
@@ -191,8 +192,8 @@ impl Watchdog {
     /// Returns the hang, if the process is hung and a restart would help. Repeated calls report the same start time for
     /// the same hang.
     pub(super) fn detect_hang(&mut self, now: Instant) -> Option<Hang> {
-        let illness = self.process.as_ref().and_then(|process| self.hang_kind(process, now));
-        self.hang = match (illness, &self.process) {
+        let hang_kind = self.process.as_ref().and_then(|process| self.hang_kind(process, now));
+        self.hang = match (hang_kind, &self.process) {
             (Some(kind), Some(WatchedProcess { pid, .. })) => {
                 self.healthy_since = None;
                 let since = self.hang.map_or(now, |hang| hang.since);
@@ -243,11 +244,11 @@ impl Watchdog {
             return Some(HangKind::JetStreamUnavailable);
         }
         let age = |since: Instant| Some(since.saturating_duration_since(process.first_probe?));
-        let is_new_server = process.leader.since.and_then(age).is_some_and(|age| age < NEW_SERVER_MAX_AGE);
+        let is_new_server = process.api.since.and_then(age).is_some_and(|age| age < NEW_SERVER_MAX_AGE);
         let api_timeout = if is_new_server { NEW_SERVER_API_TIMEOUT } else { API_UNREACHABLE_TIMEOUT };
         if !self.timeout.is_zero()
             && self.restarts < MAX_INEFFECTIVE_RESTARTS
-            && process.leader.exceeds(api_timeout)
+            && process.api.exceeds(api_timeout)
         {
             return Some(HangKind::ApiUnreachable);
         }

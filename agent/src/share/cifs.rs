@@ -35,7 +35,7 @@ pub struct MountRequest {
 
 impl fmt::Debug for MountRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Request")
+        f.debug_struct("MountRequest")
             .field("source", &self.source)
             .field("target", &self.target)
             .field("flags", &self.flags)

@@ -2,7 +2,7 @@
 //!
 //! I/O on a share is relative to a descriptor whose mount has been verified. When nothing is mounted, the mountpoint is
 //! an ordinary local directory and must never be written to. Everything here blocks if the file system hangs, so run it
-//! in a [`super::lane::IoWorker`].
+//! on an [`IoWorker`](super::io_worker::IoWorker).
 
 use std::fs;
 use std::io;

@@ -47,7 +47,7 @@ pub fn mount_reason(errno: Errno) -> Reason {
 /// Returns the fault for a `mount(2)` of `share` from `address` that failed with `errno`.
 pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> Fault {
     let reason = mount_reason(errno);
-    let (cause, advice) = cause_and_advice(reason, errno, share);
+    let (cause, remedy) = cause_and_remedy(reason, errno, share);
     let message = format!(
         "failed to mount {} at {} from {address} as user {}: {cause} ({})",
         cifs::mount_source(share),
@@ -56,21 +56,21 @@ pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> 
         name(errno)
     );
     let fault = Fault::new(reason, message);
-    match advice {
-        Some(advice) => fault.with_remedy(advice),
+    match remedy {
+        Some(remedy) => fault.with_remedy(remedy),
         None => fault,
     }
 }
 
-/// Returns the cause of the failure, plus specific advice if the reason's default remedy is not enough.
-fn cause_and_advice(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'static str, Option<String>) {
+/// Returns the cause of the failure, plus a specific remedy if the reason's default one is not enough.
+fn cause_and_remedy(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'static str, Option<String>) {
     match reason {
         Reason::ShareNoCifs => ("the kernel does not support CIFS", None),
         Reason::ShareWrongPassword => {
             let file = share.password_file.display();
-            let advice =
+            let remedy =
                 format!("put the correct password in {file}, and check that SMB is enabled for the user");
-            ("the server rejected the user name or password", Some(advice))
+            ("the server rejected the user name or password", Some(remedy))
         }
         Reason::ShareNotFound => ("the share or directory does not exist on the server", None),
         Reason::SharePermission => ("this process is not permitted to mount", None),
@@ -81,9 +81,9 @@ fn cause_and_advice(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'s
         Reason::ShareUnreachable => ("the connection to the server failed", None),
         _ if errno == Errno::INVAL => {
             let options = share.options.join(", ");
-            let advice =
+            let remedy =
                 format!("run `dmesg` to see which of [{options}] was rejected (closetimeo needs Linux 6.0)");
-            ("the kernel rejected a mount option", Some(advice))
+            ("the kernel rejected a mount option", Some(remedy))
         }
         _ => ("unexpected error from the kernel", None),
     }

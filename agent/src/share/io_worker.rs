@@ -77,8 +77,8 @@ impl IoWorker {
         }
     }
 
-    /// Waits up to `max_wait` for the worker to become idle, and returns whether it did. Used to let a job finish before
-    /// shutdown. Cancel safe.
+    /// Waits up to `max_wait` for the worker to become idle, and returns whether it did. Used to let a job finish
+    /// before shutdown. Cancel safe.
     pub async fn wait_until_idle(&self, max_wait: Duration) -> bool {
         timeout(max_wait, self.queue_lock.lock()).await.is_ok()
     }

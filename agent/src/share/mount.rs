@@ -234,8 +234,8 @@ impl ShareStep {
         Err(self.unreachable_fault(&failures))
     }
 
-    /// Opens the directory `subdir` under the share's root as a descriptor with a verified mount. An empty path opens the
-    /// root.
+    /// Opens the directory `subdir` under the share's root as a descriptor with a verified mount. An empty path opens
+    /// the root.
     ///
     /// # Errors
     /// Fails if nothing is mounted, the share hangs or the directory cannot be opened.

@@ -51,7 +51,7 @@ fn state_files_match_the_current_format_version() {
     );
     assert_round_trip::<StoreRecord>(
         "store.json",
-        r#"{"id":"967bf7ab08e3ca95","starts":0,"data_dir":"/data","volume":{"mountpoint":"/data","source":"/dev/sdb"},"accepted":"2026-11-22T20:16:55Z"}"#,
+        r#"{"id":"967bf7ab08e3ca95","starts":0,"data_dir":"/data","volume":{"mountpoint":"/data","source":"/dev/sdb"},"loss_accepted_at":"2026-11-22T20:16:55Z"}"#,
     );
     assert_round_trip::<StoreVersionRecord>("engine-version.json", r#"{"newest":"2.15.1"}"#);
     assert_round_trip::<StoreVersionRecord>(
@@ -68,12 +68,12 @@ fn state_files_match_the_current_format_version() {
     );
     assert_round_trip::<LeaveRequest>(
         "leave.json",
-        r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","pinned":{},"moved":[],"lowered":[],"lost":[],"emptied":false}"#,
+        r#"{"forest_id":"grove","node_id":"grove-node-1","request":"fcdca58d18917963","force":false,"state":"refused","reason":"leave_last_node","message":"grove-node-1 is the forest's only node","pinned":{},"moved":[],"scaled_down":[],"lost":[],"evacuated":false}"#,
     );
     assert_round_trip::<RestartRequest>("restart.json", r#"{"engine":750,"witness":null}"#);
     assert_round_trip::<ImportJournal>(
         "store-import.json",
-        r#"{"forest_id":"grove","node_id":"grove-node-1","begun":"2026-11-22T20:16:55Z","ended":null,"stage":"reading","aside":"","streams":[],"left_behind":["old"]}"#,
+        r#"{"forest_id":"grove","node_id":"grove-node-1","started_at":"2026-11-22T20:16:55Z","finished_at":null,"stage":"reading","old_store_path":"","streams":[],"left_behind":["old"]}"#,
     );
     assert_round_trip::<launch_digest::LaunchDigestRecord>(
         "launch-digest.json",
@@ -82,7 +82,7 @@ fn state_files_match_the_current_format_version() {
     assert_round_trip::<PendingRoutes>("pending-routes.json", r#"{"pid":750,"digest":"07f1c2397b27cc73"}"#);
     assert_round_trip::<LoadedWitnessConfig>(
         "witness-credentials.json",
-        r#"{"digest":"bf49678599c3ad34","stale":null}"#,
+        r#"{"digest":"bf49678599c3ad34","stale_pid":null}"#,
     );
 }
 

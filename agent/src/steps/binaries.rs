@@ -1,5 +1,5 @@
-//! Step `binaries`: ensures that the engine binary exists, fits this machine and has the configured digest, and that
-//! the engine's files are in place. The step that starts the witness fetches its binary with the same code.
+//! Step `binaries`: ensures that the engine binary exists, can run on this machine and has the configured digest, and
+//! that the engine's files are in place. The step that starts the witness fetches its binary with the same code.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};

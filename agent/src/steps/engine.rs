@@ -83,7 +83,7 @@ impl EngineStep {
         let _ = self.supervisor_tx.send((ChildName::Engine, request));
     }
 
-    /// Returns the desired state, the decision and the facts to persist. Blocks, but writes nothing.
+    /// Returns the desired state, the decision and the updates to persist. Blocks, but writes nothing.
     fn compare(
         &self,
         observed: &ObservedState,
@@ -116,12 +116,12 @@ impl EngineStep {
         let is_config_loaded = is_responding && matches!(result, Ok(StepCheck::InSync(_)));
         let rotation_progress = is_config_loaded.then(|| observed.rotation_progress()).flatten();
         let certificate = StateUpdate::Certificate(self.certificates.report());
-        let facts = vec![
+        let observed_updates = vec![
             StateUpdate::RotationApplied(ChildName::Engine, rotation_progress),
             StateUpdate::RoutesEncrypted(routes_encrypted),
             certificate,
         ];
-        let outcome = CheckOutcome::new(result, facts);
+        let outcome = CheckOutcome::new(result, observed_updates);
         outcome.with_persist(move || {
             updates.into_iter().try_for_each(|update| self.persist(update)).map(|()| Vec::new())
         })

@@ -72,16 +72,16 @@ impl FirewallStep {
             Ok(comparison) => comparison,
             Err(fault) => return CheckOutcome::new(Err(fault), vec![StateUpdate::FirewallRules(None)]),
         };
-        let facts = vec![StateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];
+        let updates = vec![StateUpdate::FirewallRules(u64::try_from(comparison.rule_count()).ok())];
         if !comparison.is_in_sync() {
             let fault = Fault::new(Reason::FirewallDrifted, comparison.describe_changes(self.sync.tag()));
             // Hide the message from untrusted callers, because it contains the addresses of other nodes.
             let fault = fault.with_public_message(Reason::FirewallDrifted.meaning().trim());
-            return CheckOutcome::new(Ok(StepCheck::Drifted(fault)), facts);
+            return CheckOutcome::new(Ok(StepCheck::Drifted(fault)), updates);
         }
         let status = format!("{} firewall rules installed as {}", comparison.rule_count(), self.sync.tag());
         let result = self.sync.check_conflicts(policy, own_ip).await;
-        CheckOutcome::new(result.map(|()| StepCheck::InSync(status)), facts)
+        CheckOutcome::new(result.map(|()| StepCheck::InSync(status)), updates)
     }
 
     async fn check_no_rules(&self, cause: &str) -> Result<StepCheck, Fault> {

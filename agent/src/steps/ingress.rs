@@ -18,7 +18,7 @@ use super::secrets::SecretsStore;
 use super::server_binary::AuxiliaryServerBinary;
 use crate::cluster;
 use crate::cluster::ingress::IngressLaunchInputs;
-use crate::cluster::inputs::route_addresses as all_routes;
+use crate::cluster::inputs::route_addresses;
 use crate::cluster::reload::reload_server;
 use crate::config::{AgentSettings, EngineKind};
 use crate::engine::certificate::CertificateManager;
@@ -85,7 +85,7 @@ enum DesiredIngress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum IngressAction {
     Stop,
-    /// Run the server and make it load the planned configuration.
+    /// Run the server and make it load the desired configuration.
     Run,
 }
 
@@ -146,16 +146,16 @@ impl IngressStep {
             );
             return Err(fault.with_remedy(NO_CA_REMEDY));
         };
-        let plan = IngressLaunchInputs {
+        let inputs = IngressLaunchInputs {
             settings: &self.settings,
             binary: &self.binary.path.clone()?,
             record,
             address: addresses.address,
-            routes: &all_routes(&self.settings, observed.address, &observed.peers().peers),
+            routes: &route_addresses(&self.settings, observed.address, &observed.peers().peers),
             users: &clients.users,
             tls: &tls,
         };
-        Ok(DesiredIngress::Run(Box::new(plan.launch_spec()), clients))
+        Ok(DesiredIngress::Run(Box::new(inputs.launch_spec()), clients))
     }
 
     /// Compares the actual state with the desired state. Blocks, but writes nothing.
@@ -191,7 +191,7 @@ impl IngressStep {
         Ok((desired, decision))
     }
 
-    /// Returns how to apply the planned configuration to the process `pid`.
+    /// Returns how to apply the desired configuration to the process `pid`.
     fn update_method(&self, spec: &LaunchSpec, pid: Option<u32>) -> Result<ConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
         self.versions.require_supported(binary, EngineKind::NatsServer)?;
@@ -201,8 +201,8 @@ impl IngressStep {
             (state.unresponsive_since, state.last_request.is_none(), state.loaded_config.clone())
         };
         let hang_timeout = self.settings.hung_after;
-        let is_hung = |(unresponsive, since): (u32, Instant)| {
-            unresponsive == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
+        let is_hung = |(unresponsive_pid, since): (u32, Instant)| {
+            unresponsive_pid == pid && !hang_timeout.is_zero() && since.elapsed() >= hang_timeout
         };
         if unresponsive.is_some_and(is_hung) || runs_different_binary(pid, binary) {
             return Ok(ConfigUpdateMethod::Restart);
@@ -220,7 +220,7 @@ impl IngressStep {
     /// Returns whether the restart delay for the nodes that precede this one has passed.
     fn has_stagger_elapsed(&self, spec: &LaunchSpec, observed: &ObservedState) -> bool {
         let mut state = self.state();
-        if state.pending_restart.as_ref().is_none_or(|(text, _)| *text != spec.config) {
+        if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
             state.pending_restart = Some((spec.config.clone(), Instant::now()));
         }
         let names = observed.peers().node_ids();

@@ -116,7 +116,7 @@ impl LeaveStep {
             );
         };
         let nodes = observed.peers().node_ids();
-        let is_listed = record.leaving.as_ref().is_some_and(|leaving| {
+        let is_registered = record.leaving.as_ref().is_some_and(|leaving| {
             let id = leaving.node.parse::<NodeId>();
             let has_entry = last_read
                 .registry
@@ -133,7 +133,7 @@ impl LeaveStep {
             requested_force: request.as_ref().map(|request| request.force),
             group: observed.view.meta_group.as_ref(),
             engine_running: observed.engine.active,
-            is_registered: is_listed,
+            is_registered,
             has_system_access: (self.settings.engine.kind == EngineKind::Nimsforest)
                 .then(|| SystemEndpoint::select(&self.settings, observed).is_some()),
         };
@@ -371,7 +371,8 @@ impl LeaveStep {
     }
 }
 
-/// Turns a quorum refusal into a wait until it has lasted for the timeout. `quorum_short_since` tracks when it began. Pure.
+/// Turns a quorum refusal into a wait until it has lasted for the timeout. `quorum_short_since` tracks when it began.
+/// Pure.
 fn defer_quorum_refusal(
     action: LeaveAction,
     quorum_short_since: &mut Option<Instant>,

@@ -110,7 +110,7 @@ impl DataDirStep {
         Self { path: settings.engine.data_dir.clone(), store: StoreIdentity::new(settings) }
     }
 
-    /// Checks the directory and the store's identity. `is_engine_running` says whether the engine is running.
+    /// Checks the directory and the store's identity.
     fn compare(&self, is_engine_running: bool) -> Result<StepCheck, Fault> {
         let dir_check = self.compare_directory()?;
         // Check even if the directory is missing, because one created under an empty mount point would be mistaken for

@@ -1,5 +1,5 @@
-//! The reconcile steps of `run`, each with a check and an apply. [`for_daemon`] assembles them for the reconciler and for
-//! `check`.
+//! The reconcile steps of `run`, each with a check and an apply. [`for_daemon`] assembles them for the reconciler and
+//! for `check`.
 
 mod address;
 mod binaries;

@@ -22,7 +22,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use super::registry::cache::RegistryCache;
-use super::secrets::read_cached_secrets as cached_secrets;
+use super::secrets::read_cached_secrets;
 use super::share::hung_fault;
 use crate::config::AgentSettings;
 use crate::engine::{certificate, store::downgrade_guard};
@@ -67,7 +67,8 @@ pub struct RegistrationResult {
 }
 
 impl NodeRegistrar {
-    /// Creates the client. `read_worker` is the I/O worker shared by all checks, so a hung share blocks only one thread.
+    /// Creates the client. `read_worker` is the I/O worker shared by all checks, so a hung share blocks only one
+    /// thread.
     pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts, read_worker: Arc<IoWorker>) -> Self {
         let queue = Arc::new(UpdateQueue::new(queue_lock::lock_path(&settings)));
         let instance = super::instance_digest(&settings.state_dir).into();
@@ -191,14 +192,14 @@ impl NodeRegistrar {
         let options = UpdateOptions { files: self.files(), ..UpdateOptions::default() };
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
-        let deadline = timeouts.overall + timeouts.overall / 2;
+        let job_timeout = timeouts.overall + timeouts.overall / 2;
         let job = move || {
             registry::update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {
                 Ok::<_, Infallible>(change(registry))
             })
         };
         let result =
-            self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))?;
+            self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))?;
         result.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)))
     }
 
@@ -216,7 +217,7 @@ impl NodeRegistrar {
         let owner = ProcessIdentity::current(&format!("forest-agent {}", self.settings.node));
         let operation = format!("updating {}", self.settings.registry.display());
         // The update has its own timeout, and handling corrupt content takes additional time.
-        let deadline = 2 * timeouts.overall + 4 * timeouts.stale_after;
+        let job_timeout = 2 * timeouts.overall + 4 * timeouts.stale_after;
         let job = move || {
             let mut action = RegistrationAction::None;
             let mut entry = Value::Null;
@@ -249,7 +250,7 @@ impl NodeRegistrar {
             });
             Ok(RegistrationResult { action, entry, repair })
         };
-        match self.update_worker.run(&operation, deadline, job).await.map_err(|err| hung_fault(&err))? {
+        match self.update_worker.run(&operation, job_timeout, job).await.map_err(|err| hung_fault(&err))? {
             Ok(registered) => Ok(Ok(registered)),
             Err(UpdateError::Change(RegistrationError::NeedsProbe(entries))) => Ok(Err(entries)),
             Err(UpdateError::Change(err)) => Err(registration_fault(&err)),
@@ -290,7 +291,7 @@ fn is_forest_directory(backend: &FsBackend, settings: &AgentSettings, timeouts: 
     let bootstrap_id = |secrets: &ClusterDocument| secrets.record().map(|record| record.bootstrap_id.clone());
     let shared = registry::read::<ClusterDocument>(backend, &SystemClock, timeouts, &files);
     let shared = shared.ok().and_then(|snapshot| bootstrap_id(&snapshot.doc));
-    shared.is_some() && shared == cached_secrets(&settings.state_dir).as_ref().and_then(bootstrap_id)
+    shared.is_some() && shared == read_cached_secrets(&settings.state_dir).as_ref().and_then(bootstrap_id)
 }
 
 fn repair_summary(outcome: &UpdateOutcome) -> Option<String> {
@@ -362,7 +363,7 @@ impl Step for RegistryStep {
                 }
                 registered => registered?,
             };
-            let repair_note = registered.repair.map(|operation| format!("; {operation}")).unwrap_or_default();
+            let repair_note = registered.repair.map(|repair| format!("; {repair}")).unwrap_or_default();
             Ok(format!(
                 "updated this node's entry in {} (action: {}){repair_note}",
                 registrar.settings.registry.display(),
@@ -386,10 +387,10 @@ async fn check_registry(
         .into();
     };
     let (snapshot, corrupt_copies) = match registrar.read(dir).await {
-        Ok(last_read) => last_read,
+        Ok(read_result) => read_result,
         Err(fault) => return Err(fault).into(),
     };
-    let mut facts = vec![StateUpdate::QuarantinedFiles(corrupt_copies)];
+    let mut updates = vec![StateUpdate::QuarantinedFiles(corrupt_copies)];
     let snapshot = match snapshot {
         Ok(snapshot) => snapshot,
         // The forest's secrets are written before a new registry is created.
@@ -397,7 +398,7 @@ async fn check_registry(
             if observed.secrets.is_none() && registrar.settings.share.is_none() =>
         {
             let message = "waiting for the forest's secrets before creating the registry";
-            return CheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), facts);
+            return CheckOutcome::new(Err(Fault::new(Reason::SecretsMissing, message)), updates);
         }
         Err(err) => {
             let result = match check_from_read_error(&registrar, &err) {
@@ -405,7 +406,7 @@ async fn check_registry(
                 Ok(StepCheck::Drifted(fault)) if observed.secrets.is_none() => Err(fault),
                 result => result,
             };
-            return CheckOutcome::new(result, facts);
+            return CheckOutcome::new(result, updates);
         }
     };
     let DocumentSnapshot { doc, bytes, .. } = snapshot;
@@ -419,8 +420,8 @@ async fn check_registry(
     let tombstone = registry.tombstone(&registrar.settings.forest, &registrar.settings.node);
     let removed_at = cache.removal_time(tombstone.clone()).await;
     let last_read = RegistrySnapshot::new(&registrar.settings, registry.clone(), Some(Instant::now()));
-    facts.push(StateUpdate::Registry(Arc::new(last_read)));
-    facts.push(StateUpdate::Removed(removed_at.clone()));
+    updates.push(StateUpdate::Registry(Arc::new(last_read)));
+    updates.push(StateUpdate::Removed(removed_at.clone()));
     let result = match removed_at {
         Some(since) => Err(removal_marker::removed_fault(&registrar.settings, &since)),
         None if has_lost_data && observed.secrets.is_some() => {
@@ -433,7 +434,7 @@ async fn check_registry(
         }
         None => check_entry(&registrar, &registry, &addresses, observed.secrets.is_some()).await,
     };
-    CheckOutcome::new(result, facts).with_persist(move || {
+    CheckOutcome::new(result, updates).with_persist(move || {
         cache.persist((!has_lost_data).then_some(&bytes), tombstone.as_deref());
         Ok(Vec::new())
     })

@@ -42,7 +42,7 @@ impl SecretsStore {
         Self { registrar, cache_path }
     }
 
-    /// Returns a fault if another live machine holds this node's entry. See [`Registrar::id_conflict`].
+    /// Returns a fault if another live machine holds this node's entry. See [`NodeRegistrar::id_conflict`].
     pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
         self.registrar.id_conflict(observed).await
     }
@@ -141,7 +141,7 @@ impl SecretsStore {
         let files = cluster_record::document_paths(&registrar.settings.forest);
         let owner = ProcessIdentity::current(&format!("forest-agent {}", registrar.settings.node));
         let operation = format!("updating {}", dir.path().join(&files.file).display());
-        let deadline = timeouts.overall + timeouts.overall / 2;
+        let job_timeout = timeouts.overall + timeouts.overall / 2;
         let options = UpdateOptions { files, create_missing: true, intent: None };
         let job = move || {
             create_secrets_dir(&backend)?;
@@ -154,7 +154,7 @@ impl SecretsStore {
         };
         let outcome = registrar
             .update_worker
-            .run(&operation, deadline, job)
+            .run(&operation, job_timeout, job)
             .await
             .map_err(|err| hung_fault(&err))??;
         Ok(matches!(outcome, UpdateOutcome::Committed { .. }))
@@ -214,12 +214,12 @@ impl SecretsStore {
         let path = self.cache_path.clone();
         let cached_bytes =
             run_blocking(move || Ok(std::fs::read(path).unwrap_or_default())).await.unwrap_or_default();
-        let cache = self.cache_path.clone();
+        let cache_path = self.cache_path.clone();
         let text = secrets.render();
         let is_cached = cached_bytes == text.as_bytes();
         if !is_cached
             && ClusterDocument::parse(&cached_bytes)
-                .is_ok_and(|cache| secrets.repaired_from(&cache).is_some())
+                .is_ok_and(|cached| secrets.repaired_from(&cached).is_some())
         {
             let file = cluster_record::document_paths(&self.registrar.settings.forest).file;
             let message = format!(
@@ -228,14 +228,16 @@ impl SecretsStore {
             return Ok(StepCheck::Drifted(Fault::new(Reason::RegistryRolledBack, message))).into();
         }
         let founder = secrets.record().map_or(String::new(), |record| record.founder.clone());
-        let read = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached };
+        let snapshot = SecretsSnapshot { secrets, read_at: Some(Instant::now()), is_cached };
         let in_sync = StepCheck::InSync(format!("the forest was bootstrapped by {founder}"));
-        let outcome = CheckOutcome::new(Ok(in_sync), vec![StateUpdate::Secrets(Arc::new(read.clone()))]);
+        let outcome = CheckOutcome::new(Ok(in_sync), vec![StateUpdate::Secrets(Arc::new(snapshot.clone()))]);
         if is_cached {
             return outcome;
         }
-        outcome.with_persist(move || match write_atomic(&cache, text.as_bytes(), 0o600) {
-            Ok(()) => Ok(vec![StateUpdate::Secrets(Arc::new(SecretsSnapshot { is_cached: true, ..read }))]),
+        outcome.with_persist(move || match write_atomic(&cache_path, text.as_bytes(), 0o600) {
+            Ok(()) => {
+                Ok(vec![StateUpdate::Secrets(Arc::new(SecretsSnapshot { is_cached: true, ..snapshot }))])
+            }
             Err(err) => {
                 tracing::warn!(
                     "failed to cache the secrets, so a boot without the share would have no credentials: {}",

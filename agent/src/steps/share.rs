@@ -41,7 +41,7 @@ pub enum RegistryDirStep {
 }
 
 impl RegistryDirStep {
-    /// Creates the step for `settings`. A local directory is accessed through the I/O worker `io_worker`.
+    /// Creates the step for `settings`. A local directory is accessed through `io_worker`.
     pub fn new(settings: &AgentSettings, io_worker: Arc<IoWorker>) -> Self {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         match &settings.share {
@@ -97,9 +97,9 @@ impl Step for RegistryDirStep {
         match self {
             Self::Mounted { share, helper_socket, .. } => {
                 let share = Arc::clone(share);
-                let asked = helper_socket.clone();
+                let helper_socket = helper_socket.clone();
                 async move {
-                    match asked {
+                    match helper_socket {
                         Some(socket) => mount_helper::request_mount(&socket).await,
                         None => share.apply().await.map(|status| status.describe()),
                     }
@@ -154,7 +154,7 @@ async fn check_local(path: PathBuf, io_worker: Arc<IoWorker>) -> CheckOutcome {
     let operation = format!("opening {}", path.display());
     let display_path = path.display().to_string();
     let open = move || match std::fs::metadata(&path) {
-        // `ShareDir::plain` would create the directory, and a check must not write.
+        // `ShareDir::open_local` would create the directory, and a check must not write.
         Err(err) if err.kind() == io::ErrorKind::NotFound => Ok(None),
         _ => ShareDir::open_local(&path).map(Some),
     };

@@ -127,15 +127,15 @@ impl<A> From<Decision<A>> for Result<StepCheck, Fault> {
     }
 }
 
-/// A blocking function that persists state for later agent runs and returns the resulting facts.
+/// A blocking function that persists state for later agent runs and returns the resulting state updates.
 type PersistFn = Box<dyn FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send>;
 
-/// The result of a check, with the facts that it observed for later steps and for `/health`.
+/// The result of a check, with state updates for later steps and for `/health`.
 pub struct CheckOutcome {
     /// The check result. `Err` means that the state is unknown or that an apply would not help.
     pub result: Result<StepCheck, Fault>,
-    /// The facts observed during the check.
-    pub facts: Vec<StateUpdate>,
+    /// Updates to the observed state.
+    pub updates: Vec<StateUpdate>,
     persist_fn: Option<PersistFn>,
 }
 
@@ -146,8 +146,8 @@ impl From<Result<StepCheck, Fault>> for CheckOutcome {
 }
 
 impl CheckOutcome {
-    pub fn new(result: Result<StepCheck, Fault>, facts: Vec<StateUpdate>) -> Self {
-        Self { result, facts, persist_fn: None }
+    pub fn new(result: Result<StepCheck, Fault>, updates: Vec<StateUpdate>) -> Self {
+        Self { result, updates, persist_fn: None }
     }
 
     /// Attaches a function that persists state after the check.
@@ -165,7 +165,7 @@ impl CheckOutcome {
     pub async fn persist(mut self) -> Self {
         if let Some(persist_fn) = self.persist_fn.take() {
             match run_blocking(persist_fn).await {
-                Ok(facts) => self.facts.extend(facts),
+                Ok(updates) => self.updates.extend(updates),
                 Err(fault) if matches!(self.result, Ok(StepCheck::InSync(_))) => self.result = Err(fault),
                 Err(_) => {}
             }
@@ -183,8 +183,8 @@ pub trait Step: Send + Sync {
     /// Moves the actual state towards the desired state, and returns a description of what was done.
     fn apply(&self, observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>>;
 
-    /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether the
-    /// step has drifted.
+    /// Preflight check: reports problems that the agent would run into, without side effects. `is_drifted` says whether
+    /// the step has drifted.
     fn preflight(&self, observed: ObservedState, is_drifted: bool) -> BoxFuture<'static, Result<(), Fault>> {
         drop((observed, is_drifted));
         std::future::ready(Ok(())).boxed()

@@ -187,10 +187,10 @@ impl WitnessStep {
         let name = &assignment.name;
         let credentials = record.active_credentials();
         let tls = tls.as_ref();
-        let plan = witness::WitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
+        let inputs = witness::WitnessLaunchInputs { settings, binary: &binary, name, record, address, tls };
         let spec = match self.settings.engine.kind {
-            EngineKind::NatsServer => plan.launch_spec_for_nats_server(&membership.routes),
-            EngineKind::Nimsforest => plan.launch_spec_for_nimsforest(&membership.routes),
+            EngineKind::NatsServer => inputs.launch_spec_for_nats_server(&membership.routes),
+            EngineKind::Nimsforest => inputs.launch_spec_for_nimsforest(&membership.routes),
         };
         let certificate = tls.map(|tls| tls.digest.as_str()).unwrap_or_default();
         Ok((spec, routes::credentials_digest(credentials.accept, credentials.sys) + certificate))
@@ -437,14 +437,14 @@ impl Step for WitnessStep {
             }
             let progress = observed.rotation_progress();
             let comparison = run_blocking(move || step.compare(&observed)).await;
-            let (result, has_read) = comparison.map_or_else(
+            let (result, has_loaded_credentials) = comparison.map_or_else(
                 |fault| (Err(fault), false),
                 |WitnessComparison { decision, has_loaded_credentials, .. }| {
                     (decision.into(), has_loaded_credentials)
                 },
             );
             let rotation_progress =
-                progress.filter(|_| has_read && matches!(result, Ok(StepCheck::InSync(_))));
+                progress.filter(|_| has_loaded_credentials && matches!(result, Ok(StepCheck::InSync(_))));
             CheckOutcome::new(
                 result,
                 vec![StateUpdate::RotationApplied(ChildName::Witness, rotation_progress)],

@@ -98,7 +98,8 @@ impl ChildCommand {
 
     /// Sets the user to run as and the store directory that this user must own.
     pub fn run_as(mut self, user: Option<&str>, store_dir: Option<&Path>) -> Self {
-        (self.user, self.store_dir) = (user.map(str::to_owned), store_dir.map(Path::to_owned));
+        self.user = user.map(str::to_owned);
+        self.store_dir = store_dir.map(Path::to_owned);
         self
     }
 
@@ -147,7 +148,7 @@ impl fmt::Debug for ChildCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let option_names = self.launch_options.env.iter().map(|(name, _)| OsStr::new(name));
         let names: Vec<_> = self.env.iter().map(|(name, _)| name.as_os_str()).chain(option_names).collect();
-        f.debug_struct("Command")
+        f.debug_struct("ChildCommand")
             .field("binary", &self.binary)
             .field("args", &self.args)
             .field("env", &names)

@@ -11,9 +11,9 @@ pub struct SupervisorLimits {
     pub backoff_max: Duration,
     /// Duration of uninterrupted health after which the backoff and the exit history are reset.
     pub stable_after: Duration,
-    /// Number of exits within [`Limits::crash_loop_window`] that counts as a crash loop.
+    /// Number of exits within [`SupervisorLimits::crash_loop_window`] that counts as a crash loop.
     pub crash_loop_threshold: usize,
-    /// See [`Limits::crash_loop_threshold`].
+    /// See [`SupervisorLimits::crash_loop_threshold`].
     pub crash_loop_window: Duration,
     /// Grace period between SIGTERM and SIGKILL.
     pub stop_grace_period: Duration,
@@ -25,8 +25,8 @@ pub struct SupervisorLimits {
 }
 
 impl SupervisorLimits {
-    /// Returns the backoff for a child that exits after being healthy for [`Limits::stable_after`]. It is just long
-    /// enough to determine the cause of the exit.
+    /// Returns the backoff for a child that exits after being healthy for [`SupervisorLimits::stable_after`]. It is
+    /// just long enough to determine the cause of the exit.
     pub fn backoff_after_stable_run(&self) -> Duration {
         self.backoff_initial / 20
     }

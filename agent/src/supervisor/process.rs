@@ -68,7 +68,7 @@ impl ChildProcess {
         self.id.pid.unsigned_abs()
     }
 
-    /// Waits for the process to exit. It remains a zombie, which reserves its pid, until [`Process::reap`].
+    /// Waits for the process to exit. It remains a zombie, which reserves its pid, until [`ChildProcess::reap`].
     /// Cancel-safe.
     pub(super) async fn wait_for_exit(&self) -> ProcessExit {
         loop {
@@ -98,7 +98,7 @@ impl ChildProcess {
         Ok(())
     }
 
-    /// Kills the rest of the process group and reaps the process. Call it after [`Process::wait_for_exit`].
+    /// Kills the rest of the process group and reaps the process. Call it after [`ChildProcess::wait_for_exit`].
     pub(super) fn reap(self) {
         self.kill_group();
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG;

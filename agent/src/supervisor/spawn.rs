@@ -35,13 +35,13 @@ const HOME_ENV_VARS: [&str; 2] = ["HOME", "TMPDIR"];
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnErrorKind {
     Missing,
-    /// The program path is not a regular file, for example a directory.
+    /// The path of the binary is not a regular file, for example a directory.
     NotAFile,
-    /// The program file has no execute permission.
+    /// The binary has no execute permission.
     NotExecutable,
     /// The file is not a valid executable for this machine.
     WrongFormat,
-    /// The interpreter or dynamic loader that the program names does not exist.
+    /// The interpreter or dynamic loader that the binary names does not exist.
     InterpreterMissing,
     /// Execution is denied for another reason, such as a `noexec` mount or a security module.
     Permission,
@@ -228,7 +228,7 @@ fn into_pidfd(mut child: std::process::Child) -> io::Result<SpawnedProcess> {
 }
 
 fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
-    let kind = kind(command, err);
+    let kind = classify_spawn_error(command, err);
     let binary = command.binary.display();
     let message = match kind {
         SpawnErrorKind::Missing => format!("{binary} does not exist"),
@@ -244,9 +244,9 @@ fn to_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnError {
     SpawnError { kind, message }
 }
 
-/// Classifies a spawn error. The errno alone does not show whether it concerns the program, its interpreter or the
+/// Classifies a spawn error. The errno alone does not show whether it concerns the binary, its interpreter or the
 /// working directory.
-fn kind(command: &ChildCommand, err: &io::Error) -> SpawnErrorKind {
+fn classify_spawn_error(command: &ChildCommand, err: &io::Error) -> SpawnErrorKind {
     use rustix::io::Errno;
 
     if !command.cwd.is_dir() {

@@ -2,7 +2,7 @@
 //! its descriptor until exec closes it.
 //!
 //! Between fork and exec a process does not carry its environment token yet. If the agent is killed at that point, the
-//! process survives and executes the program a moment later, and a new agent that scanned too early would miss it. The
+//! process survives and executes the binary a moment later, and a new agent that scanned too early would miss it. The
 //! new agent therefore scans only after it has acquired the lock. By then, every process that the previous agent forked
 //! either has its token or has exited.
 

@@ -14,7 +14,7 @@ pub struct ChildStatus {
     pub restarts: u64,
     /// The most recent exit. For a child adopted from a dead agent, only the time is known.
     pub last_exit: Option<LastExit>,
-    /// Pid of the most recent one-off run that has exited (see [`super::Want::RunOnce`]).
+    /// Pid of the most recent one-off run that has exited (see [`super::DesiredRun::RunOnce`]).
     pub last_one_off_pid: Option<u32>,
     /// Whether the child exited too often in a short time and is being restarted slowly. Cleared by a long healthy run.
     pub crash_loop: bool,

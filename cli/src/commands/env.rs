@@ -24,7 +24,7 @@ pub struct EnvArgs {
     /// Variables to set, with their values taken from your environment
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
-    /// Also set the variables in this file of NAME=value lines; only you may have access to the file
+    /// Also set the variables in this file of NAME=value lines; the file must not be accessible to other users
     #[arg(long, value_name = "FILE")]
     pub env_file: Option<PathBuf>,
 }

@@ -49,7 +49,7 @@ pub struct GrowArgs {
     #[arg(long, value_name = "DURATION", default_value = "300s", value_parser = parse_seconds, requires = "auto")]
     pub cooldown: u32,
     /// Average CPU load, in percent, above which the load counts as high
-    #[arg(long, value_name = "PCT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
+    #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
     /// How long to wait until all nodes are healthy
     #[command(flatten)]
@@ -368,7 +368,8 @@ mod tests {
             decide_auto_grow(report, record, &parse_args(line), now)
         };
         assert!(!decide(&report, &record, "--auto").0);
-        (report.cpu_high, report.total_nodes) = (true, 3);
+        report.cpu_high = true;
+        report.total_nodes = 3;
         assert!(decide(&report, &record, "--auto").0);
         assert!(decide(&report, &record, "--auto --max-nodes 3").1.contains("--max-nodes 3"));
         record.grown_at = "2026-11-22T20:15:00Z".parse().ok();

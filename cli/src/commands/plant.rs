@@ -234,12 +234,11 @@ impl PlantCommand for PlantOperation<'_> {
 
 impl PlantOperation<'_> {
     fn choose_name(&self, registry: &Registry, taken_names: &[String]) -> Result<ForestId, CliError> {
-        let is_taken_elsewhere =
-            |name: &ForestId| taken_names.iter().any(|taken_names| taken_names == name.as_str());
+        let is_taken_elsewhere = |name: &ForestId| taken_names.iter().any(|taken| taken == name.as_str());
         let Some(name) = &self.args.name else {
             let existing = registry.forest_names();
             let is_taken = |name: &ForestId| {
-                is_taken_elsewhere(name) || existing.iter().any(|existing| existing == name.as_str())
+                is_taken_elsewhere(name) || existing.iter().any(|other| other == name.as_str())
             };
             return Ok(name_generator::generate_unused(rand::random(), is_taken));
         };

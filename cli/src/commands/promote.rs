@@ -43,9 +43,9 @@ impl ForestCommand for PromoteArgs {
             |cause: String| CliError::new(Reason::AgentUnreachable, format!("{node}: {cause}"));
         provider.http().health(&target).await.map_err(unreachable_error)?;
         let wait_arg = format!("{}s", self.timeout.unwrap_or(P::RESTART_TIMEOUT).as_secs());
-        let output = forest.exec(node, &["promote", "--wait", &wait_arg], node, &mut progress).await?;
+        let response = forest.exec(node, &["promote", "--wait", &wait_arg], node, &mut progress).await?;
         // The duration is absent if NimsForest was already running on the node.
-        let duration_secs = output["seconds"].as_f64();
+        let duration_secs = response["seconds"].as_f64();
         let text = match duration_secs {
             Some(duration_secs) => {
                 format!("NimsForest now runs on {node}; the switchover took {duration_secs:.1} s")

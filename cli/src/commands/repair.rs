@@ -33,7 +33,7 @@ pub struct RepairArgs {
     /// Name of the forest
     pub forest: String,
     /// Average CPU load, in percent, above which the final report calls the load high
-    #[arg(long, value_name = "PCT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
+    #[arg(long, value_name = "PERCENT", default_value_t = DEFAULT_CPU_THRESHOLD, value_parser = parse_percent)]
     pub threshold: f64,
     /// How long to wait until all nodes are healthy
     #[command(flatten)]

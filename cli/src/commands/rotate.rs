@@ -49,7 +49,7 @@ impl ForestCommand for RotateSecretsArgs {
         let registry = provider.read()?;
         let forest =
             LocatedForest::locate(provider, &registry, ForestRecord::require_live(&registry, id)?).await;
-        let probed_nodes = forest.all_targets()?;
+        let rotation_targets = forest.all_targets()?;
         if self.share {
             return rotate_share_accounts(&forest, cx).await;
         }
@@ -57,7 +57,7 @@ impl ForestCommand for RotateSecretsArgs {
             let registry = provider.read()?;
             // Reuse the addresses found at the start, but do not wait for a node that has left since.
             let is_member = |target: &ProbeTarget| registry.tombstone(id, &target.node).is_none();
-            let known = probed_nodes.iter().filter(|target| is_member(target)).cloned().collect();
+            let known = rotation_targets.iter().filter(|target| is_member(target)).cloned().collect();
             Ok(add_self_registered_nodes(&registry, id, known))
         };
         let registry_client = provider.registry_client();
@@ -77,7 +77,7 @@ impl ForestCommand for RotateSecretsArgs {
             undo_command: None,
         });
         let timeout = self.timeout.unwrap_or(P::PROVISION_TIMEOUT);
-        let (probed_nodes, result) = rotator.run(timeout, &mut progress).await?;
+        let (rotation_targets, result) = rotator.run(timeout, &mut progress).await?;
         let has_users = !registry_client.read_secrets(id)?.clients().users.is_empty();
         if result.is_ok() && replaces_ca && has_users {
             refresh_client_contexts(provider, id, cx.env, cx.ui).await;
@@ -88,7 +88,7 @@ impl ForestCommand for RotateSecretsArgs {
                 ca.display()
             ));
         }
-        let nodes = probed_nodes.iter().map(|target| node_result(target, result.is_ok())).collect();
+        let nodes = rotation_targets.iter().map(|target| node_result(target, result.is_ok())).collect();
         let report = ActionReport::new(id, "rotate-secrets", nodes, result.as_ref().err());
         Ok(CommandOutput::new(super::to_json(&report), report.render_table()).with_error(result.err()))
     }
@@ -131,7 +131,7 @@ fn add_self_registered_nodes(
     mut known: Vec<ProbeTarget>,
 ) -> Vec<ProbeTarget> {
     for target in registry.entries(forest).iter().filter_map(ProbeTarget::from_entry) {
-        let is_known = known.iter().any(|known| known.node == target.node);
+        let is_known = known.iter().any(|other| other.node == target.node);
         if !is_known && registry.tombstone(forest, &target.node).is_none() {
             known.push(target);
         }

@@ -50,7 +50,7 @@ pub(super) fn run(args: &UseArgs, cx: &CommandContext<'_>) -> Result<CommandOutp
         return Ok(CommandOutput::new(json!({"forest_id": current}), text));
     };
     let (forests, problem) = provider::list_forests(cx)?;
-    let forests: Vec<String> = forests.into_iter().map(|forests| forests.forest_id).collect();
+    let forests: Vec<String> = forests.into_iter().map(|listing| listing.forest_id).collect();
     if !forests.contains(forest) {
         // If a registry could not be read, the forest may be in it, so report that error instead.
         return Err(problem.unwrap_or_else(|| CliError::not_found(Reason::ForestUnknown, forest, &forests)));

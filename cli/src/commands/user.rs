@@ -165,7 +165,7 @@ impl ForestCommand for UserCommand {
     }
 }
 
-/// Locates the forest's nodes. It reads the plan again, because the plan may have changed before the caller took the lock.
+/// Locates the forest's nodes. It reads the record again, because it may have changed before the caller took the lock.
 async fn locate_forest<'a, P: Provider>(
     provider: &'a P,
     registry: &Registry,
@@ -226,8 +226,8 @@ impl UserAddArgs {
     ) -> Result<CommandOutput, CliError> {
         let id = &forest.record.id;
         let name = &self.user;
-        let store = forest.provider.registry_client();
-        let secrets = store.read_secrets(id)?;
+        let registry_client = forest.provider.registry_client();
+        let secrets = registry_client.read_secrets(id)?;
         require_ingress_support(forest, &secrets).await?;
         let existing = find_user(id, &secrets, name)?;
         let key = match (keyring.read_public_key(name)?, &existing) {
@@ -237,10 +237,10 @@ impl UserAddArgs {
             (_, Some(existing)) => return Err(missing_seed_error(id, existing)),
         };
         let existed = existing.is_some();
-        store.update_secrets(id, |secrets| {
+        registry_client.update_secrets(id, |secrets| {
             Ok(secrets.with_user(&self.updated_user(id, secrets, &key, existed)?))
         })?;
-        let secrets = store.read_secrets(id)?;
+        let secrets = registry_client.read_secrets(id)?;
         let user = require_user(id, &secrets, name)?;
         // An unreachable node keeps the old permissions, so a command that may withdraw some needs every node to confirm.
         let revoked = (existed && self.permissions.changes_any_list()).then_some(name.as_str());
@@ -411,17 +411,18 @@ async fn remove_user<P: Provider>(
     progress: &mut ProgressReporter,
 ) -> Result<CommandOutput, CliError> {
     let id = &forest.record.id;
-    let store = forest.provider.registry_client();
-    let clients = store.read_secrets(id)?.clients();
+    let registry_client = forest.provider.registry_client();
+    let clients = registry_client.read_secrets(id)?.clients();
     let valid = clients.users.iter().map(|user| user.name.to_string());
     let names: Vec<String> = valid.chain(clients.invalid_entries).collect();
     let user: Option<UserName> = name.parse().ok();
     let has_local_key = user.as_ref().is_some_and(|user| keyring.users().contains(user));
-    if !names.iter().any(|names| names == name) && !has_local_key {
+    if !names.iter().any(|known| known == name) && !has_local_key {
         return Err(CliError::not_found(Reason::UserUnknown, name, &names));
     }
-    store.update_secrets(id, |secrets| Ok(secrets.without_user(name)))?;
-    let problem = wait_for_user_reload(forest, &store.read_secrets(id)?, Some(name), progress).await;
+    registry_client.update_secrets(id, |secrets| Ok(secrets.without_user(name)))?;
+    let problem =
+        wait_for_user_reload(forest, &registry_client.read_secrets(id)?, Some(name), progress).await;
     user.map_or(Ok(()), |user| keyring.delete_user(&user))?;
     let mut text = match problem {
         None => format!("revoked user {name} and deleted its key from this machine"),
@@ -450,8 +451,8 @@ async fn set_allowed_networks<P: Provider>(
     networks: Option<Vec<String>>,
 ) -> Result<CommandOutput, CliError> {
     let id = &forest.record.id;
-    let store = forest.provider.registry_client();
-    store.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
+    let registry_client = forest.provider.registry_client();
+    registry_client.update_secrets(id, |secrets| Ok(secrets.with_clients_from(networks.as_deref())))?;
     let allowed_from =
         networks.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
     let mut text = format!(
@@ -537,10 +538,8 @@ fn list_users(forest: &ForestId, secrets: &ClusterDocument) -> CommandOutput {
     }
     let rows =
         clients.users.iter().map(|user| vec![user.name.to_string(), permissions::summary(&user.permissions)]);
-    let allowed_from = clients
-        .from
-        .as_ref()
-        .map_or_else(|| "any address".to_owned(), |allowed_from| allowed_from.join(", "));
+    let allowed_from =
+        clients.from.as_ref().map_or_else(|| "any address".to_owned(), |networks| networks.join(", "));
     let text = format!(
         "{}\nclients may connect from {allowed_from}{invalid_note}",
         render_table(&["user", "permissions"], rows)

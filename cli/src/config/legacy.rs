@@ -165,7 +165,7 @@ mod tests {
         let root = parse_config(text).unwrap();
         names
             .iter()
-            .map(|name| display_value(&root, name).map_or(String::new(), |shown| shown.text))
+            .map(|name| display_value(&root, name).map_or(String::new(), |value| value.text))
             .collect()
     }
 

@@ -125,7 +125,7 @@ mod tests {
             err.contains("secrets.hetzner_api_token: the variable HETZNER_API_TOKEN is not set"),
             "{err}"
         );
-        let with_hcloud_token = [("MORPHEUS_TYPE", "cx23"), ("HCLOUD_TOKEN", "own")];
+        let with_hcloud_token = [("MORPHEUS_TYPE", "cx23"), ("HCLOUD_TOKEN", "t1")];
         assert!(read(&Environment::from(with_hcloud_token)).unwrap().1.is_none());
     }
 }

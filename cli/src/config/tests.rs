@@ -87,14 +87,14 @@ fn values_are_shown_and_secrets_are_masked() {
     let text = "registry: { username: u1, password: hunter2 }\nsecrets:\n  hetzner_api_token: \"${TOKEN}\"\n\
                 machine: { hetzner: { server_type_fallback: [a, b] } }\n";
     let root = raw::parse(text).unwrap();
-    let shown: Vec<_> = display_values(&root).into_iter().map(|shown| (shown.name, shown.text)).collect();
+    let actual: Vec<_> = display_values(&root).into_iter().map(|value| (value.name, value.text)).collect();
     let expected = [
         ("machine.hetzner.server_type_fallback", "[a, b]"),
         ("registry.username", "u1"),
         ("registry.password", "********"),
         ("secrets.hetzner_api_token", "******** (from ${TOKEN})"),
     ];
-    assert_eq!(shown, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
+    assert_eq!(actual, expected.map(|(name, text)| (name.to_owned(), text.to_owned())));
 }
 
 #[test]

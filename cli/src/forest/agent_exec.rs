@@ -99,8 +99,8 @@ pub async fn run(
             None => Ok(()),
         }
     };
-    let ((), read_stdout) = futures::join!(read_stderr, read_stdout);
-    read_stdout.map_err(io_error)?;
+    let ((), stdout_result) = futures::join!(read_stderr, read_stdout);
+    stdout_result.map_err(io_error)?;
     let status = child.wait().await.map_err(io_error)?;
     let value: Value = serde_json::from_str(&stdout_text).unwrap_or_default();
     if status.success() {

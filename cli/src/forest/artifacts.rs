@@ -97,7 +97,7 @@ pub fn is_safe_file_name(text: &str) -> bool {
 pub fn unused_artifacts(registry: &Registry, files: &[Artifact]) -> Vec<Artifact> {
     let used: Vec<Artifact> =
         ForestRecord::<Option<Binaries>>::all(registry).flat_map(|record| record.artifacts()).collect();
-    files.iter().filter(|file| !used.iter().any(|used| used.file == file.file)).cloned().collect()
+    files.iter().filter(|file| !used.iter().any(|artifact| artifact.file == file.file)).cloned().collect()
 }
 
 /// Returns the total number of nodes in all forests that use the share. Each holds one connection to it.

@@ -262,14 +262,14 @@ impl ForestSnapshot<'_> {
     }
 
     fn clock_skew_finding(&self) -> Option<DoctorFinding> {
-        let skews = |report: &HealthReport| {
+        let clock_skew = |report: &HealthReport| {
             let checks = report.checks.iter();
             let latest = checks.iter().filter_map(|(_, check)| check.time.parse::<Timestamp>().ok()).max()?;
             let seconds = latest.duration_since(self.now).as_secs();
             (!(-MAX_CLOCK_BEHIND_SECS..=MAX_CLOCK_AHEAD_SECS).contains(&seconds))
                 .then(|| (report.node_id.clone(), seconds))
         };
-        let skews: Vec<_> = self.reports().filter_map(skews).collect();
+        let skews: Vec<_> = self.reports().filter_map(clock_skew).collect();
         let (_, seconds) = skews.first()?;
         let direction = if *seconds > 0 { "ahead of" } else { "behind" };
         Some(DoctorFinding {

@@ -208,7 +208,8 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let env = Environment::from([("XDG_CONFIG_HOME", home.path().to_str().unwrap())]);
         let keyring = Keyring::for_forest(&"grove".parse().unwrap(), &env).unwrap();
-        let (app, shop): (UserName, UserName) = ("app".parse().unwrap(), "shop".parse().unwrap());
+        let app: UserName = "app".parse().unwrap();
+        let shop: UserName = "shop".parse().unwrap();
         assert_eq!(keyring.read_public_key(&app).unwrap(), None);
         let key = keyring.generate_key(&app).unwrap();
         assert_eq!(keyring.read_public_key(&app).unwrap(), Some(key));

@@ -67,7 +67,7 @@ pub trait RegistryAccess {
 /// Applies a change to a forest record, and returns the new record and the nodes to provision.
 ///
 /// # Errors
-/// Returns the change's own error, or an error of [`Ledger::update`].
+/// Returns the change's own error, or an error of [`RegistryAccess::update`].
 pub fn update_record<P>(
     access: &(impl RegistryAccess + ?Sized),
     change: impl Fn(&Registry) -> Result<ForestRecordChange<P>, CliError>,
@@ -352,7 +352,7 @@ pub(crate) struct LocatedNodes {
 /// Sets the forest's CA on the non-loopback targets that serve HTTPS, because their traffic could be intercepted. If
 /// the CA cannot be read, they are probed unencrypted.
 fn attach_ca_to_targets(
-    store: &RegistryClient,
+    registry_client: &RegistryClient,
     registry: &Registry,
     forest: &ForestId,
     targets: &mut [ProbeTarget],
@@ -365,7 +365,7 @@ fn attach_ca_to_targets(
     if !targets.iter().any(serves_https) {
         return;
     }
-    let secrets = store.read_secrets(forest).inspect_err(|err| {
+    let secrets = registry_client.read_secrets(forest).inspect_err(|err| {
         tracing::debug!(error = err.message.as_str(), "failed to read the CA; probing nodes unencrypted");
     });
     let trust = secrets.ok().and_then(|secrets| Some(secrets.record()?.trusted_cas()?.certificates()));

@@ -1,6 +1,6 @@
 //! Rotates a forest's route password and its system account user.
 //!
-//! The rotation is recorded in the forest's secrets (`forest_core::secrets::rotation`). Agents apply it and report
+//! The rotation is recorded in the forest's secrets (`forest_core::cluster_record::rotation`). Agents apply it and report
 //! their progress in `/health`. This module starts a rotation, advances it once every node has completed the current
 //! stage, and waits for the last stage. If the command is killed, running it again resumes the same rotation.
 
@@ -56,8 +56,8 @@ fn next_action(record: &ClusterRecord, node_health: &[NodeHealth], has_started: 
         return if has_started { RotationAction::Done } else { RotationAction::Begin };
     }
     // An unreachable node makes the others unhealthy, so report only the unreachable ones.
-    let any_unreachable = node_health.iter().any(|node_health| node_health.health.is_err());
-    let lagging = node_health.iter().filter(|node_health| !any_unreachable || node_health.health.is_err());
+    let any_unreachable = node_health.iter().any(|node| node.health.is_err());
+    let lagging = node_health.iter().filter(|node| !any_unreachable || node.health.is_err());
     let lagging: Vec<_> = lagging
         .filter_map(|node_health| Some((node_health.node.clone(), lag_cause(node_health, progress)?)))
         .collect();
@@ -196,8 +196,8 @@ impl SecretRotator<'_> {
                     tokio::time::sleep(POLL_INTERVAL).await;
                     probe_count += 1;
                     if probe_count % PROBES_PER_READ == 0 {
-                        (secrets, targets) =
-                            (self.registry_client.read_secrets(self.forest)?, (self.targets)()?);
+                        secrets = self.registry_client.read_secrets(self.forest)?;
+                        targets = (self.targets)()?;
                     }
                 }
             }

@@ -92,7 +92,7 @@ impl<P: Provider> LocatedForest<'_, P> {
         Ok(outcomes)
     }
 
-    /// Asks a node's agent whether it would accept the arguments of [`Forest::run_agent_upgrade`]. The node is not changed.
+    /// Asks a node's agent whether it would accept the arguments of [`Self::run_agent_upgrade`]. The node is not changed.
     ///
     /// # Errors
     /// The agent's reason for refusing, or the reason that it is unreachable.
@@ -163,7 +163,7 @@ struct UpgradeOrder {
 
 impl UpgradeOrder {
     fn is_down(&self, node: &NodeId) -> bool {
-        self.down_nodes.iter().any(|(down_nodes, _)| down_nodes == node)
+        self.down_nodes.iter().any(|(id, _)| id == node)
     }
 
     /// Returns the nodes that must accept the new binaries before they are recorded, given the upgrade's `order`.

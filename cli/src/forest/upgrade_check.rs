@@ -333,8 +333,8 @@ mod tests {
         assert_eq!(error.reason, Reason::EngineUnsupported);
     }
 
-    fn baseline(store_versions: &str, streams: Result<StreamInventory, String>) -> UpgradeBaseline {
-        let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_versions.parse().unwrap())]);
+    fn baseline(store_version: &str, streams: Result<StreamInventory, String>) -> UpgradeBaseline {
+        let store_versions = BTreeMap::from([("n-1".parse().unwrap(), store_version.parse().unwrap())]);
         UpgradeBaseline {
             running_versions: store_versions.clone(),
             store_versions,
@@ -345,8 +345,8 @@ mod tests {
 
     #[test]
     fn older_server_requires_the_downgrade_flag() {
-        let allows = |store_versions: &str, new_version: &str, downgrade| {
-            baseline(store_versions, Ok(StreamInventory::default()))
+        let allows = |store_version: &str, new_version: &str, downgrade| {
+            baseline(store_version, Ok(StreamInventory::default()))
                 .check_target_version(new_version.parse().unwrap(), downgrade)
         };
         assert_eq!(allows("2.12.8", "2.15.1", false), Ok(()));

@@ -46,7 +46,7 @@ pub(crate) trait ForestCommand {
         &self,
         provider: &P,
         registry: Registry,
-        plan: ForestRecord<P::Binaries>,
+        record: ForestRecord<P::Binaries>,
         cx: &CommandContext<'_>,
     ) -> Result<CommandOutput, CliError>;
 
@@ -177,21 +177,21 @@ pub(crate) async fn run_on_forest(
     let mut known_names = Vec::new();
     let id = name.parse::<ForestId>().ok();
     if let Some(local) = open_local_provider(cx.env)? {
-        let registry = local.store.read()?;
-        if let Some(plan) = id.as_ref().and_then(|id| local::LocalForestPlan::find(&registry, id)) {
-            return command.run(&local, registry, plan, cx).await;
+        let registry = local.registry_client.read()?;
+        if let Some(record) = id.as_ref().and_then(|id| local::LocalForestRecord::find(&registry, id)) {
+            return command.run(&local, registry, record, cx).await;
         }
         known_names.extend(registry.forest_names());
     }
-    if let Some(store) = open_configured_registry(cx)? {
-        let registry = store.read()?;
+    if let Some(registry_client) = open_configured_registry(cx)? {
+        let registry = registry_client.read()?;
         if let Some(id) = id.filter(|id| registry.forest(id).is_some() || !registry.entries(id).is_empty()) {
-            if let Some(plan) = ssh::find_plan(&registry, &id) {
-                return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await;
+            if let Some(record) = ssh::find_record(&registry, &id) {
+                return command.run(&SshProvider::open(cx.config_path, cx.env)?, registry, record, cx).await;
             }
-            return match hetzner::record::find_plan(&registry, &id) {
-                Some(plan) => {
-                    command.run(&HetznerProvider::open(cx.config_path, cx.env)?, registry, plan, cx).await
+            return match hetzner::record::find_record(&registry, &id) {
+                Some(record) => {
+                    command.run(&HetznerProvider::open(cx.config_path, cx.env)?, registry, record, cx).await
                 }
                 None => command.run_on_unmanaged(&registry, &id, cx).await,
             };
@@ -249,7 +249,7 @@ pub(crate) fn list_forests(
 ) -> Result<(Vec<ForestListing>, Option<CliError>), CliError> {
     let local = open_local_provider(cx.env)?;
     let mut forests = match &local {
-        Some(local) => summarize_forests(&local.store.read()?),
+        Some(local) => summarize_forests(&local.registry_client.read()?),
         None => Vec::new(),
     };
     for (forest, local) in forests.iter_mut().zip(local.iter().cycle()) {
@@ -257,10 +257,10 @@ pub(crate) fn list_forests(
             local.nodes_with_directory(&id).iter().filter(|node| local.is_agent_running(&id, node)).count()
         });
     }
-    match open_configured_registry(cx).and_then(|store| store.map(|store| store.read()).transpose()) {
+    match open_configured_registry(cx).and_then(|client| client.map(|client| client.read()).transpose()) {
         Ok(registry) => forests.extend(registry.iter().flat_map(summarize_forests)),
-        Err(failure) if local.is_none() => return Err(failure),
-        Err(failure) => return Ok((forests, Some(failure))),
+        Err(error) if local.is_none() => return Err(error),
+        Err(error) => return Ok((forests, Some(error))),
     }
     Ok((forests, None))
 }
@@ -288,9 +288,10 @@ fn summarize_forest(registry: &Registry, id: &ForestId) -> ForestListing {
 
 /// Returns the members of a forest, or `None` if morpheus did not plant it.
 pub(crate) fn forest_members(registry: &Registry, id: &ForestId) -> Option<Vec<NodeId>> {
-    let local_members = local::LocalForestPlan::find(registry, id).map(|plan| plan.members);
-    let remote_plan = || hetzner::record::find_plan(registry, id).or_else(|| ssh::find_plan(registry, id));
-    local_members.or_else(|| remote_plan().map(|plan| plan.members))
+    let local_members = local::LocalForestRecord::find(registry, id).map(|record| record.members);
+    let remote_record =
+        || hetzner::record::find_record(registry, id).or_else(|| ssh::find_record(registry, id));
+    local_members.or_else(|| remote_record().map(|record| record.members))
 }
 
 /// Returns the name of the only local forest, if there is exactly one and no other registry is configured.
@@ -305,7 +306,7 @@ pub(crate) fn sole_local_forest(env: &Environment) -> Option<String> {
 
 /// Returns the names of the local forests.
 fn local_forest_names(env: &Environment) -> Result<Vec<String>, CliError> {
-    let registry = open_local_provider(env)?.map(|local| local.store.read()).transpose()?;
+    let registry = open_local_provider(env)?.map(|local| local.registry_client.read()).transpose()?;
     Ok(registry.map(|registry| registry.forest_names()).unwrap_or_default())
 }
 

@@ -316,19 +316,19 @@ impl Ui {
     }
 
     /// Prints an error and returns its exit code.
-    pub fn report_failure(&self, failure: &CliError) -> ExitCode {
-        let error = json!({"error": failure.to_json()});
-        if !self.is_machine_readable() || print_stdout(&self.serialize(&error)).is_err() {
-            self.print_error(failure);
+    pub fn report_error(&self, error: &CliError) -> ExitCode {
+        let json = json!({"error": error.to_json()});
+        if !self.is_machine_readable() || print_stdout(&self.serialize(&json)).is_err() {
+            self.print_error(error);
         }
-        ExitCode::from(failure.exit_kind() as u8)
+        ExitCode::from(error.exit_kind() as u8)
     }
 
-    fn print_error(&self, failure: &CliError) {
+    fn print_error(&self, error: &CliError) {
         let prefix = if self.colours.stderr { colour::error_prefix() } else { "error:".to_owned() };
         let mut stderr = io::stderr().lock();
         // If stderr is closed, the error cannot be reported anywhere.
-        let _ = writeln!(stderr, "{prefix} {}", sanitize::text(&failure.message));
+        let _ = writeln!(stderr, "{prefix} {}", sanitize::text(&error.message));
     }
 }
 

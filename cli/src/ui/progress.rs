@@ -46,14 +46,14 @@ impl ProgressReporter {
     pub(crate) fn new(
         spinners: Option<SharedSpinners>,
         is_silent: bool,
-        interruption: InterruptState,
+        interrupt_state: InterruptState,
     ) -> Self {
-        let kind = match (is_silent, spinners) {
+        let mode = match (is_silent, spinners) {
             (true, _) => ProgressMode::Silent,
             (false, Some(spinners)) => ProgressMode::Spinners(spinners),
             (false, None) => ProgressMode::Lines,
         };
-        Self::with_mode(kind, interruption)
+        Self::with_mode(mode, interrupt_state)
     }
 
     fn with_mode(mode: ProgressMode, interrupt_state: InterruptState) -> Self {
@@ -71,7 +71,7 @@ impl ProgressReporter {
         self
     }
 
-    /// Returns the command line that resumes the work. See [`Interruption::resume_command`].
+    /// Returns the command line that resumes the work. See [`InterruptState::resume_command`].
     pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
         self.interrupt_state.resume_command(extra_options)
     }

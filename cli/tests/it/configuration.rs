@@ -42,7 +42,7 @@ fn legacy_config_is_read_and_its_unused_sections_are_reported() {
     std::fs::write(&path, text).unwrap();
     let output = home.run(&["config", "get", "machine.provider"]).assert_exit_code(0);
     assert_eq!(output.stdout, "local\n");
-    assert!(output.stderr.contains("may be deleted: provisioning\n"), "{output:?}");
+    assert!(output.stderr.contains("can be deleted: provisioning\n"), "{output:?}");
     home.run_plant(&["-n", "2", "--dry-run"]).assert_exit_code(0);
 }
 
@@ -134,13 +134,13 @@ fn config_in_the_current_directory_cannot_leak_secrets() {
     // A file that is named explicitly is validated before it is used.
     std::fs::write(&file, config("${AWS_SECRET}")).unwrap();
     let bad_variable = run(&["list", "--config", "config.yaml"]).assert_exit_code(78);
-    assert!(bad_variable.stderr.contains("AWS_SECRET may not stand here"), "{bad_variable:?}");
+    assert!(bad_variable.stderr.contains("the variable AWS_SECRET is not allowed"), "{bad_variable:?}");
     std::fs::write(&file, config("plain")).unwrap();
     std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o664)).unwrap();
     for arguments in [&["list"][..], &["config", "list"], &["plant", "local"]] {
         let writable_by_others =
             run(&[arguments, &["--config", "config.yaml"]].concat()).assert_exit_code(78);
-        assert!(writable_by_others.stderr.contains("can be written by others"), "{writable_by_others:?}");
+        assert!(writable_by_others.stderr.contains("is writable by other users"), "{writable_by_others:?}");
     }
     assert!(server.accept().is_err(), "morpheus must not connect to the registry server");
 }

@@ -55,7 +55,7 @@ fn killed_plant_is_completed_by_running_it_again() {
         // If the kill came before the record was written, this plants a new forest. If it came after completion, the
         // name is taken.
         let rerun = home.run_plant(&["medium", "--name", "grove"]);
-        assert!(rerun.code == Some(0) || rerun.stderr.contains("is there already"), "{rerun:?}");
+        assert!(rerun.code == Some(0) || rerun.stderr.contains("already exists"), "{rerun:?}");
         assert_complete_forest(&home);
         tear_down_and_assert_removed(&home);
     }

@@ -98,7 +98,7 @@ impl TempHome {
             let text = std::fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
             String::from_utf8_lossy(&text).contains(&needle)
         };
-        let entries = std::fs::read_dir("failed to list /proc").expect("failed to list /proc").flatten();
+        let entries = std::fs::read_dir("/proc").expect("failed to list /proc").flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());
         pids.filter(|pid| mentions_path(*pid, "cmdline") || mentions_path(*pid, "environ")).collect()
     }

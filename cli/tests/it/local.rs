@@ -55,7 +55,7 @@ fn text_output_shows_tables_and_a_client_url() {
         home.run(&["grow", "grove"])
             .assert_exit_code(0)
             .stdout
-            .contains("1 of 1 node answer; 2 clients, the agents' own among them")
+            .contains("1 of 1 node reachable; 2 clients (including the agents' connections)")
     );
     let unconfirmed = home.run(&["teardown", "grove"]).assert_exit_code(2);
     assert!(unconfirmed.stderr.contains("--yes"), "{unconfirmed:?}");
@@ -90,7 +90,7 @@ fn plant_timeout_names_the_unhealthy_node_and_its_check() {
     let message = timed_out["error"]["message"].as_str().unwrap();
     for part in [
         "1 of 3",
-        "grove-node-2: nats:jetstream: no leader here (jetstream_no_leader)",
+        "grove-node-2: nats:jetstream: the meta group has no leader (jetstream_no_leader)",
         "morpheus logs grove grove-node-2",
     ] {
         assert!(message.contains(part), "{message}");
@@ -143,7 +143,8 @@ fn auto_grow_adds_nodes_under_load_within_the_limit_and_cooldown() {
     let in_cooldown = auto(&[]);
     assert_eq!(in_cooldown.json()["added"], json!([]));
     assert!(
-        in_cooldown.stderr.contains("no other for") && in_cooldown.stderr.contains("seconds"),
+        in_cooldown.stderr.contains("the cooldown after the last added node ends in")
+            && in_cooldown.stderr.contains("seconds"),
         "{in_cooldown:?}"
     );
     assert_eq!(auto(&["--cooldown", "0"]).json()["added"], json!(["grove-node-3"]));
@@ -235,7 +236,8 @@ fn logs_can_be_filtered_by_node_and_time_and_followed() {
     assert_eq!(lines.iter().filter(|line| line["source"] == "engine").count(), 3);
     let node_logs = home.run(&["logs", "grove", "grove-node-2"]).assert_exit_code(0).stdout;
     assert!(
-        node_logs.lines().all(|line| line.starts_with("grove-node-2 ")) && node_logs.contains("up"),
+        node_logs.lines().all(|line| line.starts_with("grove-node-2 "))
+            && node_logs.contains("fake agent is up"),
         "{node_logs}"
     );
     assert_eq!(
@@ -248,12 +250,12 @@ fn logs_can_be_filtered_by_node_and_time_and_followed() {
         "--tail 1 must print one line per node"
     );
     let unknown_node = home.run(&["logs", "grove", "grove-node-9"]).assert_exit_code(3);
-    assert!(unknown_node.stderr.contains("known: grove-node-1, grove-node-2"), "{unknown_node:?}");
+    assert!(unknown_node.stderr.contains("known nodes: grove-node-1, grove-node-2"), "{unknown_node:?}");
 
     let mut follow =
         home.command(&["logs", "grove", "grove-node-1", "-f"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(follow.stdout.take().unwrap()).lines().map(Result::unwrap);
-    assert!(lines.any(|line| line.contains("up")));
+    assert!(lines.any(|line| line.contains("fake agent is up")));
     let log = home.state_dir().join("forests/grove/grove-node-1/agent.log");
     let mut log = std::fs::File::options().append(true).open(log).unwrap();
     std::io::Write::write_all(&mut log, b"something new\n").unwrap();

@@ -1,6 +1,6 @@
 //! `plant local` on a machine that has no usable nats-server.
 
-use std::fs::{self};
+use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 use std::process::Command;

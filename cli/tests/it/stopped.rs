@@ -39,7 +39,7 @@ fn interrupted_plant_prints_working_resume_and_undo_commands() {
     let plant = spawn_with_stderr(&mut plant);
     wait_until("plant has started a process", || !home.pids_using("forests/").is_empty());
     let stderr = interrupt(plant, Signal::INT);
-    let resume = value_after(&stderr, "to go on:");
+    let resume = value_after(&stderr, "to resume:");
     let undo = value_after(&stderr, "to undo:");
     let name = undo.strip_prefix("morpheus teardown ").expect(undo).to_owned();
     assert!(resume.contains("medium") && resume.ends_with(&format!("--name {name}")), "{resume}");
@@ -73,8 +73,8 @@ fn command_waiting_for_the_registry_lease_can_be_interrupted() {
         std::fs::read_to_string(&lock).is_ok_and(|text| text.trim() == teardown.id().to_string())
     });
     let stderr = interrupt(teardown, Signal::TERM);
-    assert!(stderr.contains("what is left of forest grove goes on running"), "{stderr}");
-    assert_eq!(value_after(&stderr, "to go on:"), "morpheus teardown grove");
+    assert!(stderr.contains("the remaining nodes of forest grove keep running"), "{stderr}");
+    assert_eq!(value_after(&stderr, "to resume:"), "morpheus teardown grove");
     assert_eq!(
         home.registry()["forests"]["grove"]["status"],
         "active",

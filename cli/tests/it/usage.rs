@@ -37,7 +37,7 @@ fn plant_cloud_reports_each_missing_setting() {
     let (reason_code, message) = plant_error(1);
     assert!(reason_code == "hetzner_no_token" && message.contains("HCLOUD_TOKEN"), "{message}");
     let output = home.run(&["plant"]).assert_exit_code(1);
-    assert!(output.stderr.contains("no API token"), "{output:?}");
+    assert!(output.stderr.contains("no Hetzner Cloud API token"), "{output:?}");
 }
 
 #[test]
@@ -73,7 +73,7 @@ fn unknown_forest_or_command_gets_a_suggestion() {
     for command in ["status", "grow", "logs", "teardown"] {
         let output = home.run(&[command, "grvoe"]).assert_exit_code(3);
         assert!(
-            output.stderr.contains("no forest `grvoe` (did you mean `grove`?); known: grove"),
+            output.stderr.contains("forest `grvoe` not found (did you mean `grove`?); known forests: grove"),
             "{output:?}"
         );
     }
@@ -130,7 +130,9 @@ fn missing_binaries_are_reported_with_advice() {
     let output = home.run(&["plant", "local", "--agent-binary", "/bin/true"]);
     // A developer's machine may have a nats-server in `/usr/bin`.
     assert!(
-        ["nats-server/releases", "no forest-agent"].iter().any(|expected| output.stderr.contains(expected)),
+        ["nats-server/releases", "is not a forest-agent binary"]
+            .iter()
+            .any(|expected| output.stderr.contains(expected)),
         "{output:?}"
     );
     let output = home.run(&["plant", "local", "--agent-binary", "nothing-here"]).assert_exit_code(1);

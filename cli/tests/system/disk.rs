@@ -52,6 +52,9 @@ fn teardown_succeeds_on_a_full_disk() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{stderr}");
-    assert!(stdout.contains("grove is gone") && stdout.contains("\"forests\": []"), "{stdout}{stderr}");
+    assert!(
+        stdout.contains("grove has been torn down") && stdout.contains("\"forests\": []"),
+        "{stdout}{stderr}"
+    );
     assert_eq!(home.pids_using("forests/"), [0; 0]);
 }

@@ -59,8 +59,8 @@ pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[JoinSlot]
 }
 
 impl ClusterDocument {
-    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expected_voters` is the expected number of voters,
-    /// or `None` for an exclusive slot.
+    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expected_voters` is `None` for an
+    /// exclusive slot.
     ///
     /// Returns `None` if the node already has a slot or must wait for other joining nodes.
     #[must_use]

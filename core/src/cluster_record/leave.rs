@@ -12,7 +12,7 @@ use crate::id::NodeId;
 use crate::registry::CorruptDocument;
 use crate::time::rfc3339;
 
-/// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`Stage::Moving`].
+/// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`LeaveStage::Moving`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaveStage {
     /// The node still serves while its data is evacuated.

@@ -11,7 +11,7 @@ use crate::binary::Sha256;
 
 const CLIENTS_KEY: &str = "clients";
 /// The first character of a user's public nkey.
-const NKEY: char = 'U';
+const USER_NKEY_PREFIX: char = 'U';
 /// Maximum length of a user name, which becomes part of file names.
 const MAX_NAME_LEN: usize = 64;
 /// Maximum length of a subject, in bytes.
@@ -109,7 +109,7 @@ impl FromStr for PublicNkey {
 
     /// Validates the key, because one invalid key makes nats-server reject its whole configuration.
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
-        let is_valid = text.starts_with(NKEY) && nkeys::from_public_key(text).is_ok();
+        let is_valid = text.starts_with(USER_NKEY_PREFIX) && nkeys::from_public_key(text).is_ok();
         is_valid.then(|| Self(text.to_owned())).ok_or(InvalidUserField("not a valid public user nkey"))
     }
 }
@@ -139,7 +139,7 @@ text! { UserName NatsSubject InboxPrefix PublicNkey }
 pub enum UserPermissions {
     /// The user may publish and subscribe to every subject, including the JetStream API.
     Unrestricted,
-    /// The user may use only the listed subjects and its own inbox ([`User::inbox`]).
+    /// The user may use only the listed subjects and its own inbox ([`ExternalUser::inbox`]).
     Limited(AllowLists),
 }
 
@@ -164,8 +164,8 @@ impl UserPermissions {
         }
     }
 
-    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form that is stored on the share
-    /// and printed by `morpheus user`. The lists of an unrestricted user are empty.
+    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form that is stored on the
+    /// share and printed by `morpheus user`. The lists of an unrestricted user are empty.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let lists = self.allow_lists().cloned().unwrap_or_default();
@@ -212,8 +212,8 @@ pub struct ExternalUser {
 }
 
 impl ExternalUser {
-    /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix, because
-    /// a subscription to `_INBOX.>` would also receive the replies to other clients.
+    /// Returns the prefix of the subjects on which the user receives replies. A limited user has its own prefix,
+    /// because a subscription to `_INBOX.>` would also receive the replies to other clients.
     #[must_use]
     pub fn inbox(&self) -> InboxPrefix {
         match self.permissions {

@@ -28,8 +28,8 @@ pub struct JetStreamReport {
     pub leaderless: u64,
     /// Number of replicas on other nodes that are not current, for the streams that this node leads.
     pub replicas_behind: u64,
-    /// Up to [`Self::MAX_LISTED_STREAMS`] streams with a replica on this node. Leaderless streams come first, then those that this
-    /// node leads, each group largest first. Empty for callers that are neither local nor peers.
+    /// Up to [`Self::MAX_LISTED_STREAMS`] streams with a replica on this node. Leaderless streams come first, then
+    /// those that this node leads, each group largest first. Empty for callers that are neither local nor peers.
     pub details: Vec<StreamReport>,
 }
 

@@ -36,7 +36,7 @@ pub enum CommitBase {
 /// A request to replace a file with a staged one.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishRequest<'a> {
-    /// The file in the lease directory that [`Door::stage`] wrote.
+    /// The file in the lease directory that [`Backend::stage`] wrote.
     pub staged: &'a str,
     /// The destination path.
     pub target: &'a str,
@@ -66,7 +66,7 @@ pub trait Backend: Send + Sync {
     /// do, but the moves of some WebDAV servers do not.
     ///
     /// # Errors
-    /// Fails with [`Kind::UnsupportedStorage`] if the storage could lose updates.
+    /// Fails with [`BackendErrorKind::UnsupportedStorage`] if the storage could lose updates.
     fn verify_exclusion(&self) -> Result<(), BackendError> {
         Ok(())
     }
@@ -77,7 +77,7 @@ pub trait Backend: Send + Sync {
     /// Opens the file and reads all of it.
     ///
     /// # Errors
-    /// Fails with [`Kind::NotFound`] if the file does not exist.
+    /// Fails with [`BackendErrorKind::NotFound`] if the file does not exist.
     fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError>;
 
     /// Reads the file for the lease holder, whose update is based on the result. It never reuses a handle that another
@@ -92,7 +92,7 @@ pub trait Backend: Send + Sync {
     /// Creates a file durably. Never overwrites.
     ///
     /// # Errors
-    /// Fails with [`Kind::Exists`] if the path exists.
+    /// Fails with [`BackendErrorKind::Exists`] if the path exists.
     fn write_new(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
 
     /// Creates a file that does not need to survive a power failure.
@@ -106,14 +106,14 @@ pub trait Backend: Send + Sync {
     /// Creates a directory.
     ///
     /// # Errors
-    /// Fails with [`Kind::Exists`] if the path exists.
+    /// Fails with [`BackendErrorKind::Exists`] if the path exists.
     fn mkdir(&self, path: &str) -> Result<(), BackendError>;
 
     /// Moves a file or directory to an unused name. Never overwrites a file or a non-empty directory.
     ///
     /// # Errors
-    /// Fails with [`Kind::Exists`] or [`Kind::NotEmpty`] if `to` exists, and with [`Kind::NotFound`] if `from` does
-    /// not.
+    /// Fails with [`BackendErrorKind::Exists`] or [`BackendErrorKind::NotEmpty`] if `to` exists, and with
+    /// [`BackendErrorKind::NotFound`] if `from` does not.
     fn move_new(&self, from: &str, to: &str) -> Result<(), BackendError>;
 
     /// Moves a directory that contains `name` to an unused name. Exactly one of several concurrent callers succeeds.
@@ -130,7 +130,7 @@ pub trait Backend: Send + Sync {
     /// Removes an empty directory.
     ///
     /// # Errors
-    /// Fails with [`Kind::NotEmpty`], and changes nothing, if the directory is not empty.
+    /// Fails with [`BackendErrorKind::NotEmpty`], and changes nothing, if the directory is not empty.
     fn rmdir(&self, path: &str) -> Result<(), BackendError>;
 
     /// Removes a directory and its content if it contains `name`, so that it is never seen empty. Backends whose
@@ -143,35 +143,36 @@ pub trait Backend: Send + Sync {
     /// name recursively.
     ///
     /// # Errors
-    /// Fails with [`Kind::NotFound`] if the file does not exist.
+    /// Fails with [`BackendErrorKind::NotFound`] if the file does not exist.
     fn remove(&self, path: &str) -> Result<(), BackendError>;
 
     /// Returns the names in a directory, in any order.
     ///
     /// # Errors
-    /// Fails with [`Kind::NotFound`] if the directory does not exist.
+    /// Fails with [`BackendErrorKind::NotFound`] if the directory does not exist.
     fn list(&self, path: &str) -> Result<Vec<String>, BackendError>;
 
     /// Returns the modification time of a file or directory, according to the storage's clock.
     ///
     /// # Errors
-    /// Fails with [`Kind::NotFound`] if the path does not exist.
+    /// Fails with [`BackendErrorKind::NotFound`] if the path does not exist.
     fn modified(&self, path: &str) -> Result<Timestamp, BackendError>;
 
     /// Writes a staging file in the lease directory durably. The file must exist, so that a holder that has lost its
     /// lease creates nothing.
     ///
     /// # Errors
-    /// Fails with [`Kind::NotFound`] if the lease is lost.
+    /// Fails with [`BackendErrorKind::NotFound`] if the lease is lost.
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError>;
 
     /// Replaces `target` with a staged file. Readers see either the complete old file or the complete new one.
     ///
-    /// The target may be missing briefly if `base` is [`Base::Any`], or on a file system that cannot avoid it (CIFS).
+    /// The target may be missing briefly if `base` is [`CommitBase::Any`], or on a file system that cannot avoid it
+    /// (CIFS).
     ///
     /// # Errors
-    /// Fails with [`Kind::NotFound`] if the lease is lost or the target's directory is missing, and with
-    /// [`Kind::Changed`] if the target no longer matches `base`.
+    /// Fails with [`BackendErrorKind::NotFound`] if the lease is lost or the target's directory is missing, and with
+    /// [`BackendErrorKind::Changed`] if the target no longer matches `base`.
     fn publish(&self, request: &PublishRequest<'_>) -> Result<(), BackendError>;
 
     /// Makes published files in the directory of `path` durable. A backend whose `publish` is durable does not need it.

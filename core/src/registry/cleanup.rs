@@ -15,8 +15,8 @@ const MAX_LEFTOVERS_PER_PASS: usize = 100;
 /// Maximum depth of recursive removal. A lease directory has only one level.
 const MAX_REMOVAL_DEPTH: usize = 4;
 
-/// Removes old leftovers. Runs under the lease, after a commit. `listing` is a recent directory listing, if there is one.
-/// A failed removal is left to the next pass.
+/// Removes old leftovers. Runs under the lease, after a commit. `listing` is a recent directory listing, if there is
+/// one. A failed removal is left to the next pass.
 pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<String>>) {
     let names = listing.unwrap_or_else(|| cx.backend.list("").unwrap_or_default());
     let is_leftover = |name: &&String| {

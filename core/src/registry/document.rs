@@ -63,8 +63,8 @@ pub trait SharedDocument: Clone {
     /// Returns the document that represents a missing file.
     fn empty() -> Self;
 
-    /// Returns the document with its revision advanced past that of `previous`, which it replaces. Revisions identify the
-    /// newer of two copies.
+    /// Returns the document with its revision advanced past that of `previous`, which it replaces. Revisions identify
+    /// the newer of two copies.
     #[must_use]
     fn with_next_revision(self, previous: &Self) -> Self;
 

@@ -232,8 +232,8 @@ impl InstanceLock {
     /// that.
     ///
     /// # Errors
-    /// Returns [`InstanceError::Held`] if another process holds the lock, and an I/O error if the file cannot be opened
-    /// or locked.
+    /// Returns [`InstanceLockError::Held`] if another process holds the lock, and an I/O error if the file cannot be
+    /// opened or locked.
     pub fn acquire(path: &Path) -> Result<Self, InstanceLockError> {
         let deadline = SystemClock.boottime() + CHILD_EXEC_TIMEOUT;
         loop {
@@ -303,7 +303,7 @@ impl InstanceLock {
     /// it still holds the lock if the exec fails.
     ///
     /// # Errors
-    /// Returns [`InstanceError::Io`] if no file descriptor is available.
+    /// Returns [`InstanceLockError::Io`] if no file descriptor is available.
     pub fn duplicate_for_exec(&self) -> Result<OwnedFd, InstanceLockError> {
         let copy = self.file.try_clone().map_err(|source| io_error(&self.path, source))?;
         Ok(copy.into())

@@ -49,8 +49,8 @@ impl<'de> Visitor<'de> for UnsupportedVersionFinder {
 /// Checks the format that `bytes`, the content of the file `path`, declare.
 ///
 /// # Errors
-/// [`Kind::UnknownFormat`] if `format_version` is present and is not the integer 1. Invalid JSON passes, and is left to
-/// the document's own parser.
+/// [`BackendErrorKind::UnknownFormat`] if `format_version` is present and is not the integer 1. Invalid JSON passes,
+/// and is left to the document's own parser.
 pub(super) fn check_format_version(
     backend: &dyn Backend,
     path: &str,

@@ -4,14 +4,14 @@
 //! - [`model`] represents the file. [`register()`], [`change`] and [`forests`] are pure changes to it, and [`diff`]
 //!   displays them.
 //! - [`source_addresses`] determines the source addresses from which a node is accepted.
-//! - [`backend`] defines the storage backend trait, and [`fs`] implements it for a file system. The WebDAV backend is in
-//!   morpheus, because this crate has no HTTP.
+//! - [`backend`] defines the storage backend trait, and [`fs`] implements it for a file system. The WebDAV backend is
+//!   in morpheus, because this crate has no HTTP.
 //! - [`update()`] changes a document under the lease, including the changes of waiting updaters. [`read()`] reads a
 //!   document without the lease.
 //! - [`clock`], [`owner`] and [`RegistryTimeouts`] provide time, process identity and timeouts.
 //!
 //! Only the file system backend, safe file opening, file locks, process identity and the clock access the operating
-//! system. Every file on the share is opened through the safe-open module.
+//! system. Every file on the share is opened through [`safe_open`].
 
 pub mod backend;
 pub mod change;

@@ -91,14 +91,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_process_is_not_gone() {
+    fn this_process_has_not_exited() {
         let current = ProcessIdentity::current("test");
         assert!(current.pid_start > 0 && !current.boot_id.is_empty() && current.pid_ns.starts_with("pid:["));
         assert!(!current.has_exited(&current));
     }
 
     #[test]
-    fn owner_is_gone_when_reaped_or_its_pid_is_reused() {
+    fn owner_has_exited_when_reaped_or_its_pid_is_reused() {
         let current = ProcessIdentity::current("test");
         let mut child = Command::new("true").spawn().unwrap();
         child.wait().unwrap();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_is_gone_after_an_exec() {
+    fn owner_counts_as_exited_after_an_exec() {
         let current = ProcessIdentity::current("test");
         let before_exec = ProcessIdentity { image: "0123456789abcdef".into(), ..current.clone() };
         assert!(before_exec.has_exited(&current));
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn owner_from_another_boot_or_pid_namespace_is_never_gone() {
+    fn owner_from_another_boot_or_pid_namespace_never_counts_as_exited() {
         let current = ProcessIdentity::current("test");
         let dead = ProcessIdentity { pid_start: current.pid_start + 1, ..current.clone() };
         assert!(!ProcessIdentity { boot_id: "other".into(), ..dead.clone() }.has_exited(&current));

@@ -1,8 +1,8 @@
 //! Registration: the pure function that brings a node's own registry entry up to date.
 //!
 //! An agent owns only its own entry. It replaces another entry only if that entry certainly does not belong to a live
-//! node of another instance. If deciding this requires network access, the function returns [`ClaimError::NeedsProbe`],
-//! so that the caller can probe without holding the lease.
+//! node of another instance. If deciding this requires network access, the function returns
+//! [`RegistrationError::NeedsProbe`], so that the caller can probe without holding the lease.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -157,8 +157,8 @@ impl std::fmt::Display for EntryDisplay<'_> {
 /// Adds or updates the node's entry.
 ///
 /// # Errors
-/// Returns [`RegistrationError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting entries must
-/// be probed first.
+/// Returns [`RegistrationError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting
+/// entries must be probed first.
 pub fn register(
     registry: &Registry,
     registration: &Registration,

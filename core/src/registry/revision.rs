@@ -1,8 +1,9 @@
 //! Document revisions, which identify the newer of two copies. Every update increments the revision, because the clocks
 //! of different machines are not comparable. The module is pure.
 //!
-//! The key `revision` has the form `<lineage>.<count>`. The first part identifies the lineage, and differs for a document
-//! that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the loss.
+//! The key `revision` has the form `<lineage>.<count>`. The first part identifies the lineage, and differs for a
+//! document that was recreated from scratch. A program that drops unknown keys drops this one too, which reveals the
+//! loss.
 
 use serde_json::{Map, Value};
 
@@ -31,8 +32,8 @@ impl DocumentRevision {
     }
 }
 
-/// Increments the revision of `next`, which replaces `previous`. A document restored from a newer copy keeps that copy's
-/// revision.
+/// Increments the revision of `next`, which replaces `previous`. A document restored from a newer copy keeps that
+/// copy's revision.
 pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<String, Value>) {
     let current = DocumentRevision::from_json(previous);
     if DocumentRevision::from_json(next) != current {

@@ -51,7 +51,7 @@ impl From<UnreadableFile> for io::Error {
 /// Opens the regular file at `path` beneath `dir`. `mode` applies only if `flags` create the file.
 ///
 /// # Errors
-/// Returns the system error, or [`Unfit::NotRegular`] if the path is not a regular file.
+/// Returns the system error, or [`UnreadableFile::NotRegular`] if the path is not a regular file.
 pub fn open(dir: impl AsFd, path: &str, flags: OFlags, mode: Mode) -> io::Result<File> {
     let dir = dir.as_fd();
     let mode = if flags.contains(OFlags::CREATE) { mode } else { Mode::empty() };
@@ -86,7 +86,7 @@ pub fn open_dir(dir: impl AsFd, path: &str) -> io::Result<OwnedFd> {
 /// Reads the whole file at `path` beneath `dir`, opening it with the access mode `mode`.
 ///
 /// # Errors
-/// Fails like [`open`], or with [`Unfit::TooLarge`]. At most one byte more than the size limit is read.
+/// Fails like [`open`], or with [`UnreadableFile::TooLarge`]. At most one byte more than the size limit is read.
 pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
     let file = open(dir, path, mode, Mode::empty())?;
     let size = file.metadata()?.len();
@@ -106,7 +106,7 @@ pub fn read(dir: impl AsFd, path: &str, mode: OFlags) -> io::Result<Vec<u8>> {
 /// regular file.
 ///
 /// # Errors
-/// Returns the system error, or [`Unfit::NotRegular`] if the path is not a regular file.
+/// Returns the system error, or [`UnreadableFile::NotRegular`] if the path is not a regular file.
 pub fn open_configured(path: &Path) -> io::Result<File> {
     let flags = i32::try_from((OFlags::NONBLOCK | OFlags::NOCTTY).bits()).unwrap_or_default();
     require_regular(OpenOptions::new().read(true).custom_flags(flags).open(path)?)

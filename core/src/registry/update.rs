@@ -38,8 +38,8 @@ pub struct UpdateOptions {
     pub files: DocumentPaths,
     /// Whether to create a missing document. Set this only if the directory is certainly the right one.
     pub create_missing: bool,
-    /// The change in the serialized form that [`with_intent`](Document::with_intent) reads, so that the lease holder
-    /// can apply it while this update waits. If `None`, only this update applies the change.
+    /// The change in the serialized form that [`with_intent`](SharedDocument::with_intent) reads, so that the lease
+    /// holder can apply it while this update waits. If `None`, only this update applies the change.
     pub intent: Option<String>,
 }
 
@@ -355,12 +355,13 @@ where
     fn repair(&self, doc: &D) -> Result<Option<D>, BackendError> {
         let files = &self.options.files;
         let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, doc))?;
-        let cached = self.cached.and_then(|cached| repaired.as_ref().unwrap_or(doc).repaired_from(cached));
-        Ok(cached.or(repaired))
+        let repaired_from_cache =
+            self.cached.and_then(|cached| repaired.as_ref().unwrap_or(doc).repaired_from(cached));
+        Ok(repaired_from_cache.or(repaired))
     }
 
-    /// Applies the pending intents and then the change to `current`, and commits the result. If there is a repaired
-    /// document (`repaired`), it is used instead and is always written.
+    /// Applies the pending intents and then the change to `current`, and commits the result. If `repaired` is
+    /// given, it is used instead and is always written.
     fn apply(
         &mut self,
         lease: &Lease<'_>,

@@ -1,8 +1,8 @@
 //! Reads YAML configuration files. Every error names the key, line and column, and never shows another line.
 //!
-//! The text is parsed into an unvalidated tree ([`raw`]). A [`ConfigTable`] checks its keys, and each program converts the
-//! fields to its own configuration types. Invalid input yields a [`ConfigProblem`], which becomes a [`ConfigError`] once the
-//! file's path is added.
+//! The text is parsed into an unvalidated tree ([`raw`]). A [`ConfigTable`] checks its keys, and each program converts
+//! the fields to its own configuration types. Invalid input yields a [`ConfigProblem`], which becomes a [`ConfigError`]
+//! once the file's path is added.
 
 mod error;
 pub mod raw;

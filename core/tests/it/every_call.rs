@@ -118,7 +118,8 @@ fn crash_updaters_until(
     panic!("no injected crash produced the initial state");
 }
 
-/// Runs an update with a fault at call `fault_at`, then verifies recovery. Returns `false` if the update makes fewer calls.
+/// Runs an update with a fault at call `fault_at`, then verifies recovery. Returns `false` if the update makes fewer
+/// calls.
 fn run_with_fault<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
     start: InitialState,

@@ -134,7 +134,7 @@ impl Backend for ScheduledUpdater<'_> {
         read(path: &str) -> (Vec<u8>, VersionTag);
         write_new(path: &str, bytes: &[u8]) -> ();
         mkdir(path: &str) -> ();
-        move_new(candidates: &str, to: &str) -> ();
+        move_new(from: &str, to: &str) -> ();
         rmdir(path: &str) -> ();
         remove(path: &str) -> ();
         list(path: &str) -> Vec<String>;

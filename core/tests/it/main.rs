@@ -1,7 +1,7 @@
 //! Integration tests of the registry: its file format, its changes, and the update algorithm under faults, crashes,
 //! interleavings and contention.
 //!
-//! Tests written against [`bench::RegistryFixture`] work with any backend.
+//! Tests written against [`fixture::RegistryFixture`] work with any backend.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 

@@ -323,8 +323,8 @@ fn any_registry() -> impl Strategy<Value = Value> {
     })
 }
 
-/// Renders the registry without the data that agents own, and without entries that are not in `original_ids`. Updates must not
-/// change a byte of the result.
+/// Renders the registry without the data that agents own, and without entries that are not in `original_ids`. Updates
+/// must not change a byte of the result.
 fn render_foreign_data(registry: &Registry, original_ids: &[String]) -> String {
     let mut root: Value = serde_json::from_str(&registry.render()).unwrap();
     root["updated_at"] = Value::Null;

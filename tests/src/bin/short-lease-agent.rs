@@ -10,8 +10,8 @@ use forest_core::registry::RegistryTimeouts;
 fn main() -> ExitCode {
     let stale = std::env::var("STALE_MS").ok().and_then(|text| text.parse().ok()).map(Duration::from_millis);
     let stale_after = stale.expect("STALE_MS must be set to a number of milliseconds");
-    let limits = RegistryTimeouts::default();
+    let defaults = RegistryTimeouts::default();
     let registry_timeouts =
-        RegistryTimeouts { stale_after, overall: limits.overall.min(stale_after * 10), ..limits };
+        RegistryTimeouts { stale_after, overall: defaults.overall.min(stale_after * 10), ..defaults };
     forest_agent::main(&ProcessEnv { registry_timeouts, ..ProcessEnv::from_process() })
 }

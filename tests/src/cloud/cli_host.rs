@@ -11,9 +11,9 @@ use tempfile::TempDir;
 use super::SimulatedCloud;
 use crate::apache::{PASSWORD, USER};
 use crate::command::RunningCommand;
+use crate::executables::write_script;
 use crate::fake_hetzner::TOKEN;
 use crate::node::{agent_binary, built_binary};
-use crate::programs::write_script;
 
 /// The host name from which nodes would mount the share.
 const STORAGE_HOST: &str = "box.test";

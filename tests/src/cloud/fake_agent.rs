@@ -54,7 +54,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
     let time = "2026-11-22T20:16:55Z";
     let mut report = json!({
         "status": "pass", "version": "1", "releaseId": "0.1.0", "serviceId": node,
-        "role": "none", "cpu_hour": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
+        "role": "none", "cpu_history": [], "routes_encrypted": false, "founder": false, "witness": false, "notes": [],
         "load": {"cpu_percent": null, "mem_mb": null, "connections": null},
         "forest_id": node.rsplit_once("-node-").map_or("", |(forest, _)| forest), "node_id": node,
         "address": ip.to_string(), "uptime_seconds": 12, "step": step,

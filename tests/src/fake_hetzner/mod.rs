@@ -26,10 +26,11 @@ pub use world::{FakeProject, RecordedRequest};
 /// The only API token that the fake accepts.
 pub const TOKEN: &str = "canary-token-of-the-fake-hetzner-cloud-0123456789";
 
-/// The callback type of [`Hooks::on_subaccount_changed`]. It receives the user name, and the password or `None` after a deletion.
+/// The callback type of [`ApiHooks::on_subaccount_changed`]. It receives the user name, and the password or
+/// `None` after a deletion.
 pub type SubaccountCallback = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
 
-/// The callback type of [`Hooks::on_server_created`].
+/// The callback type of [`ApiHooks::on_server_created`].
 pub type ServerCreatedCallback = Arc<dyn Fn(u64, Value) + Send + Sync>;
 
 /// Callbacks that connect the fake API to simulated infrastructure. The callbacks for creating and deleting a server
@@ -153,10 +154,10 @@ impl FakeHetzner {
         let project = self.project();
         let belongs_to_node = |account: &Value| account["labels"]["node"] == node;
         let subaccount = project.resources("subaccounts").into_iter().rfind(belongs_to_node)?;
-        let create_request = |request: &&RecordedRequest| {
+        let is_create_request = |request: &&RecordedRequest| {
             request.path.ends_with("/subaccounts") && belongs_to_node(&request.body)
         };
-        let create_request = project.request_log.iter().rfind(create_request)?;
+        let create_request = project.request_log.iter().rfind(is_create_request)?;
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         Some(SubaccountCredentials {
             username: text(&subaccount["username"]),

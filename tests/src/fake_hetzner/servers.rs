@@ -32,11 +32,11 @@ pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult 
             json!({"server": server, "action": action, "next_actions": [next], "root_password": null}),
         )
     };
-    if let Some(created) = shared.hooks.on_server_created.clone() {
+    if let Some(on_created) = shared.hooks.on_server_created.clone() {
         let guard = CreationGuard(Arc::clone(shared), server_id);
         let body = body.clone();
         tokio::task::spawn_blocking(move || {
-            created(server_id, body);
+            on_created(server_id, body);
             drop(guard);
         });
     }
@@ -145,8 +145,8 @@ pub(super) fn delete(shared: &Arc<HandlerState>, server_id: u64) -> HandlerResul
         project.remove_server(server_id);
         project.start_action("delete_server", "server", server_id)
     };
-    let deleted = Arc::clone(&shared.hooks.on_server_deleted);
-    tokio::task::spawn_blocking(move || deleted(server_id));
+    let on_deleted = Arc::clone(&shared.hooks.on_server_deleted);
+    tokio::task::spawn_blocking(move || on_deleted(server_id));
     Ok((200, json!({"action": action})))
 }
 

@@ -130,14 +130,17 @@ async fn start_trees(
             ));
             continue;
         }
-        let said = |err: &dyn std::fmt::Display| {
+        let start_error = |err: &dyn std::fmt::Display| {
             format!("failed to start tree {name}: {}", observer_error(&tree.watches, &err.to_string()))
         };
         if settings.fault == Some(NimsForestFault::HalfStart) {
             tokio::time::sleep(settings.timeout / 2).await;
-            return Err(said(&"context deadline exceeded"));
+            return Err(start_error(&"context deadline exceeded"));
         }
-        application.start_observer(&tree.watches, Some(&tree.publishes)).await.map_err(|err| said(&err))?;
+        application
+            .start_observer(&tree.watches, Some(&tree.publishes))
+            .await
+            .map_err(|err| start_error(&err))?;
     }
     Ok(())
 }

@@ -68,7 +68,7 @@ mod tests {
     fn fault_names_are_parsed_and_unknown_names_are_rejected() {
         assert_eq!("exit:3".parse(), Ok(NimsForestFault::Exit(3)));
         assert_eq!("consumer_bound".parse(), Ok(NimsForestFault::ConsumerBound));
-        assert!("exit:".parse::<NimsForestFault>().is_err() && "mood".parse::<NimsForestFault>().is_err());
+        assert!("exit:".parse::<NimsForestFault>().is_err() && "nope".parse::<NimsForestFault>().is_err());
     }
 
     #[test]

@@ -21,7 +21,7 @@ use crate::client::JetStreamClient;
 use crate::netns::TestNetwork;
 use crate::node::{Node, NodeBuilder, node_builder};
 use crate::wait::{wait_for_value, wait_until};
-use crate::{fake_nimsforest, nats, programs};
+use crate::{executables, fake_nimsforest, nats};
 
 /// Writes a wrapper script that runs the fake NimsForest with `variables`, because the agent does not pass on its own
 /// environment.
@@ -36,7 +36,7 @@ pub fn write_wrapper_script(path: &Path, variables: &[(&str, &str)]) {
         let _ = writeln!(text, "export {name}='{value}'");
     }
     let _ = writeln!(text, "exec '{}' \"$@\"", fake_nimsforest::binary().display());
-    programs::write_script(path, &text);
+    executables::write_script(path, &text);
 }
 
 /// A forest whose nodes run on simulated hosts and use one share.
@@ -58,13 +58,13 @@ impl NimsForestFixture {
     /// Creates a forest with `hosts` hosts and no nodes.
     ///
     /// # Panics
-    /// Panics if [`Lab::new`] fails. It requires root.
+    /// Panics if [`TestNetwork::new`] fails. It requires root.
     #[must_use]
     pub fn new(hosts: usize) -> Self {
         Self::with_env(hosts, &[])
     }
 
-    /// Creates a forest like [`Forest::new`], with extra environment variables for the fake on every node.
+    /// Creates a forest like [`Self::new`], with extra environment variables for the fake on every node.
     ///
     /// # Panics
     /// Panics if the hosts cannot be created.

@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn event_log_yields_runs_overlaps_and_missing_messages() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("record");
+        let path = dir.path().join("events.jsonl");
         let text = r#"{"time":1,"node":"a","pid":5,"event":"started","start":7}
 {"time":2,"node":"a","pid":5,"event":"operational"}
 {"time":3,"node":"a","pid":5,"event":"consumed","payload":{"data":9}}

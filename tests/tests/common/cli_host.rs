@@ -31,7 +31,7 @@ impl LocalCli {
             command.arg("--engine-binary").arg(&self.engine);
         }
         // The default timeout of one minute is too short under load. Only a hang reaches this one.
-        let has_timeout_flag = ["plant", "grow", "rotate-secrets", "upgrade"].contains(&args[0]);
+        let has_timeout_flag = ["plant", "grow", "repair", "rotate-secrets", "upgrade"].contains(&args[0]);
         if has_timeout_flag && !args.contains(&"--timeout") {
             command.args(["--timeout", "5m"]);
         }
@@ -51,7 +51,7 @@ impl LocalCli {
         let path = self.state.path().join("broken-server");
         let engine = self.engine.display();
         let text = format!("#!/bin/sh\ncase \"$1\" in -v | --version) exec {engine} -v ;; esac\nexit 1\n");
-        forest_tests::programs::write_script(&path, &text);
+        forest_tests::executables::write_script(&path, &text);
         path.display().to_string()
     }
 
@@ -146,7 +146,7 @@ impl LocalCli {
         nodes.iter().map(version).collect()
     }
 
-    /// Upgrades to a server that cannot start, and returns the result once `node` is reported as not having come back.
+    /// Upgrades to a server that cannot start, and returns the result once `node` is reported as not recovered.
     ///
     /// The upgrade is retried because its short timeout can also expire before it begins, or at another node.
     #[track_caller]
@@ -154,7 +154,7 @@ impl LocalCli {
         let engine = self.write_broken_engine();
         let is_expected_failure = |(code, result): &(Option<i32>, Value)| {
             let message = result["error"]["message"].as_str().unwrap_or_default();
-            *code == Some(4) && message.contains(&format!("{node} did not come back"))
+            *code == Some(4) && message.contains(&format!("{node} did not recover after the upgrade"))
         };
         let upgrade = || self.run(&["upgrade", "grove", "--engine-binary", &engine, "--timeout", seconds]);
         wait_for_value(

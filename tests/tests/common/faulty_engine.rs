@@ -3,20 +3,20 @@
 use std::fs;
 use std::path::Path;
 
+use forest_tests::executables;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::programs;
 
 /// Writes a fake engine to `path`: a script that accepts any config check and otherwise runs `body`.
 pub(crate) fn write_fake_engine(path: &Path, body: &str) {
     // The agent passes `-t` to validate the config.
     let text = format!("#!/bin/sh\nfor arg in \"$@\"; do [ \"$arg\" = -t ] && exit 0; done\n{body}\n");
-    programs::write_script(path, &text);
+    executables::write_script(path, &text);
 }
 
 /// Copies the real nats-server to `path`.
 pub(crate) fn install_real_engine(path: &Path) {
-    programs::copy_executable(&nats::server(), path);
+    executables::copy_executable(&nats::server(), path);
 }
 
 /// Starts a node with a private engine binary, which `prepare` writes. Returns the node and the binary's path.

@@ -1,8 +1,8 @@
-//! Helpers for tests of binaries that the programs must refuse.
+//! Helpers for tests of binaries that forest-agent and morpheus must refuse.
 
 use std::path::Path;
 
-use forest_tests::{nats, programs};
+use forest_tests::{executables, nats};
 use serde_json::Value;
 
 /// Writes a script that acts as an agent of a release that cannot read state format 1.
@@ -12,7 +12,7 @@ pub(crate) fn write_incompatible_agent(path: &Path) {
                   echo '{\"error\": {\"reason\": \"state_format\", \"message\": \"reads only format 9\"}}'\n\
                   echo 'forest-agent: reads only format 9' >&2\n\
                   exit 78\n";
-    programs::write_script(path, script);
+    executables::write_script(path, script);
 }
 
 /// Asserts that a message names the fake server's version and says where to get a current one.

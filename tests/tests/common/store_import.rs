@@ -20,7 +20,7 @@ use serde_json::Value;
 use tokio::io::AsyncReadExt;
 
 use crate::common::cluster::TestForest;
-use crate::common::schema::assert_matches_schema as check_schema;
+use crate::common::schema::assert_matches_schema;
 
 /// A standalone nats-server that predates the forest. It uses the node's store and address.
 pub(crate) struct StandaloneServer {
@@ -130,7 +130,7 @@ pub(crate) async fn store_summary(js: Context) -> BTreeMap<String, Vec<String>> 
         // Servers report either 0 or 1 as the first sequence of an empty stream.
         let first = if state.messages > 0 { state.first_sequence } else { 0 };
         let mut summary = vec![format!(
-            "{} messages, {} bytes, {first}..{}, of {} subjects",
+            "{} messages, {} bytes, {first}..{}, {} subjects",
             state.messages, state.bytes, state.last_sequence, state.subjects_count
         )];
         let mut consumers = stream.consumers();
@@ -208,14 +208,14 @@ pub(crate) fn original_store_path(node: &Node) -> PathBuf {
 pub(crate) fn import_ok(node: &Node, args: &[&str]) -> Value {
     let (code, result) = run_import(node, args);
     assert_eq!(code, Some(0), "{result:#}");
-    check_schema("take-over", &result);
+    assert_matches_schema("import-store", &result);
     result
 }
 
 #[track_caller]
 pub(crate) fn import_refused(node: &Node, args: &[&str], reason: &str) -> String {
     let (code, result) = run_import(node, args);
-    check_schema("error", &result);
+    assert_matches_schema("error", &result);
     assert_eq!((code, result["error"]["reason"].as_str()), (Some(1), Some(reason)), "{result:#}");
     result["error"]["message"].as_str().unwrap().to_owned()
 }

@@ -73,7 +73,7 @@ fn status_fails_and_names_the_node_when_another_agent_responds() {
     // Retry, because a response that takes more than two seconds is reported as a timeout.
     let output = wait_until("`status` reaches the other node's agent", || {
         let output = grove.run(&["status"]);
-        (!String::from_utf8_lossy(&output.stderr).contains("no answer within")).then_some(output)
+        (!String::from_utf8_lossy(&output.stderr).contains("timed out after")).then_some(output)
     });
     assert_eq!(output.status.code(), Some(1));
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -151,10 +151,10 @@ fn check_covers_every_step_and_creates_no_files() {
             "registry",
             "firewall",
             "leave",
-            "take_over",
+            "store_import",
             "witness",
             "engine",
-            "front"
+            "ingress"
         ]
     );
     let step_named = |name: &str| steps.iter().find(|step| step["name"] == name).unwrap();

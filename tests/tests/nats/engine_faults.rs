@@ -47,15 +47,15 @@ fn non_executable_engine_is_reported_until_it_is_replaced() {
 #[ignore = "needs nats-server: make test"]
 fn crash_loop_is_reported_with_exit_code_and_log_tail() {
     let (node, engine) =
-        start_node_with_engine(|path| write_fake_engine(path, "echo 'the moon is full' >&2; exit 3"));
+        start_node_with_engine(|path| write_fake_engine(path, "echo 'simulated crash' >&2; exit 3"));
     let agent = node.agent_pid();
     let check = node.wait_for_reason("engine:process", "engine_crash_loop");
     assert_eq!(check["status"], "fail");
-    assert!(check["output"].as_str().unwrap().contains("the moon is full"), "{check:#}");
+    assert!(check["output"].as_str().unwrap().contains("simulated crash"), "{check:#}");
     let health = node.health();
     assert_eq!(health["engine"]["last_exit"]["code"], 3);
     assert!(health["engine"]["restarts"].as_u64().unwrap() >= 4);
-    assert!(log_tail(&node).contains("the moon is full"));
+    assert!(log_tail(&node).contains("simulated crash"));
     install_real_engine(&engine);
     assert_recovers(node, &engine, agent);
 }

@@ -21,14 +21,14 @@ const MAX_MEMORY_GROWTH_KIB: u64 = 64 << 10;
 type CreateFile = fn(&Path) -> bool;
 
 const HOSTILE_FILES: [(&str, CreateFile); 6] = [
-    ("a pipe stands there", |path| make_special_file(path, FileType::Fifo)),
-    ("a symbolic link stands there", |path| symlink("/dev/zero", path).is_ok()),
-    ("a directory stands there", |path| fs::create_dir_all(path.join("full")).is_ok()),
-    ("a socket stands there", |path| UnixListener::bind(path).is_ok()),
-    ("a device stands there", |path| {
+    ("found a pipe", |path| make_special_file(path, FileType::Fifo)),
+    ("found a symbolic link", |path| symlink("/dev/zero", path).is_ok()),
+    ("found a directory", |path| fs::create_dir_all(path.join("full")).is_ok()),
+    ("found a socket", |path| UnixListener::bind(path).is_ok()),
+    ("found a device", |path| {
         make_special_file(path, FileType::CharacterDevice) && fs::File::open(path).is_ok()
     }),
-    ("too big: ", |path| write_oversized_registry(path).is_ok()),
+    ("too large: ", |path| write_oversized_registry(path).is_ok()),
 ];
 
 /// Creates a FIFO, or a device node for `/dev/zero`.
@@ -148,7 +148,7 @@ fn peers_are_capped_when_the_registry_has_thousands_of_entries() {
         || grove.check("peers:reachable"),
         |check| {
             let output = check["output"].as_str().unwrap_or_default();
-            output.contains("portless (its cluster_port is no port), x-256 (one too many)")
+            output.contains("portless (invalid cluster_port), x-256 (too many peers)")
         },
     );
     assert!(check["peers"].as_array().unwrap().len() <= 255, "{check:#}");

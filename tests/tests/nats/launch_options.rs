@@ -3,9 +3,9 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
+use forest_tests::executables;
 use forest_tests::nats;
 use forest_tests::node::{Node, node_builder};
-use forest_tests::programs;
 use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::wait_until;
 
@@ -33,14 +33,14 @@ fn node_with_env() -> Node {
     let server = grove.path("server");
     let env = grove.path("engine.env");
     let text = format!(
-        "#!/bin/sh\n[ \"$1\" = -c ] && echo \"given: $PLAIN $FILE $SHARED\"\nexec {} \"$@\"\n",
+        "#!/bin/sh\n[ \"$1\" = -c ] && echo \"engine env: $PLAIN $FILE $SHARED\"\nexec {} \"$@\"\n",
         nats::server().display()
     );
-    programs::write_script(&server, &text);
+    executables::write_script(&server, &text);
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let config = config.replace("/replaced/env", &env.display().to_string());
     write_private(&grove, "agent.yaml", &config.replace("/replaced", &server.display().to_string()));
-    write_private(&grove, "engine.env", &format!("# of this node\nFILE=\"{ENV_FILE_CANARY}\"\n"));
+    write_private(&grove, "engine.env", &format!("# a comment\nFILE=\"{ENV_FILE_CANARY}\"\n"));
     // morpheus writes this file before the first node starts.
     write_private(
         &grove,
@@ -82,7 +82,7 @@ fn env_values_reach_the_engine_and_do_not_leak() {
         );
     }
     wait_until("the agent logs the engine's output with secrets redacted", || {
-        grove.log().contains("given: *** *** ***").then_some(())
+        grove.log().contains("engine env: *** *** ***").then_some(())
     });
     assert_no_canary("the agent's log", &grove.log());
     for (pid, command) in grove.processes() {

@@ -10,7 +10,7 @@ use forest_tests::child_guard::EXIT_TIMEOUT;
 use forest_tests::command;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::{sleep_before_fault, wait_for_value, wait_until};
-use forest_tests::{http, nats, process, programs};
+use forest_tests::{executables, http, nats, process};
 use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest as _, Sha256};
@@ -19,7 +19,7 @@ use crate::common::schema::assert_matches_schema;
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn single_node_converges() {
+fn single_node_becomes_healthy_and_stops_cleanly() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).start();
     let ready = |health: &Value| health["status"] == "pass" && health["step"] == "ready";
@@ -79,12 +79,12 @@ fn sighup_executes_the_new_agent_binary_without_restarting_the_engine() {
     let mut grove = node_builder("grove-node-1", &server).prepare();
     // The agent runs from a private copy, so that the test can replace the binary.
     let binary = grove.path("forest-agent");
-    programs::copy_executable(&agent_binary(), &binary);
+    executables::copy_executable(&agent_binary(), &binary);
     grove.start_with_binary(&binary);
     grove.wait_until_healthy();
     let agent = grove.agent_pid();
     let engine = grove.engine_pid();
-    programs::copy_executable(&agent_binary(), &binary);
+    executables::copy_executable(&agent_binary(), &binary);
     let exe = || fs::read_link(format!("/proc/{agent}/exe")).unwrap().display().to_string();
     assert!(exe().ends_with("(deleted)"), "the agent should still run from the deleted binary");
     grove.signal(Signal::HUP);
@@ -126,8 +126,8 @@ fn upgrade_downloads_verifies_and_starts_new_binaries() {
         sha256(old)
     );
     fs::write(grove.path("agent.yaml"), config.replace("ENGINE", &download)).unwrap();
-    programs::copy_executable(&agent_binary(), &agent);
-    programs::copy_executable(&agent_binary(), &newer);
+    executables::copy_executable(&agent_binary(), &agent);
+    executables::copy_executable(&agent_binary(), &newer);
     fs::OpenOptions::new().append(true).open(&newer).unwrap().write_all(b"newer").unwrap();
     grove.start_with_binary(&agent);
     let before = grove.wait_until_healthy();
@@ -218,11 +218,11 @@ fn sigterm_shortly_after_sighup_always_stops_agent_and_engine() {
 
 #[test]
 #[ignore = "needs nats-server: make test"]
-fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
+fn sighup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
     let server = nats::server();
     let mut grove = node_builder("grove-node-1", &server).prepare();
     let binary = grove.path("forest-agent");
-    programs::copy_executable(&agent_binary(), &binary);
+    executables::copy_executable(&agent_binary(), &binary);
     grove.start_with_binary(&binary);
     grove.wait_until_healthy();
     let good = fs::read_to_string(grove.path("agent.yaml")).unwrap();
@@ -230,7 +230,7 @@ fn hup_with_a_bad_config_or_a_broken_binary_changes_nothing() {
     grove.signal(Signal::HUP);
     wait_until("the refused reload is logged", || grove.log().contains("not reloading").then_some(()));
     fs::write(grove.path("agent.yaml"), &good).unwrap();
-    fs::write(grove.path("broken"), "no executable").unwrap();
+    fs::write(grove.path("broken"), "not an executable").unwrap();
     fs::rename(grove.path("broken"), &binary).unwrap();
     grove.signal(Signal::HUP);
     wait_until("the second refused reload is logged", || {
@@ -254,7 +254,9 @@ fn a_second_agent_on_the_same_state_dir_is_refused_and_names_the_first() {
     assert!(stderr.contains(&format!("pid {}", grove.agent_pid())), "{stderr}");
     // The second agent is still refused after the first has re-executed itself.
     grove.signal(Signal::HUP);
-    wait_until("the agent has reloaded", || grove.log().contains("took over").then_some(()));
+    wait_until("the agent has reloaded", || {
+        grove.log().contains("inherited the instance lock").then_some(())
+    });
     assert_eq!(grove.run(&["run"]).status.code(), Some(1));
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
@@ -330,7 +332,7 @@ fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
     // Any node can mark any other as removed. `leave` must therefore report that no data was evacuated, because callers
     // use it to decide whether the machine can be destroyed.
     let result: Value = serde_json::from_slice(&grove.run(&["leave", "--json"]).stdout).unwrap();
-    assert_eq!((&result["status"], &result["emptied"]), (&"left".into(), &false.into()), "{result:#}");
+    assert_eq!((&result["status"], &result["evacuated"]), (&"left".into(), &false.into()), "{result:#}");
     assert_eq!(grove.stop(), Some(0));
 }
 

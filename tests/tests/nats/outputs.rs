@@ -119,9 +119,9 @@ fn assert_metrics_match_health(node: &Node) {
         (0.0, 0.0)
     );
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
-    assert!(value("forest_agent_certificate_end_timestamp_seconds") > now);
-    assert!(value("forest_agent_acts_total{step=\"registry\",outcome=\"done\"}") >= 1.0);
-    assert!(value("forest_agent_acts_duration_seconds_total{step=\"registry\"}") > 0.0);
+    assert!(value("forest_agent_certificate_expiry_timestamp_seconds") > now);
+    assert!(value("forest_agent_step_applies_total{step=\"registry\",outcome=\"done\"}") >= 1.0);
+    assert!(value("forest_agent_step_apply_duration_seconds_total{step=\"registry\"}") > 0.0);
     assert_eq!((value("forest_agent_peers_known"), value("forest_agent_peers_reachable")), (0.0, 0.0));
     assert!(value("forest_agent_registry_age_seconds") < 60.0 && value("forest_agent_uptime_seconds") >= 0.0);
     assert!(samples.keys().any(|name| name.starts_with("forest_agent_node_info{")
@@ -137,10 +137,10 @@ fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
     let mut samples = BTreeMap::new();
     for line in body.lines() {
         if let Some(comment) = line.strip_prefix("# ") {
-            let mut args = comment.splitn(3, ' ');
-            let kind = args.next().unwrap();
-            let name = args.next().unwrap();
-            let text = args.next().unwrap();
+            let mut fields = comment.splitn(3, ' ');
+            let kind = fields.next().unwrap();
+            let name = fields.next().unwrap();
+            let text = fields.next().unwrap();
             let family = families.entry(name).or_default();
             match kind {
                 "HELP" => family.0 = !text.is_empty(),
@@ -155,7 +155,7 @@ fn parse_metrics(text: &str) -> BTreeMap<String, f64> {
         let family = bare.trim_end_matches("_total").trim_end_matches("_info");
         assert_eq!(families.get(family), Some(&(true, true)), "HELP and TYPE should precede {line}");
         let value = value.parse().unwrap_or_else(|err| panic!("{line}: {err}"));
-        assert!(samples.insert(name.to_owned(), value).is_none(), "twice: {line}");
+        assert!(samples.insert(name.to_owned(), value).is_none(), "duplicate sample: {line}");
     }
     samples
 }

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use forest_tests::node::built_binary;
 use forest_tests::process::{self, signal};
-use forest_tests::{command, nats, permissions, programs};
+use forest_tests::{command, executables, nats, permissions};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -43,7 +43,7 @@ fn written_files_have_safe_permissions_regardless_of_umask() {
         set.stdin.take().unwrap().write_all(b"t0ken-of-the-cli\n").unwrap();
         assert!(set.wait().unwrap().success());
         let engine = home.path().join("nats-server");
-        programs::copy_executable(&nats::server(), &engine);
+        executables::copy_executable(&nats::server(), &engine);
         let engine = engine.to_str().unwrap();
         run_ok(&[
             "plant",

@@ -88,7 +88,7 @@ async fn peer_remove_failing_with(description: &str) -> (String, Vec<String>) {
 async fn leader_with_a_stuck_membership_change_is_asked_to_step_down() {
     let (error, subjects) = peer_remove_failing_with("cluster member change is in progress").await;
     assert_eq!(subjects, [PEER_REMOVE_SUBJECT, PEER_REMOVE_SUBJECT, STEP_DOWN_SUBJECT]);
-    assert!(error.contains("n2 goes on saying so, and lets another lead"), "{error}");
+    assert!(error.contains("made the stuck meta leader n2 step down"), "{error}");
 }
 
 #[tokio::test]

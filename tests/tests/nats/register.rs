@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use forest_tests::command::{self};
+use forest_tests::command;
 use serde_json::{Value, json};
 
 use crate::common::registrars::{RegisterFixture, with_concurrent_reader};

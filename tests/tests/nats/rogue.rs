@@ -21,7 +21,7 @@ const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The kinds of invalid credentials that a rogue server presents.
 const ROGUE_CASES: [&str; 4] =
-    ["no password", "no certificate", "another forest's certificate", "an old certificate"];
+    ["no password", "no certificate", "another forest's certificate", "an expired certificate"];
 
 /// Returns the TLS lines of the rogue server's `cluster` block for the case `case`.
 fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) -> String {
@@ -38,7 +38,7 @@ fn tls_config_for(case: &str, record: &ClusterRecord, ip: IpAddr, dir: &Path) ->
                 dir,
             )
         }
-        "an old certificate" => {
+        "an expired certificate" => {
             rogue_server::tls_config(&rogue_server::issue_certificate(ca, ip, now - DAY * 9, DAY), ca, dir)
         }
         _ => rogue_server::trusted_tls_config(record, ip, dir),
@@ -55,9 +55,9 @@ fn start_rogue_server(server: &Path, grove: &Node, case: &str, ip: IpAddr) -> Ch
     let text = format!(
         "server_name: rogue\nlisten: \"{ip}:4222\"\nhttp: \"{ip}:8222\"\n\
          jetstream {{ store_dir: \"{store}\" }}\n\
-         cluster {{ name: grove, listen: \"{ip}:6222\", {tls}\nroutes: [\"nats://{user}{of}:6222\", \"nats://{user}{of}:6223\"] }}\n",
+         cluster {{ name: grove, listen: \"{ip}:6222\", {tls}\nroutes: [\"nats://{user}{node_ip}:6222\", \"nats://{user}{node_ip}:6223\"] }}\n",
         store = grove.path("rogue").display(),
-        of = grove.ip,
+        node_ip = grove.ip,
         tls = tls_config_for(case, &record, ip, &grove.path("")),
     );
     let config = grove.path("rogue.conf");

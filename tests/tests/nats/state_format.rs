@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use forest_core::binary::Sha256;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
-use forest_tests::{command, nats, programs};
+use forest_tests::{command, executables, nats};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -48,7 +48,7 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
         "restart --accept-empty-store",
         "promote",
         "forget grove-node-2",
-        "take-over",
+        "import-store",
         "upgrade",
         "check-state",
     ];
@@ -74,7 +74,7 @@ fn agent_and_commands_refuse_an_unknown_state_format_and_change_nothing() {
 fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
     let installed = grove.path("forest-agent");
-    programs::copy_executable(&agent_binary(), &installed);
+    executables::copy_executable(&agent_binary(), &installed);
     grove.start_with_binary(&installed);
     grove.wait_until_healthy();
     let server_pid = grove.engine_pid();
@@ -106,7 +106,7 @@ fn upgrade_and_reload_keep_the_agent_if_the_new_one_cannot_read_the_state() {
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn unknown_format_on_the_share_is_reported_and_the_server_keeps_running() {
-    // With this stale limit, the agent would replace a corrupt document within a second.
+    // With this short lease timeout, the agent would replace a corrupt document within a second.
     let mut grove = node_builder("grove-node-1", &nats::server()).short_lease(500).start();
     grove.wait_until_healthy();
     // The shape is invalid in format 1, both for the registry and for the cluster record.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use forest_tests::client::JetStreamClient;
 use forest_tests::node::{Node, node_builder};
 use forest_tests::wait::wait_until;
-use forest_tests::{nats, process, programs};
+use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -27,7 +27,7 @@ fn assert_names_both_versions(text: &Value) {
 fn start_node_with_stream(new: &Path) -> (Node, PathBuf, JetStreamClient) {
     let dir = tempfile::tempdir().unwrap().keep();
     let engine = dir.join("nats-server");
-    programs::copy_executable(new, &engine);
+    executables::copy_executable(new, &engine);
     let grove = node_builder("grove-node-1", &engine).start();
     grove.wait_until_healthy();
     let client = JetStreamClient::connect(&[grove.client_address()]);
@@ -44,7 +44,7 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
     wait_until("the registry entry records the engine version", || {
         fs::read_to_string(&grove.registry).unwrap().contains("\"engine_version\": \"2.15.1\"").then_some(())
     });
-    programs::copy_executable(&old, &engine);
+    executables::copy_executable(&old, &engine);
     // The running engine is unaffected, but `restart` and `check` report the downgrade.
     let check = grove.wait_for_reason("engine:process", "engine_downgrade");
     assert_eq!(check["status"], "warn");
@@ -69,7 +69,7 @@ fn downgraded_engine_is_not_started_until_the_newer_binary_is_restored() {
         let check = grove.check("engine:process");
         (check["status"] == "fail" && check["reason"] == "engine_downgrade").then_some(())
     });
-    programs::copy_executable(&new, &engine);
+    executables::copy_executable(&new, &engine);
     grove.wait_until_healthy();
     assert_eq!(orders_message_count(&client), MESSAGE_COUNT);
     assert_eq!(grove.stop(), Some(0));
@@ -89,7 +89,7 @@ fn agent_reports_an_unsupported_engine_and_recovers_when_it_is_replaced() {
     let check = grove.wait_for_reason("engine:process", "engine_unsupported");
     assert_explains_unsupported(&check["output"]);
 
-    programs::copy_executable(&nats::server(), &engine);
+    executables::copy_executable(&nats::server(), &engine);
     grove.wait_until_healthy();
     assert_eq!(grove.agent_pid(), agent);
     assert_eq!(grove.stop(), Some(0));
@@ -107,7 +107,7 @@ fn agent_reports_an_unsupported_witness_and_recovers_when_it_is_replaced() {
     let check = grove.wait_for_reason("nats:jetstream", "engine_unsupported");
     assert_explains_unsupported(&check["output"]);
 
-    programs::copy_executable(&nats::server(), &witness);
+    executables::copy_executable(&nats::server(), &witness);
     grove.wait_until_healthy();
     assert_eq!(grove.stop(), Some(0));
 }
@@ -120,7 +120,7 @@ fn agent_check_refuses_an_unsupported_engine_witness_or_nimsforest() {
     nats::write_unsupported(&old);
     let nimsforest = dir.path().join("forest");
     let build_info = format!("dep\tgithub.com/nats-io/nats-server/v2\tv{}\t", nats::UNSUPPORTED_VERSION);
-    programs::write_script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
+    executables::write_script(&nimsforest, &format!("#!/bin/sh\n# {build_info}\n"));
     let old_witness = format!("witness: {{ binary: {} }}", old.display());
 
     for builder in [

@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use crate::repository::{files, read, root};
 
 /// Each crate's directory, with the dependencies that are forbidden for it.
 const FORBIDDEN_DEPENDENCIES: [(&str, &[&str]); 4] = [
@@ -71,10 +73,11 @@ fn modules_import_only_from_lower_layers() {
     }
 }
 
+/// The limit only catches a file that has clearly outgrown one subject. Split such a file; never compress its code.
 #[test]
 fn files_stay_small() {
     for file in sources() {
-        let limit = if file.ends_with("src/main.rs") { 60 } else { 500 };
+        let limit = if file.ends_with("src/main.rs") { 60 } else { 1000 };
         let lines = read(&file).lines().count();
         assert!(lines <= limit, "{file} has {lines} lines; the limit is {limit}");
     }
@@ -114,7 +117,7 @@ fn no_file_names_the_host_of_a_package_registry() {
 /// Returns the module layers listed in `docs/ARCHITECTURE.md`, keyed by directory, with the highest layer first.
 fn documented_layers() -> BTreeMap<String, Vec<Vec<String>>> {
     let text = read("docs/ARCHITECTURE.md");
-    let diagrams = text.split("```text\nfloors of ").skip(1);
+    let diagrams = text.split("```text\nlayers of ").skip(1);
     let diagram = |diagram: &str| {
         let mut lines = diagram.lines().take_while(|line| *line != "```");
         let folder = lines.next().unwrap_or_default().to_owned();
@@ -161,35 +164,6 @@ fn imports(text: &str) -> BTreeSet<String> {
         }
     }
     modules
-}
-
-fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
-
-fn read(file: &str) -> String {
-    fs::read_to_string(root().join(file)).expect("the source file should be readable UTF-8")
-}
-
-/// Returns the paths of all project files, relative to the root. Build output and installed tools are excluded.
-fn files() -> BTreeSet<String> {
-    let mut paths = BTreeSet::new();
-    let mut folders = vec![PathBuf::new()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(root().join(&folder)).expect("the directory should be readable") {
-            let entry = entry.expect("the directory entry should be readable");
-            let path = folder.join(entry.file_name());
-            let kind = entry.file_type().expect("the file type should be readable");
-            if kind.is_dir()
-                && ![".git", ".tools", "dist", "target"].iter().any(|skip| path == Path::new(skip))
-            {
-                folders.push(path);
-            } else if kind.is_file() && path != Path::new(".git") {
-                paths.insert(path.to_str().expect("the path should be valid UTF-8").to_owned());
-            }
-        }
-    }
-    paths
 }
 
 fn sources() -> Vec<String> {

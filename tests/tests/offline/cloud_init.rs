@@ -16,7 +16,7 @@ fn download(url: &str) -> DownloadSource {
 
 /// Renders the user data, extracts the `content: |` block of `agent.yaml` as cloud-init would, and parses it.
 fn config_from_user_data(username: &str) -> AgentSettings {
-    let plan = UserData {
+    let inputs = UserData {
         forest: "grove".parse().unwrap(),
         node: "grove-node-1".parse().unwrap(),
         share: ShareAccess {
@@ -40,7 +40,7 @@ fn config_from_user_data(username: &str) -> AgentSettings {
         },
         monitoring_peers_only: true,
     };
-    let text = plan.render().unwrap();
+    let text = inputs.render().unwrap();
     let lines = text.expose().lines().skip_while(|line| *line != "- path: /etc/morpheus/agent.yaml");
     let block = lines.skip(3).map_while(|line| line.strip_prefix("    "));
     let yaml: String = block.map(|line| format!("{line}\n")).collect();

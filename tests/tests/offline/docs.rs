@@ -1,15 +1,12 @@
-//! Checks the documentation: the reason code table, relative links and the table of contents.
+//! Checks the documentation: generated sections, links and the table of contents.
 
-use std::path::PathBuf;
+use std::path::Path;
 
 use forest_core::reason::Reason;
 
-const TABLE_MARKER: &str =
-    "<!-- reasons: the table below is the code's; FOREST_WRITE_DOCS=1 make test writes it -->";
+use crate::repository::{files, read, root};
 
-fn root() -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..")
-}
+const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run: FOREST_WRITE_DOCS=1 cargo test reason_code_table -->";
 
 #[test]
 fn reason_code_table_matches_the_code() {
@@ -17,7 +14,7 @@ fn reason_code_table_matches_the_code() {
     let text = std::fs::read_to_string(&path).unwrap();
     let (before, _) = text.split_once(TABLE_MARKER).expect("docs/health.md should contain the table marker");
     let mut expected =
-        format!("{before}{TABLE_MARKER}\n\n| code | what it means | what to do |\n| --- | --- | --- |\n");
+        format!("{before}{TABLE_MARKER}\n\n| Code | Meaning | Remedy |\n| --- | --- | --- |\n");
     for reason in Reason::ALL {
         expected.push_str(&format!("| `{reason}` | {} | {} |\n", reason.meaning().trim(), reason.remedy()));
     }
@@ -25,26 +22,51 @@ fn reason_code_table_matches_the_code() {
         std::fs::write(&path, &expected).unwrap();
     }
     let text = std::fs::read_to_string(&path).unwrap();
-    assert!(text == expected, "docs/health.md is out of date; run FOREST_WRITE_DOCS=1 make test");
+    assert!(
+        text == expected,
+        "docs/health.md is out of date; run FOREST_WRITE_DOCS=1 cargo test reason_code_table"
+    );
 }
 
 #[test]
-fn relative_links_in_the_docs_resolve() {
-    let top_level = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"].map(|name| root().join(name));
-    let book = std::fs::read_dir(root().join("docs")).unwrap().map(|entry| entry.unwrap().path());
-    let documents =
-        top_level.into_iter().chain(book).filter(|path| path.extension().is_some_and(|end| end == "md"));
-    for path in documents {
-        let text = std::fs::read_to_string(&path).unwrap();
-        let links = text.split("](").skip(1).filter_map(|rest| rest.split([')', '#']).next());
-        for link in links.filter(|link| !link.is_empty() && !link.contains("://")) {
-            assert!(
-                path.parent().unwrap().join(link).exists(),
-                "{} links to {link}, which does not exist",
-                path.display()
-            );
+fn relative_links_and_anchors_in_the_docs_resolve() {
+    let mut broken = Vec::new();
+    for file in files().iter().filter(|file| Path::new(file).extension().is_some_and(|end| end == "md")) {
+        let document = root().join(file);
+        let text = read(file);
+        let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
+        for link in links.filter(|link| !link.contains("://")) {
+            let (path, anchor) = link.split_once('#').unwrap_or((link, ""));
+            let target = if path.is_empty() { document.clone() } else { document.with_file_name(path) };
+            if !target.exists() || !(anchor.is_empty() || has_heading(&target, anchor)) {
+                broken.push(format!("{file}: {link}"));
+            }
         }
     }
+    assert_eq!(broken, [""; 0]);
+}
+
+#[test]
+fn pages_named_in_the_code_exist() {
+    let mut missing = Vec::new();
+    for file in files() {
+        let text = std::fs::read_to_string(root().join(&file)).unwrap_or_default();
+        for rest in text.split("docs/").skip(1) {
+            let name_length = rest.find(|c: char| !c.is_ascii_alphabetic() && c != '-').unwrap_or(rest.len());
+            let (name, suffix) = rest.split_at(name_length);
+            if suffix.starts_with(".md") && !root().join(format!("docs/{name}.md")).exists() {
+                missing.push(format!("{file}: {name}.md"));
+            }
+        }
+    }
+    assert_eq!(missing, [""; 0]);
+}
+
+#[test]
+fn readme_shows_the_generated_cloud_init_file() {
+    let snapshot = read("cloud-init/tests/it/snapshots/it__shape__user_data_with_minimal_options.snap");
+    let user_data = &snapshot[snapshot.find("#cloud-config").unwrap()..];
+    assert!(read("README.md").contains(user_data.trim_end()), "README.md should contain:\n{user_data}");
 }
 
 #[test]
@@ -58,4 +80,13 @@ fn summary_lists_every_document() {
             "docs/SUMMARY.md does not list {name}"
         );
     }
+}
+
+/// Returns whether the Markdown file has a heading for which code hosts generate `anchor`.
+fn has_heading(document: &Path, anchor: &str) -> bool {
+    let text = std::fs::read_to_string(document).unwrap();
+    text.lines().filter(|line| line.starts_with('#')).any(|heading| {
+        let title = heading.trim_start_matches('#').trim().to_lowercase().replace(' ', "-");
+        title.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).eq(anchor.chars())
+    })
 }

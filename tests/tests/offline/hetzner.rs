@@ -124,7 +124,7 @@ async fn server_types_locations_images_and_currency_are_parsed() {
 async fn ssh_keys_firewalls_and_placement_groups_are_created_and_deleted() {
     let fake = FakeHetzner::start();
     let client = client(&fake);
-    let key = client.create_ssh_key("laptop", "ssh-ed25519 AAAA me", &labels()).await.unwrap();
+    let key = client.create_ssh_key("workstation", "ssh-ed25519 AAAA me", &labels()).await.unwrap();
     assert_eq!(client.ssh_keys().await.unwrap().len(), 1);
     let duplicate = client.create_ssh_key("other", "ssh-ed25519 AAAA me", &labels()).await;
     assert!(duplicate.unwrap_err().has_code(&ApiErrorCode::Uniqueness));
@@ -234,7 +234,7 @@ async fn failed_action_reports_its_error() {
     assert!(failures.len() == 1 && failures[0].has_code(&ApiErrorCode::Unavailable), "{failures:?}");
     assert_eq!(
         failures[0].to_string(),
-        "the action create_server failed: create_server failed (resource_unavailable)"
+        "action create_server failed: create_server failed (resource_unavailable)"
     );
 }
 
@@ -249,8 +249,8 @@ async fn actions_are_polled_in_one_request_until_the_timeout() {
     }
     let err = client.wait_for_actions(actions, Duration::from_millis(20)).await.unwrap_err();
     assert!(err.reason() == Reason::HetznerSlow && err.to_string().contains("start_server"), "{err}");
-    let world = fake.project();
-    let polls: Vec<_> = world.request_log.iter().filter(|request| request.path == "/actions").collect();
+    let project = fake.project();
+    let polls: Vec<_> = project.request_log.iter().filter(|request| request.path == "/actions").collect();
     assert!(
         !polls.is_empty() && polls.iter().all(|request| request.query.matches("id=").count() == 6),
         "{polls:?}"
@@ -265,7 +265,7 @@ async fn hanging_request_times_out() {
     let started_at = Instant::now();
     let err = client_for(&fake.endpoint(), TOKEN, timing).locations().await.unwrap_err();
     assert_eq!(err.reason(), Reason::HetznerUnreachable);
-    assert!(err.to_string().contains("no answer within 0.05 s"), "{err}");
+    assert!(err.to_string().contains("timed out after 0.05 s"), "{err}");
     // The fake may not have counted a request that timed out before it arrived.
     assert!((1..=6).contains(&fake.project().request_count));
     assert!(started_at.elapsed() < WAIT_TIMEOUT);

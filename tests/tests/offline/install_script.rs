@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 use forest_core::binary::Sha256;
-use forest_tests::{command, programs};
+use forest_tests::{command, executables};
 
 /// Installs both binaries into `root/bin`. Their `check-state` exits with `check_status`.
 fn install(root: &Path, check_status: u8) -> Output {
@@ -15,9 +15,9 @@ fn install(root: &Path, check_status: u8) -> Output {
     let dist = tempfile::tempdir().unwrap();
     let dist = dist.path();
     fs::create_dir(dist.join(&name)).unwrap();
-    let binary = format!("#!/bin/sh\n[ \"$1\" != check-state ] || exit {check_status}\n");
-    for program in ["forest-agent", "morpheus"] {
-        programs::write_script(&dist.join(&name).join(program), &binary);
+    let fake_binary = format!("#!/bin/sh\n[ \"$1\" != check-state ] || exit {check_status}\n");
+    for binary in ["forest-agent", "morpheus"] {
+        executables::write_script(&dist.join(&name).join(binary), &fake_binary);
     }
     let packed =
         command::run_with_timeout(Command::new("tar").current_dir(dist).args(["-czf", &archive, &name]));

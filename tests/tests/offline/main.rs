@@ -10,3 +10,5 @@ mod cloud_init;
 mod docs;
 mod hetzner;
 mod install_script;
+mod repository;
+mod wording;

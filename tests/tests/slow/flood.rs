@@ -6,7 +6,7 @@ use std::time::Instant;
 use forest_tests::flood::ConnectionFlood;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
-use forest_tests::{nats, process, programs};
+use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
@@ -24,7 +24,7 @@ fn agent_responds_and_restarts_the_engine_in_bounded_memory_during_a_flood() {
         let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
         let limited = grove.path("limited");
         let agent = agent_binary().display().to_string();
-        programs::write_script(&limited, &format!("#!/bin/sh\nulimit -n {limit}\nexec {agent} \"$@\"\n"));
+        executables::write_script(&limited, &format!("#!/bin/sh\nulimit -n {limit}\nexec {agent} \"$@\"\n"));
         grove.start_with_binary(&limited);
         grove.wait_until_healthy();
         let engine = grove.engine_pid();

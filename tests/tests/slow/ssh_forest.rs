@@ -28,7 +28,8 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
 
     let connect =
         PtySession::start(&mut morpheus_command(&machines, "connect grove grove-node-1 --port 4333"));
-    connect.wait_for_text("grove-node-1 is at nats://127.0.0.1:4333 for as long as this runs");
+    connect
+        .wait_for_text("grove-node-1 accepts clients at nats://127.0.0.1:4333 until you stop this command");
     let greeting =
         run_command(machines.command("bash").args(["-c", "head -n 1 </dev/tcp/127.0.0.1/4333"])).stdout;
     assert!(greeting.starts_with("INFO {") && greeting.contains("grove-node-1"), "{greeting}");
@@ -37,7 +38,7 @@ fn ssh_forest_supports_logs_connect_upgrade_and_teardown() {
 
     let newest = nats::server();
     let line = format!(
-        "upgrade grove --engine {} --agent {} --yes --json",
+        "upgrade grove --engine-binary {} --agent-binary {} --yes --json",
         newest.display(),
         stripped_agent_binary().display()
     );
@@ -81,7 +82,7 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
     wait_until("sshd responds", || (machines.run(2, "true").code == Some(0)).then_some(()));
 
     let mut killed = RunningCommand::new(&mut plant_command(&machines, line));
-    let binaries_dir = machines.disk_path(1, "opt/nimsforest/programs");
+    let binaries_dir = machines.disk_path(1, "opt/nimsforest/binaries");
     wait_until("a binary upload has started", || (!dir_entry_names(&binaries_dir).is_empty()).then_some(()));
     killed.kill();
     let planted = run_plant(&machines, line).assert_exit_code(0).json();
@@ -89,7 +90,7 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
 
     // A machine in use is detected from the local inventory or, without that, on the machine itself.
     let elm = "plant ssh root@m2 --name elm --yes";
-    assert!(run_plant(&machines, elm).assert_exit_code(2).stderr.contains("root@m2 is a node already"));
+    assert!(run_plant(&machines, elm).assert_exit_code(2).stderr.contains("root@m2 is already a node"));
     let own = machines.path(".local/state/morpheus/machines");
     let other = machines.path("other");
     fs::rename(&own, &other).unwrap();
@@ -113,24 +114,25 @@ fn plant_resumes_after_a_kill_and_refuses_machines_of_another_forest() {
 fn upgrade_and_repair_keep_the_agent_if_the_new_one_is_refused() {
     let machines = machines_with_share(1);
     let _ = run_plant(&machines, "plant ssh root@m1 --name grove --json --yes").assert_exit_code(0);
-    let binaries = read_registry(&machines)["forests"]["grove"]["programs"].clone();
+    let binaries = read_registry(&machines)["forests"]["grove"]["binaries"].clone();
     let inodes = || {
         ["usr-local-bin/forest-agent", "etc/morpheus/agent.yaml"]
             .map(|path| machines.disk_path(1, path).metadata().unwrap().ino())
     };
     let installed = inodes();
 
-    let refused =
-        run_morpheus(&machines, "upgrade grove --agent /bin/true --json --yes").assert_exit_code(1).json();
+    let refused = run_morpheus(&machines, "upgrade grove --agent-binary /bin/true --json --yes")
+        .assert_exit_code(1)
+        .json();
     assert_eq!(refused["error"]["reason"], "agent_start", "{refused:#}");
     let record = &read_registry(&machines)["forests"]["grove"];
-    assert_eq!(record["programs"], binaries);
+    assert_eq!(record["binaries"], binaries);
     assert_eq!(record["upgrading"], Value::Null);
 
     let _ = machines.run(1, "systemctl stop forest-agent").assert_exit_code(0);
     let version_file = machines.disk_path(1, "var-lib/forest-agent/format.json");
     fs::write(&version_file, r#"{"format_version":2}"#).unwrap();
-    let repair = "grow grove --repair --json --yes";
+    let repair = "repair grove --json --yes";
     let refused = run_plant(&machines, repair).assert_exit_code(1).json();
     assert_eq!(refused["error"]["reason"], "state_format", "{refused:#}");
     assert_eq!(inodes(), installed);

@@ -42,17 +42,17 @@ const DAMAGE_CASES: &[(&[&str], ExpectedRecovery)] = &[
     (&["state/instance"], Tolerated),
     (&["state/removed"], Tolerated),
     (&["state/leave.json"], Tolerated),
-    (&["state/take-over.json"], Tolerated),
+    (&["state/store-import.json"], Tolerated),
     (&["state/restart.json"], Tolerated),
     (&["state/events.json"], Tolerated),
     (&["state/log/engine.log"], Tolerated),
     (&["state/log/engine.position"], Tolerated),
     (&["run/nats-server.conf"], Restored),
-    (&["run/nats-server.door"], Tolerated),
+    (&["run/client-gate.conf"], Tolerated),
     (&["run/witness.conf"], Restored),
     (&["run/witness-credentials.json"], Restored),
-    (&["run/engine-started.json"], Restored),
-    (&["run/engine-behind.json"], Tolerated),
+    (&["run/launch-digest.json"], Restored),
+    (&["run/pending-routes.json"], Tolerated),
     (&["run/children.json"], Tolerated),
     (&["node-info.json"], Restored),
     (&["share/registry.json"], Restored),
@@ -144,7 +144,7 @@ fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
     let mut files: Vec<_> = names.filter_map(read).collect();
     // Simulate the file's contents during bootstrap.
     let cluster = files.iter_mut().find(|(name, _)| name == "state/cluster.json").unwrap();
-    cluster.1 = String::from_utf8(cluster.1.clone()).unwrap().replace("member", "founding").into_bytes();
+    cluster.1 = String::from_utf8(cluster.1.clone()).unwrap().replace("member", "bootstrapping").into_bytes();
     files
 }
 
@@ -161,7 +161,7 @@ impl DamageFixture {
             Ok::<_, Infallible>(add_tombstone(&edited.unwrap(), &grove, &removed_node, Timestamp::now()))
         };
         let backend = FsBackend::open(&self.grove.path("share"), None).unwrap();
-        let owner = ProcessIdentity::current("laptop");
+        let owner = ProcessIdentity::current("cli");
         let options = UpdateOptions::default();
         let outcome =
             update(&backend, &SystemClock, &owner, &RegistryTimeouts::default(), &options, change).unwrap();
@@ -266,12 +266,12 @@ fn registry_data_dropped_by_another_program_is_restored_and_reported() {
     let mut registry = fixture.read_normalized("share/registry.json");
     registry.as_object_mut().unwrap().remove("forests");
     registry["nodes"]["wood"] = json!([{"id": "wood-1", "ip": "fd00::9", "forest_id": "wood"}]);
-    wait_until("the agent reports registry_behind", || {
+    wait_until("the agent reports registry_rolled_back", || {
         // This write bypasses the lease, so the lease holder may overwrite it. Repeat it in that case.
         if fixture.read_normalized("share/registry.json").get("forests").is_some() {
             fs::write(fixture.grove.path("share/registry.json"), registry.to_string()).unwrap();
         }
-        fixture.grove.get("/events")?.body.contains("registry_behind").then_some(())
+        fixture.grove.get("/events")?.body.contains("registry_rolled_back").then_some(())
     });
     fixture.wait_until_healthy("after the forest record was dropped");
     fixture.assert_state_preserved();

@@ -14,11 +14,11 @@ use rustix::process::Signal;
 /// Creates a stream with one replica and starts a publisher for it.
 fn start_publisher(node: &Node) -> BackgroundPublisher {
     JetStreamClient::connect(&[node.client_address()]).run(|js| async move {
-        let name = "kept".to_owned();
-        let subjects = vec!["kept".to_owned()];
+        let name = "orders".to_owned();
+        let subjects = vec!["orders".to_owned()];
         create_stream_with_retry(&js, stream::Config { name, subjects, ..stream::Config::default() }).await;
     });
-    let publisher = BackgroundPublisher::start(vec![node.client_address()], "kept");
+    let publisher = BackgroundPublisher::start(vec![node.client_address()], "orders");
     wait_for_more_acks(&publisher, 50);
     publisher
 }
@@ -34,7 +34,7 @@ fn wait_for_more_acks(publisher: &BackgroundPublisher, more: usize) {
 fn assert_no_message_lost(node: &Node, publisher: BackgroundPublisher) {
     let published = publisher.stop();
     let stored = JetStreamClient::connect(&[node.client_address()])
-        .run(|js| async move { stored_numbers(&js, "kept").await });
+        .run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert!(lost.is_empty(), "lost out of {} messages: {lost:?}", published.acknowledged.len());
 }
@@ -42,8 +42,8 @@ fn assert_no_message_lost(node: &Node, publisher: BackgroundPublisher) {
 #[track_caller]
 fn wait_for_new_engine(node: &Node, pid: u32) {
     wait_until("a new engine is running", || {
-        let now = node.health()["engine"]["pid"].as_u64()?;
-        (now != u64::from(pid)).then_some(())
+        let current = node.health()["engine"]["pid"].as_u64()?;
+        (current != u64::from(pid)).then_some(())
     });
 }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// A host with a node that is configured but not started.
 struct AddressFixture {
-    lab: TestNetwork,
+    network: TestNetwork,
     node: Node,
 }
 
@@ -20,19 +20,19 @@ impl AddressFixture {
             .host(&network.namespace(1), network.address(1))
             .auto_address()
             .prepare();
-        Self { lab: network, node }
+        Self { network, node }
     }
 
     /// Runs `ip` on the host once for each line of arguments.
     fn run_ip(&self, lines: &[&str]) {
         for line in lines {
             let args: Vec<_> = ["ip"].into_iter().chain(line.split_whitespace()).collect();
-            self.lab.run(1, &args).unwrap();
+            self.network.run(1, &args).unwrap();
         }
     }
 
     fn sysctl(&self, setting: &str) {
-        self.lab.run(1, &["sysctl", "-qw", setting]).unwrap();
+        self.network.run(1, &["sysctl", "-qw", setting]).unwrap();
     }
 
     /// Returns the address that `register --dry-run` would write, and the explanation from `check`.
@@ -50,7 +50,7 @@ impl AddressFixture {
 #[ignore = "needs root and system packages: make test-system"]
 fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
     let fixture = AddressFixture::new();
-    let own = fixture.lab.address(1).to_string();
+    let own = fixture.network.address(1).to_string();
     assert_eq!(fixture.selected_address().0, own);
     fixture.sysctl("net.ipv6.conf.eth0.use_tempaddr=2");
     fixture.run_ip(&[
@@ -80,18 +80,18 @@ fn usable_address_is_preferred_over_unusable_and_host_internal_ones() {
     let (ip, explanation) = fixture.selected_address();
     assert_eq!(ip, own, "{explanation}");
     for expected in [
-        "2001:db8:1::5 of eth0 (deprecated)",
-        "203.0.113.5 of eth0 (deprecated)",
-        "2001:db8:2::1 of incusbr0 (a bridge within this host)",
-        "2001:db8:3::1 of cilium_net (a pair of interfaces within this host)",
-        "2001:db8:4::1 of cable0 (no carrier)",
-        "2001:db8:5::1 of eth0 (tentative)",
-        "of eth0 (temporary)",
+        "2001:db8:1::5 on eth0 (deprecated)",
+        "203.0.113.5 on eth0 (deprecated)",
+        "2001:db8:2::1 on incusbr0 (host-internal bridge)",
+        "2001:db8:3::1 on cilium_net (host-internal veth pair)",
+        "2001:db8:4::1 on cable0 (no carrier)",
+        "2001:db8:5::1 on eth0 (tentative)",
+        "on eth0 (temporary)",
     ] {
         assert!(explanation.contains(expected), "{expected}: {explanation}");
     }
     let stdout = String::from_utf8(fixture.node.run(&["register", "--dry-run"]).stdout).unwrap();
-    assert!(stdout.contains(&format!("address {own} of eth0: ")), "{stdout}");
+    assert!(stdout.contains(&format!("address {own} on eth0: ")), "{stdout}");
 }
 
 #[test]
@@ -110,10 +110,7 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
     ]);
     let (ip, explanation) = fixture.selected_address();
     assert_eq!(ip, "203.0.113.5", "{explanation}");
-    assert!(
-        explanation.contains("of eth0: public IPv4 on the interface of the default route"),
-        "{explanation}"
-    );
+    assert!(explanation.contains("on eth0: public IPv4 on the default route's interface"), "{explanation}");
 
     fixture.run_ip(&[
         "address flush dev eth0",
@@ -125,14 +122,14 @@ fn default_route_interface_is_preferred_even_if_it_is_a_bridge() {
     ]);
     let (ip, explanation) = fixture.selected_address();
     assert_eq!(ip, "203.0.113.5", "{explanation}");
-    assert!(explanation.contains("of vmbr0: "), "{explanation}");
+    assert!(explanation.contains("on vmbr0: "), "{explanation}");
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn registered_address_is_kept_while_it_exists() {
     let fixture = AddressFixture::new();
-    let own = fixture.lab.address(1).to_string();
+    let own = fixture.network.address(1).to_string();
     assert!(fixture.node.run(&["register"]).status.success());
     fixture.run_ip(&["-6 address add 2001:db8::9/64 dev eth0 nodad", "-6 route add default dev eth0"]);
     let (ip, explanation) = fixture.selected_address();

@@ -6,20 +6,20 @@ use std::process::Command;
 use forest_tests::command;
 use forest_tests::node::{agent_binary, node_builder};
 use forest_tests::wait::wait_until;
-use forest_tests::{nats, programs};
+use forest_tests::{executables, nats};
 
 /// Containers often have no machine id. The first agent then generates a replacement.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn status_recognizes_its_agent_on_a_machine_without_a_machine_id() {
     let mut grove = node_builder("grove-node-1", &nats::server()).prepare();
-    let binary = grove.path("on-such-a-machine");
+    let binary = grove.path("without-machine-id");
     let agent = agent_binary().display().to_string();
     let text = format!(
         "#!/bin/sh\n[ -e /etc/machine-id ] || exec {agent} \"$@\"\n\
          exec unshare --mount sh -c 'mount --bind /dev/null /etc/machine-id && exec {agent} \"$@\"' sh \"$@\"\n"
     );
-    programs::write_script(&binary, &text);
+    executables::write_script(&binary, &text);
     grove.start_with_binary(&binary);
     grove.wait_until_healthy();
     wait_until("`forest-agent status` succeeds", || {
@@ -41,7 +41,7 @@ fn install_fails_with_a_clear_error_without_systemd() {
         "#!/bin/sh\nexec unshare --mount sh -c 'mount -t tmpfs tmpfs /run && exec {} \"$@\"' sh \"$@\"\n",
         agent_binary().display()
     );
-    programs::write_script(&binary, &script);
+    executables::write_script(&binary, &script);
 
     let output = command::run_with_timeout(&mut grove.command_with_binary(&binary, &["install"]));
 

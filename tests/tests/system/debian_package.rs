@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::process::{Command, Output};
 
-use forest_tests::{command, programs};
+use forest_tests::{command, executables};
 use tempfile::TempDir;
 
 /// Runs dpkg with a private database, /etc, /run and /usr/sbin. The fake agent is installed into /usr/sbin because
@@ -48,11 +48,11 @@ impl PackageHost {
             "Package: forest-agent\nVersion: {version}\nArchitecture: all\nMaintainer: test\nDescription: test\n"
         );
         fs::write(self.path("package/DEBIAN/control"), control).unwrap();
-        programs::write_script(
+        executables::write_script(
             &self.path("package/DEBIAN/prerm"),
             include_str!("../../../packaging/forest-agent/prerm"),
         );
-        programs::write_script(
+        executables::write_script(
             &self.path("package/DEBIAN/postrm"),
             include_str!("../../../packaging/forest-agent/postrm"),
         );
@@ -61,7 +61,7 @@ impl PackageHost {
              [ \"$(cat /etc/format)\" = {format} ] || {{ echo 'state_format: unknown format' >&2; exit 78; }}\n\
              [ \"$1\" != uninstall ] || touch /etc/uninstalled\n"
         );
-        programs::write_script(&self.path("package/usr/sbin/forest-agent"), &agent);
+        executables::write_script(&self.path("package/usr/sbin/forest-agent"), &agent);
         let built = self.dpkg(&["--build", "package", "package.deb"]);
         assert!(built.status.success(), "{built:?}");
         self.dpkg(&["--install", "package.deb"])

@@ -13,7 +13,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     let backing = tempfile::tempdir().unwrap();
     let mountpoint = tempfile::tempdir().unwrap();
-    let fs_ = HangFs::mount(backing.path(), mountpoint.path()).unwrap();
+    let hangfs = HangFs::mount(backing.path(), mountpoint.path()).unwrap();
     let server = nats::server();
     let registry = mountpoint.path().join("registry.json");
     let mut grove = node_builder("grove-node-1", &server).registry(&registry).start();
@@ -21,7 +21,7 @@ fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     let engine = grove.engine_pid();
     let before = process::thread_count(grove.agent_pid());
 
-    fs_.hang();
+    hangfs.hang();
     grove.wait_for_reason("registry:entry", "registry_hung");
     // After many polls, only one thread is blocked and every endpoint still responds.
     let wait_for_uptime = |seconds: u64| {
@@ -39,17 +39,17 @@ fn agent_responds_while_the_registry_hangs_and_recovers_afterwards() {
     wait_for_value(
         "the agent's thread count is bounded",
         || process::thread_count(grove.agent_pid()),
-        |now| *now <= before + 5,
+        |count| *count <= before + 5,
     );
     assert_eq!(grove.engine_pid(), engine);
 
-    fs_.resume();
+    hangfs.resume();
     grove.wait_until_healthy();
     fs::remove_file(backing.path().join("registry.json")).ok();
     // The agent can also stop while the file system hangs.
-    fs_.hang();
+    hangfs.hang();
     grove.wait_for_reason("registry:entry", "registry_hung");
     assert_eq!(grove.stop(), Some(0));
     wait_until("all processes of the node have exited", || grove.processes().is_empty().then_some(()));
-    fs_.resume();
+    hangfs.resume();
 }

@@ -29,9 +29,9 @@ struct HangFsFixture {
 impl HangFsFixture {
     fn mount() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        fs::create_dir(dir.path().join("back")).unwrap();
-        fs::create_dir(dir.path().join("front")).unwrap();
-        let fs = HangFs::mount(&dir.path().join("back"), &dir.path().join("front")).unwrap();
+        fs::create_dir(dir.path().join("backing")).unwrap();
+        fs::create_dir(dir.path().join("mountpoint")).unwrap();
+        let fs = HangFs::mount(&dir.path().join("backing"), &dir.path().join("mountpoint")).unwrap();
         Self { fs, dir }
     }
 
@@ -40,7 +40,7 @@ impl HangFsFixture {
     }
 
     fn backing_path(&self, name: &str) -> PathBuf {
-        self.dir.path().join("back").join(name)
+        self.dir.path().join("backing").join(name)
     }
 }
 
@@ -85,8 +85,8 @@ fn file_operations_pass_through_to_the_backing_directory() {
     assert_eq!(fs::metadata(fixture.mounted_path("a")).unwrap().size(), 10);
     fs::write(fixture.mounted_path("a"), "next").unwrap();
     assert_eq!(fs::read(fixture.backing_path("a")).unwrap(), b"next");
-    fs::write(fixture.backing_path("a"), "behind").unwrap();
-    assert_eq!(fs::read(fixture.mounted_path("a")).unwrap(), b"behind");
+    fs::write(fixture.backing_path("a"), "direct").unwrap();
+    assert_eq!(fs::read(fixture.mounted_path("a")).unwrap(), b"direct");
     assert_eq!(File::create_new(fixture.mounted_path("a")).unwrap_err().raw_os_error(), Some(17));
     fs::remove_file(fixture.mounted_path("a")).unwrap();
     assert!(!fixture.backing_path("a").exists() && !fixture.mounted_path("a").exists());
@@ -218,7 +218,7 @@ fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
     drop(mounted);
     assert_eq!(reader.join().unwrap(), Err(Some(Errno::IO.raw_os_error())));
     assert_eq!(
-        fs::read_dir(dir.path().join("front")).unwrap().count(),
+        fs::read_dir(dir.path().join("mountpoint")).unwrap().count(),
         0,
         "the file system should be unmounted"
     );
@@ -234,8 +234,8 @@ fn registry_update_reports_a_share_that_rejects_dot_files() {
         let backend = FsBackend::open(fixture.fs.path(), None).unwrap();
         let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };
         let owner = ProcessIdentity::current("test");
-        let limits = RegistryTimeouts::default();
-        update(&backend, &SystemClock, &owner, &limits, &options, |registry: &Registry| {
+        let timeouts = RegistryTimeouts::default();
+        update(&backend, &SystemClock, &owner, &timeouts, &options, |registry: &Registry| {
             let forest = "grove".parse().unwrap();
             let node = "grove-node-1".parse().unwrap();
             Ok::<_, std::convert::Infallible>(add_tombstone(registry, &forest, &node, SystemClock.now()))

@@ -7,7 +7,7 @@ use std::path::Path;
 use forest_tests::client::JetStreamClient;
 use forest_tests::node::node_builder;
 use forest_tests::wait::wait_for_value;
-use forest_tests::{nats, process, programs};
+use forest_tests::{executables, nats, process};
 use rustix::process::Signal;
 
 use crate::common::streams::{MESSAGE_COUNT, create_compressed_orders, orders_message_count};
@@ -35,7 +35,7 @@ fn assert_owned_by(dir: &Path, uid: u32) {
 fn root_engine_switches_to_the_service_user_with_its_store_on_restart() {
     let mut grove = node_builder("grove-node-1", "/nowhere".as_ref()).prepare();
     let server = grove.path("nats-server");
-    programs::copy_executable(&nats::server(), &server);
+    executables::copy_executable(&nats::server(), &server);
     let config = grove.path("agent.yaml");
     let text = fs::read_to_string(&config).unwrap().replace("/nowhere", &server.display().to_string());
     fs::write(&config, &text).unwrap();

@@ -54,15 +54,15 @@ impl ShareFixture {
     }
 
     fn mount_hangfs(&self) -> HangFs {
-        let back = self.dir.path().join("back");
-        fs::create_dir_all(&back).unwrap();
+        let backing = self.dir.path().join("backing");
+        fs::create_dir_all(&backing).unwrap();
         fs::create_dir_all(&self.share.mountpoint).unwrap();
-        HangFs::mount(&back, &self.share.mountpoint).unwrap()
+        HangFs::mount(&backing, &self.share.mountpoint).unwrap()
     }
 
     fn step(&self) -> ShareStep {
-        let limits = ShareTimeouts { probe: Duration::from_secs(10), ..ShareTimeouts::default() };
-        ShareStep::with_deps(self.share.clone(), Arc::new(KernelMounter), Arc::new(FailingResolver), limits)
+        let timeouts = ShareTimeouts { probe: Duration::from_secs(10), ..ShareTimeouts::default() };
+        ShareStep::with_deps(self.share.clone(), Arc::new(KernelMounter), Arc::new(FailingResolver), timeouts)
     }
 }
 
@@ -163,7 +163,7 @@ async fn topmost_of_stacked_mounts_is_used() {
     let _lower = fixture.mount_hangfs();
     let lower = fixture.step().check().await.unwrap().mount.id;
     let upper = fixture.mount_hangfs();
-    fs::write(fixture.dir.path().join("back/a"), "a").unwrap();
+    fs::write(fixture.dir.path().join("backing/a"), "a").unwrap();
     let observed = fixture.step().check().await.unwrap();
     assert_eq!(observed.mount.parent, lower);
     ShareDir::open_mountpoint(&fixture.share.mountpoint).unwrap();
@@ -190,7 +190,7 @@ async fn hung_share_does_not_leak_threads_and_recovers() {
     assert_eq!(step.open(Path::new("")).await.unwrap_err().reason, Reason::ShareHung);
     assert!(started_at.elapsed() < WAIT_TIMEOUT, "only the first check should wait for the timeout");
     // Each test in this process has one such thread per step. One thread per check would add 50.
-    assert!(threads_named("share-look") < 20);
+    assert!(threads_named("share-probe") < 20);
 
     hangfs.resume();
     assert_eq!(wait_until_recovered(&step).await.mount.source, "hangfs");
@@ -205,7 +205,7 @@ async fn foreign_mount_that_returns_errors_is_reported_dead_and_not_unmounted() 
     hangfs.fail_with(Errno::IO.raw_os_error());
     let fault = step.check().await.unwrap_err();
     assert_eq!(fault.reason, Reason::ShareDead);
-    assert!(fault.message.ends_with("answers EIO"), "{fault}");
+    assert!(fault.message.ends_with("fails with EIO"), "{fault}");
     assert_eq!(step.apply().await.unwrap_err().reason, Reason::ShareDead);
     hangfs.resume();
     wait_until_recovered(&step).await;
@@ -213,7 +213,7 @@ async fn foreign_mount_that_returns_errors_is_reported_dead_and_not_unmounted() 
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn the_kernel_detaches_a_hanging_mount_at_once() {
+fn kernel_detaches_a_hung_mount_immediately() {
     let fixture = ShareFixture::new("forest.invalid", 445);
     let mountpoint: PathBuf = fixture.share.mountpoint.clone();
     let hangfs = fixture.mount_hangfs();

@@ -7,8 +7,8 @@ use std::path::Path;
 use forest_core::binary::Sha256;
 use forest_tests::cloud::CapturedOutput;
 use forest_tests::cloud::cli_host::stripped_agent_binary;
+use forest_tests::executables::copy_executable;
 use forest_tests::nats;
-use forest_tests::programs::copy_executable;
 use forest_tests::ssh::SshMachines;
 
 use crate::common::schema::assert_matches_schema;
@@ -38,13 +38,13 @@ fn uninstall_removes_the_node_and_deletes_its_data_only_on_request() {
     let result = run("forest-agent uninstall --json").assert_exit_code(0).json();
     assert_matches_schema("uninstall", &result);
     let removed = result["removed"].to_string();
-    for item in ["the firewall's rules", "forest-agent.service", "/opt/nimsforest/bin/nats-server"] {
+    for item in ["the firewall rules", "forest-agent.service", "/opt/nimsforest/bin/nats-server"] {
         assert!(removed.contains(item), "{result:#}");
     }
     let leftovers = || {
-        let run =
+        let output =
             run("nft list tables; pgrep -l 'nats|forest'; ls /run/forest-agent /opt /etc/systemd/system");
-        run.stdout.replace("/etc/systemd/system:", "").replace("/opt:", "").trim().to_owned()
+        output.stdout.replace("/etc/systemd/system:", "").replace("/opt:", "").trim().to_owned()
     };
     assert_eq!(leftovers(), "");
     let store = machines.disk_path(1, "var-lib/nimsforest/jetstream/jetstream");

@@ -43,7 +43,8 @@ impl TestReport {
                 failures.push(name.to_owned());
             }
         }
-        // Tests that start their own binary as a child process print extra start lines, so only a failed run is doubted.
+        // Tests that start their own binary as a child process print extra start lines, so completeness is checked only
+        // for a failed run.
         let is_complete = succeeded || !(is_running || has_unfinished_binary || report.failed.is_empty());
         ensure!(is_complete, "cargo test failed before it reported every test; its output is above");
         Ok(report)
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_build_or_a_crashed_binary_is_an_error_even_beside_ordinary_failures() {
+    fn a_failed_build_or_a_crashed_binary_is_an_error_even_among_ordinary_failures() {
         for output in
             [String::new(), PASSING.to_owned(), [FAILING, CRASHED].concat(), [CRASHED, FAILING].concat()]
         {

@@ -72,8 +72,7 @@ pub struct Evacuator {
 }
 
 impl Evacuator {
-    /// Creates an evacuator that waits for the streams in `nimsforest_streams` to be moved instead of moving them
-    /// itself.
+    /// Creates an evacuator that waits for `nimsforest_streams` to be moved instead of moving them itself.
     #[must_use]
     pub fn with_nimsforest_streams(nimsforest_streams: &'static [&'static str]) -> Self {
         Self { nimsforest_streams, ..Self::default() }
@@ -349,7 +348,7 @@ impl Evacuator {
         refused.chain(leaderless).collect()
     }
 
-    /// Drops a connection that uses other credentials. See [`Link::drop_if_credentials_differ`].
+    /// Drops a connection that uses other credentials. See [`CachedClient::drop_if_credentials_differ`].
     pub fn drop_if_credentials_differ(&mut self, sys: &Credentials) {
         self.cached_client.drop_if_credentials_differ(sys);
     }
@@ -370,10 +369,10 @@ impl Evacuator {
         settings: &AgentSettings,
         observed: &ObservedState,
     ) -> Result<NatsClient, Fault> {
-        let SystemEndpoint { address: addr, credentials, .. } = SystemEndpoint::select(settings, observed)
+        let SystemEndpoint { address, credentials, .. } = SystemEndpoint::select(settings, observed)
             .ok_or_else(|| Fault::new(Reason::SecretsMissing, "no local server accepts system requests"))?;
         self.cached_client
-            .get_or_connect(addr, Some(&credentials), REQUEST_TIMEOUT)
+            .get_or_connect(address, Some(&credentials), REQUEST_TIMEOUT)
             .await
             .map_err(|err| leave_fault(&err))
     }

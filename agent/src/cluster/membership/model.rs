@@ -171,8 +171,10 @@ impl ForestModel {
             node.engine.running = false;
         }
         if let EnginePlan::AcquireJoinSlot(stale) = &plan.engine {
-            let expects = expected_voter_count(entries.len(), !node.engine.has_store);
-            self.update_document(|document| document.acquire_join_slot(&id.parse().unwrap(), expects, stale));
+            let expected_voters = expected_voter_count(entries.len(), !node.engine.has_store);
+            self.update_document(|document| {
+                document.acquire_join_slot(&id.parse().unwrap(), expected_voters, stale)
+            });
         }
         if plan.engine == EnginePlan::BecomeBootstrapPeer {
             self.update_document(|document| document.set_bootstrap_peer(&id.parse().unwrap()));

@@ -417,7 +417,15 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
             marker,
             store,
             group,
-            [is_fresh, engine_running, running, has_store, member, own, stale],
+            [
+                is_fresh,
+                engine_running,
+                running,
+                has_store,
+                peer_reports_leader,
+                local_reports_leader,
+                slot_is_stale,
+            ],
         )| {
             MembershipScenario {
                 nodes: names(count),
@@ -428,9 +436,9 @@ fn scenarios() -> impl Strategy<Value = MembershipScenario> {
                 store,
                 engine_running,
                 witness: LocalWitnessState { running, has_store },
-                peer_reports_leader: member,
-                slot_is_stale: stale,
-                local_reports_leader: own,
+                peer_reports_leader,
+                slot_is_stale,
+                local_reports_leader,
                 group,
             }
         },
@@ -512,8 +520,8 @@ proptest! {
     fn witness_starts_on_an_empty_store_only_to_bootstrap_or_when_a_leader_exists(mut scenario in scenarios()) {
         scenario.witness = LocalWitnessState::default();
         if let WitnessPlan::Run(_) = scenario.plan().witness {
-            let bootstrap_id = scenario.marker == marker("f1", JoinPhase::Bootstrapping);
-            prop_assert!(bootstrap_id || scenario.peer_reports_leader || scenario.local_reports_leader);
+            let is_bootstrapping = scenario.marker == marker("f1", JoinPhase::Bootstrapping);
+            prop_assert!(is_bootstrapping || scenario.peer_reports_leader || scenario.local_reports_leader);
         }
     }
 }

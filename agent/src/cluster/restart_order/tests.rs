@@ -167,12 +167,12 @@ fn restart_waits_for_missing_members_until_the_timeout() {
         next_restart_action(&RestartOrderInputs { is_fresh: false, unix_time, join_slots, ..unreachable })
     };
     assert_eq!(
-        [0, 9, 90].map(|clock| action_at(clock, &[])),
+        [0, 9, 90].map(|unix_time| action_at(unix_time, &[])),
         [RestartOrderAction::Restart, RestartOrderAction::Restart, RestartOrderAction::Restart]
     );
     assert!(
         [10, 30, 60]
-            .map(|clock| action_at(clock, &[]))
+            .map(|unix_time| action_at(unix_time, &[]))
             .iter()
             .all(|action| matches!(action, RestartOrderAction::Wait(_)))
     );

@@ -124,9 +124,9 @@ proptest! {
         let store = if empty { StoreKind::Empty } else { StoreKind::Clustered };
         let marker = has_marker.then_some(&marker);
         let evidence = StoreEvidence { record: Some(&record), marker, store, local_ids: LOCAL_IDS, was_member, listed_in_meta_group, on_separate_volume };
-        let identity = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");
+        let is_own_store = marker.is_some_and(|marker| marker.id == "a" && marker.node_id == "n1");
         if verify_store(&evidence).is_ok() {
-            prop_assert!(identity || (marker.is_none() && !empty && on_separate_volume == was_on_separate_volume && listed_in_meta_group));
+            prop_assert!(is_own_store || (marker.is_none() && !empty && on_separate_volume == was_on_separate_volume && listed_in_meta_group));
         }
     }
 }
@@ -146,7 +146,7 @@ fn store_is_recognised_reported_missing_and_replaced_after_accepting_the_loss() 
     let dir = tempfile::tempdir().unwrap();
     let identity = StoreIdentity::new(&settings(dir.path(), "n1"));
     let data = dir.path().join("data");
-    let moved_dir = dir.path().join("away");
+    let moved_dir = dir.path().join("moved");
     for name in ["data", "state"] {
         fs::create_dir(dir.path().join(name)).unwrap();
     }

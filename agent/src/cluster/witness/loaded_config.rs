@@ -66,7 +66,7 @@ impl LoadedWitnessConfigFile {
         loaded.and_then(|loaded| loaded.config_sha256).is_some_and(|config| Some(config) == sha256_of(file))
     }
 
-    /// Records the SHA-256 of the configuration for the next start. If the witness is running (`is_running`), this only
+    /// Records the SHA-256 of the configuration for the next start. If the witness is running, this only
     /// fills in a missing value.
     pub fn record_start_config(&self, config_sha256: Option<String>, is_running: bool) -> Result<(), Fault> {
         let Some(loaded) = self.read().filter(|loaded| loaded.config_sha256.is_none() || !is_running) else {

@@ -69,9 +69,9 @@ impl ImportCommand<'_> {
             message
                 .push_str(&format!("; stopping it discards these memory streams: {}", in_memory.join(", ")));
         }
-        let advice = "stop and disable that server (for example `systemctl disable --now nats-server`), \
+        let remedy = "stop and disable that server (for example `systemctl disable --now nats-server`), \
              then run `forest-agent import-store` again";
-        Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(advice).into())
+        Err(Fault::new(Reason::StoreImportRefused, message).with_remedy(remedy).into())
     }
 
     async fn snapshot_streams(&self) -> Result<Vec<ImportedStream>, CommandError> {
@@ -145,15 +145,15 @@ impl ImportCommand<'_> {
                 .with_remedy("pass one of these streams to --leave-behind")
                 .into());
         }
-        select_streams(survey, &self.excluded).map(|names| names.into_iter().collect()).map_err(|obstacles| {
-            let texts: Vec<_> = obstacles.iter().map(ImportBlocker::message).collect();
+        select_streams(survey, &self.excluded).map(|names| names.into_iter().collect()).map_err(|blockers| {
+            let texts: Vec<_> = blockers.iter().map(ImportBlocker::message).collect();
             let message = format!("cannot import the whole store: {}", texts.join("; "));
-            let flags = obstacles
+            let flags = blockers
                 .iter()
-                .filter_map(|obstacle| Some(format!("--leave-behind {}", obstacle.stream_name()?)));
+                .filter_map(|blocker| Some(format!("--leave-behind {}", blocker.stream_name()?)));
             let flags: Vec<_> = flags.collect();
             let fault = Fault::new(Reason::StoreImportRefused, message);
-            let advice = match &flags[..] {
+            let remedy = match &flags[..] {
                 [] => "free up disk space, or skip streams with --leave-behind STREAM; nothing was changed"
                     .to_owned(),
                 flags => format!(
@@ -161,7 +161,7 @@ impl ImportCommand<'_> {
                     flags.join(" ")
                 ),
             };
-            fault.with_remedy(advice).into()
+            fault.with_remedy(remedy).into()
         })
     }
 }
@@ -182,8 +182,8 @@ fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
     };
     let message =
         format!("{} is version {engine}, but {cause} the store in {}", binary.display(), dir.display());
-    let advice = "install an engine that is at least as new as the standalone server; nothing was changed";
-    Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(advice))
+    let remedy = "install an engine that is at least as new as the standalone server; nothing was changed";
+    Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy))
 }
 
 async fn copy_store(from: PathBuf, to: PathBuf) -> Result<(), Fault> {

@@ -30,11 +30,12 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     for dir in writable_dirs(settings) {
         atomic_file::create_private_dir(&dir)?;
     }
-    let Some(account) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
+    let Some(service_user) = ServiceUser::lookup(Some(name))? else { return Ok(()) };
     let server = engine.server.as_ref().map(|server| &server.path);
     let required_paths =
         [Some(&engine.binary), settings.witness.binary.as_ref(), server, Some(&engine.data_dir)];
-    for dir in required_paths.into_iter().flatten().flat_map(|path| account.inaccessible_ancestors(path)) {
+    for dir in required_paths.into_iter().flatten().flat_map(|path| service_user.inaccessible_ancestors(path))
+    {
         if super::unit::is_hidden_by_protect_home(&dir) {
             let dir = dir.display();
             bail!(
@@ -44,10 +45,10 @@ pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
         }
         atomic_file::allow_traversal(&dir)?;
     }
-    if account.home.starts_with(HOME_PARENT_DIR) {
-        atomic_file::create_parent_dirs(&account.home)?;
-        atomic_file::create_private_dir(&account.home)?;
-        account.chown_store(&account.home)?;
+    if service_user.home.starts_with(HOME_PARENT_DIR) {
+        atomic_file::create_parent_dirs(&service_user.home)?;
+        atomic_file::create_private_dir(&service_user.home)?;
+        service_user.chown_store(&service_user.home)?;
     }
     Ok(())
 }

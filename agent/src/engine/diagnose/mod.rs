@@ -67,8 +67,8 @@ pub fn find_store_error(kind: EngineKind, tail: &[String]) -> Option<(Fault, &st
     match_rules(kind, last_run_lines(kind, tail), is_store_reason)
 }
 
-/// Finds the first rule with a `is_relevant` reason that matches a line of `run`. Returns its fault and the latest matching
-/// line.
+/// Finds the first rule whose reason satisfies `is_relevant` and that matches a line of `run`. Returns its fault and
+/// the latest matching line.
 fn match_rules(
     kind: EngineKind,
     run: &[String],
@@ -111,13 +111,13 @@ const fn any_engine_rule(
 const fn nimsforest_rule(
     parts: &'static [&'static str],
     reason: Reason,
-    says: &'static str,
+    summary: &'static str,
 ) -> DiagnosisRule {
-    DiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, says) }
+    DiagnosisRule { kind: Some(EngineKind::Nimsforest), ..any_engine_rule(parts, reason, summary) }
 }
 
-const fn prefix_rule(prefix: &'static str, reason: Reason, says: &'static str) -> DiagnosisRule {
-    DiagnosisRule { prefix, ..any_engine_rule(&[], reason, says) }
+const fn prefix_rule(prefix: &'static str, reason: Reason, summary: &'static str) -> DiagnosisRule {
+    DiagnosisRule { prefix, ..any_engine_rule(&[], reason, summary) }
 }
 
 const RULES: &[DiagnosisRule] = &[

@@ -57,13 +57,13 @@ fn port_in_use_is_reported_with_its_address() {
 
 #[test]
 fn port_in_use_is_reported_with_its_owner() {
-    let holder = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
+    let owner = PortOwner::Process { pid: 123, name: "nginx".to_owned() };
     let fault = diagnose(&ExitEvidence {
         kind: EngineKind::NatsServer,
         exit: None,
         log_tail: &log_tail(&["[FTL] x: listen tcp 127.0.0.1:4222: bind: address already in use"]),
         spawn_failure: None,
-        port_owner: Some(&holder),
+        port_owner: Some(&owner),
     });
     assert_eq!(fault.message, "port 4222 on 127.0.0.1 is in use by pid 123 (nginx)");
 }

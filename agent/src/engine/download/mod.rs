@@ -50,8 +50,8 @@ pub async fn fetch_http(
     limits: DownloadLimits,
 ) -> Result<(), Fault> {
     let response = send_request(&download.url, limits).await?;
-    let expected = response.content_length().unwrap_or(0);
-    if expected > limits.max_bytes {
+    let content_length = response.content_length().unwrap_or(0);
+    if content_length > limits.max_bytes {
         return Err(too_large_fault(&download.url, limits.max_bytes));
     }
     // Write on a separate thread, because the disk may stall. If this future is dropped, the channel closes without an

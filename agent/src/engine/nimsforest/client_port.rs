@@ -21,11 +21,11 @@ const MAX_INFO_BYTES: u64 = 64 << 10;
 pub async fn find_for_process(pid: u32, name: &str, monitor: u16, time_limit: Duration) -> Option<u16> {
     let listen_addrs = tokio::task::spawn_blocking(move || ports::listen_addresses(pid)).await.ok()?;
     let candidates = listen_addrs.into_iter().filter(|address| address.port() != monitor);
-    let greeting = candidates.map(|address| async move {
+    let probes = candidates.map(|address| async move {
         let greeting = timeout(time_limit, read_client_greeting(dial_address(address), name)).await;
         greeting.ok().flatten().map(|()| address.port())
     });
-    join_all(greeting).await.into_iter().flatten().next()
+    join_all(probes).await.into_iter().flatten().next()
 }
 
 /// Returns whether the server `name` accepts clients at `address`.
@@ -33,8 +33,8 @@ pub async fn accepts_clients(address: SocketAddr, name: &str, time_limit: Durati
     timeout(time_limit, read_client_greeting(dial_address(address), name)).await.ok().flatten().is_some()
 }
 
-/// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers has
-/// no `client_id`.
+/// Reads the `INFO` line at `address` and checks that it is the client greeting of `name`. A greeting to other servers
+/// has no `client_id`.
 async fn read_client_greeting(address: SocketAddr, name: &str) -> Option<()> {
     let mut line = String::new();
     let stream = TcpStream::connect(address).await.ok()?;

@@ -102,8 +102,8 @@ impl EmbeddedVersion {
         from_build_info.or_else(|| recorded().map(|recorded| recorded.version))
     }
 
-    /// Checks that the nats-server `standby_binary` is suitable as a standby server. An unknown version passes. This call
-    /// blocks.
+    /// Checks that the nats-server `standby_binary` is suitable as a standby server. An unknown version passes. This
+    /// call blocks.
     ///
     /// # Errors
     /// Fails with `nimsforest_no_server` if the minor versions differ, with `engine_not_executable` if `--version`
@@ -112,8 +112,8 @@ impl EmbeddedVersion {
         self.check_standby_with_reported(None, standby_binary)
     }
 
-    /// Checks `standby_binary` like `check_standby`. The first argument is a version that a running NimsForest has just reported,
-    /// which is used if no other is known.
+    /// Checks `standby_binary` like `check_standby`. `reported` is a version that a running NimsForest has just
+    /// reported, which is used if no other is known.
     pub fn check_standby_with_reported(
         &self,
         reported: Option<NatsVersion>,

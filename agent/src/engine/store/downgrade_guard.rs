@@ -193,7 +193,7 @@ impl DowngradeGuard {
     /// Checks `binary` and durably records that it is about to write to the store.
     ///
     /// # Errors
-    /// Fails like [`Written::check_binary`], and with `state_dir` if the record cannot be written.
+    /// Fails like [`Self::check_binary`], and with `state_dir` if the record cannot be written.
     pub fn check_and_record(&self, binary: &Path) -> Result<(), Fault> {
         match self.check_binary(binary)? {
             Some(candidate) => self.record_writer(candidate),
@@ -231,10 +231,10 @@ impl DowngradeGuard {
         self.plan_downgrades(binary)?.iter().try_for_each(|(guard, record)| guard.version_file.write(record))
     }
 
-    /// Checks that [`Written::accept_downgrade`] would accept `binary`. Writes nothing.
+    /// Checks that [`Self::accept_downgrade`] would accept `binary`. Writes nothing.
     ///
     /// # Errors
-    /// Fails like [`Written::accept_downgrade`].
+    /// Fails like [`Self::accept_downgrade`].
     pub fn check_downgrade_acceptable(&self, binary: &Path) -> Result<(), Fault> {
         self.plan_downgrades(binary).map(drop)
     }

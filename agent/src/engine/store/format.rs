@@ -29,24 +29,24 @@ pub fn min_writer_version(dir: &Path) -> Result<Option<NatsVersion>, Fault> {
         };
     let from_metadata =
         read_metadata(dir)?.iter().filter_map(|(_, metadata)| writer_from_level(metadata.as_ref()?)).max();
-    Ok(from_metadata.max(message_dirs(dir)?.iter().filter_map(|log| writer_from_index(log)).max()))
+    Ok(from_metadata.max(message_dirs(dir)?.iter().filter_map(|msgs_dir| writer_from_index(msgs_dir)).max()))
 }
 
 /// Returns the message directories of all streams and Raft groups.
 fn message_dirs(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     let accounts = dir.join("jetstream");
     let streams = store::streams_by_account(dir)?.into_iter().flat_map(|(account, streams)| {
-        let path_prefix = accounts.join(account).join("streams");
-        streams.into_iter().map(move |stream| path_prefix.join(stream))
+        let streams_dir = accounts.join(account).join("streams");
+        streams.into_iter().map(move |stream| streams_dir.join(stream))
     });
     let groups = fs::read_dir(accounts.join("$SYS/_js_")).into_iter().flatten().flatten();
-    Ok(streams.chain(groups.map(|group| group.path())).map(|log| log.join("msgs")).collect())
+    Ok(streams.chain(groups.map(|group| group.path())).map(|owner_dir| owner_dir.join("msgs")).collect())
 }
 
 /// Derives the writer from the format of the index file. A server rewrites it every few minutes for all streams.
-fn writer_from_index(log: &Path) -> Option<NatsVersion> {
+fn writer_from_index(msgs_dir: &Path) -> Option<NatsVersion> {
     let mut header = [0; 2];
-    File::open(log.join("index.db")).ok()?.read_exact(&mut header).ok()?;
+    File::open(msgs_dir.join("index.db")).ok()?.read_exact(&mut header).ok()?;
     match header {
         [INDEX_MAGIC_BYTE, 3] => Some(NatsVersion::new(2, 12, 0)),
         [INDEX_MAGIC_BYTE, format] if format > 3 => Some(NatsVersion::new(2, 14, 0)),
@@ -88,17 +88,13 @@ fn read_metadata(dir: &Path) -> Result<Vec<(String, Option<Value>)>, Fault> {
     let mut entries = Vec::new();
     for (account, streams) in store::streams_by_account(dir)? {
         for stream in streams {
-            let path_prefix = dir.join("jetstream").join(&account).join("streams").join(&stream);
+            let stream_dir = dir.join("jetstream").join(&account).join("streams").join(&stream);
             let name = if account == "$G" { stream } else { format!("{account}/{stream}") };
-            entries.push((name.clone(), read(&path_prefix.join("meta.inf"))));
-            let consumers = fs::read_dir(path_prefix.join("obs")).into_iter().flatten().flatten();
+            entries.push((name.clone(), read(&stream_dir.join("meta.inf"))));
+            let consumers = fs::read_dir(stream_dir.join("obs")).into_iter().flatten().flatten();
             // Skip consumers that have been deleted since the directory was listed.
             let consumers = consumers.map(|consumer| consumer.path().join("meta.inf"));
-            entries.extend(
-                consumers
-                    .filter(|metadata| metadata.exists())
-                    .map(|metadata| (name.clone(), read(&metadata))),
-            );
+            entries.extend(consumers.filter(|path| path.exists()).map(|path| (name.clone(), read(&path))));
         }
     }
     Ok(entries)

@@ -31,7 +31,7 @@ fn read_chunk(log: &mut impl BufRead, chunk: &mut Vec<u8>) -> io::Result<()> {
     log.take(MAX_LINE_BYTES).read_until(b'\n', chunk).map(drop)
 }
 
-/// Parses the timestamp text and the version from the line whose marker is at the offset `offset`.
+/// Parses the timestamp text and the version from the line whose marker is at `offset`.
 fn parse_version_line(chunk: &[u8], offset: usize) -> Option<(String, NatsVersion)> {
     let start = memchr::memrchr(b'\n', &chunk[..offset]).map_or(0, |newline| newline + 1);
     let end = memchr::memchr(b'\n', &chunk[offset..]).map_or(chunk.len(), |length| offset + length);

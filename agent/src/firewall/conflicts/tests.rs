@@ -41,7 +41,7 @@ fn blocked_ports(objects: &[Value], peers: &[(&str, &str)]) -> Vec<u16> {
     let policy = FirewallPolicy::for_node(&settings(""), Some(&registry(peers)), None);
     let own_ip = Some("fd00::1".parse().unwrap());
     let blocking_chain = find_blocking_chain(&listing, "forest_agent_ab", &policy, own_ip).unwrap();
-    blocking_chain.map(|blocker| blocker.ports.into_iter().collect()).unwrap_or_default()
+    blocking_chain.map(|chain| chain.ports.into_iter().collect()).unwrap_or_default()
 }
 
 const NO_PORTS: [u16; 0] = [];

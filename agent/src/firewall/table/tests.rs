@@ -152,7 +152,7 @@ proptest! {
     fn table_accepts_peers_drops_disallowed_sources_and_ignores_other_ports(
         settings in any_settings(),
         nodes in proptest::collection::vec(any::<IpAddr>(), 0..8),
-        outside_ip in any::<IpAddr>(),
+        source_ip in any::<IpAddr>(),
         other in 1u16..,
     ) {
         let ids: Vec<_> = nodes.iter().enumerate().map(|(n, ip)| (format!("n-{n}"), ip.to_string())).collect();
@@ -171,16 +171,16 @@ proptest! {
                 PortAccess::Any => true,
                 PortAccess::LoopbackOnly => false,
                 PortAccess::PeersAndNetworks(nets) => {
-                    policy.peers.contains(&outside_ip) || nets.iter().any(|net| net.contains(&outside_ip))
+                    policy.peers.contains(&source_ip) || nets.iter().any(|net| net.contains(&source_ip))
                 }
             };
             for port in &port_rule.ports {
                 let expected = if is_allowed { PacketVerdict::ACCEPTED } else { PacketVerdict::DROPPED };
-                prop_assert_eq!(verdict_for(&table, *port, outside_ip), expected, "{}", port);
+                prop_assert_eq!(verdict_for(&table, *port, source_ip), expected, "{}", port);
             }
         }
         if !policy.ports().contains(&other) {
-            prop_assert_eq!(verdict_for(&table, other, outside_ip), PacketVerdict::ACCEPTED);
+            prop_assert_eq!(verdict_for(&table, other, source_ip), PacketVerdict::ACCEPTED);
         }
     }
 

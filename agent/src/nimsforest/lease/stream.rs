@@ -144,7 +144,7 @@ impl LeaseStream {
     /// Returns the node named in the current promote request, and the request's sequence number.
     ///
     /// # Errors
-    /// Fails like [`Ledger::read_lease`].
+    /// Fails like [`Self::read_lease`].
     pub async fn read_promote_request(&self) -> Result<Option<(String, u64)>, RequestError> {
         let last = self.last_message(PROMOTE_SUBJECT).await?;
         let node = last.map(|(sequence, content)| (String::from_utf8_lossy(&content).into_owned(), sequence));

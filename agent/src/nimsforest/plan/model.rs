@@ -68,28 +68,18 @@ enum InjectedFault {
 }
 
 fn node(name: &str, clock_drift: i32) -> NodeModel {
-    let up = true;
-    let connected = true;
-    let process = EngineProcess::Standby;
-    let tracker = LeaseTracker::new(name, None);
-    let last_renewal = Duration::ZERO;
-    let frozen_until = 0;
-    let stalled_until = 0;
-    let next_process = None;
-    let failed_starts = 0;
-    let disconnected_term = 0;
     NodeModel {
-        up,
-        connected,
-        frozen_until,
-        stalled_until,
-        process,
-        next_process,
-        tracker,
-        last_renewal,
-        failed_starts,
+        up: true,
+        connected: true,
+        frozen_until: 0,
+        stalled_until: 0,
+        process: EngineProcess::Standby,
+        next_process: None,
+        tracker: LeaseTracker::new(name, None),
+        last_renewal: Duration::ZERO,
+        failed_starts: 0,
         clock_drift,
-        disconnected_term,
+        disconnected_term: 0,
     }
 }
 

@@ -184,17 +184,17 @@ fn node_waits_until_it_and_another_node_are_current_in_the_meta_group() {
 
 #[test]
 fn standby_server_transfers_all_leaderships_before_the_start() {
-    let lead = |led| FailoverAction::TransferLeader(led, "n2".to_owned());
+    let transfer = |raft_group| FailoverAction::TransferLeader(raft_group, "n2".to_owned());
     let meta = ready_scenario(3).with(|scenario| scenario.group.leader = "n1".to_owned());
-    assert_eq!(meta.next_action(), lead(RaftGroupKind::Meta));
+    assert_eq!(meta.next_action(), transfer(RaftGroupKind::Meta));
     for (index, name) in [LEASE_STREAM, RIVER, HUMUS, SOIL].into_iter().enumerate() {
-        let led = ready_scenario(3)
+        let local_leader = ready_scenario(3)
             .with(|scenario| scenario.contents.streams[index] = stream(name, "n1", &["n2", "n3"]));
-        assert_eq!(led.next_action(), lead(RaftGroupKind::Stream(name.to_owned())));
+        assert_eq!(local_leader.next_action(), transfer(RaftGroupKind::Stream(name.to_owned())));
     }
     let decomposer = Some(DecomposerState { leader: Some("n1".to_owned()), bound: false });
-    let led = ready_scenario(3).with(|scenario| scenario.contents.decomposer = decomposer);
-    assert_eq!(led.next_action(), lead(RaftGroupKind::Decomposer));
+    let local_leader = ready_scenario(3).with(|scenario| scenario.contents.decomposer = decomposer);
+    assert_eq!(local_leader.next_action(), transfer(RaftGroupKind::Decomposer));
 }
 
 #[test]
@@ -228,8 +228,8 @@ fn meta_leadership_moves_off_the_holder_before_a_planned_stop() {
         let lease_state = LeaderLeaseState::HeldByOther(holder.to_owned());
         led_by(holder).with(|scenario| scenario.lease_state = lease_state)
     };
-    let lead = FailoverAction::TransferLeader(RaftGroupKind::Meta, "n1".to_owned());
-    assert_eq!(standby("n2").next_action(), lead);
+    let transfer = FailoverAction::TransferLeader(RaftGroupKind::Meta, "n1".to_owned());
+    assert_eq!(standby("n2").next_action(), transfer);
     let standby_wait = |holder: &str| FailoverAction::Wait(FailoverWait::ActiveElsewhere(holder.to_owned()));
     assert_eq!(
         standby("n2").with(|scenario| scenario.group.leader = "n1".to_owned()).next_action(),
@@ -276,8 +276,8 @@ fn river_is_scaled_down_to_another_node_while_a_replica_is_down() {
         })
     };
     assert_eq!(with_n2_down(ready_scenario(3)).next_action(), FailoverAction::ScaleDown(RIVER.to_owned()));
-    let lead = FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), "n3".to_owned());
-    assert_eq!(with_n2_down(river("n1", &["n2", "n3"])).next_action(), lead);
+    let transfer = FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), "n3".to_owned());
+    assert_eq!(with_n2_down(river("n1", &["n2", "n3"])).next_action(), transfer);
     assert_eq!(with_n2_down(river("n3", &[])).next_action(), FailoverAction::Start);
     // While NimsForest runs, the stream is scaled up once the dead node is back, and is never scaled down.
     let running = |mut scenario: FailoverScenario| {
@@ -309,7 +309,7 @@ fn connections_to_a_dead_holder_are_closed_to_unbind_decomposer() {
 }
 
 #[test]
-fn lease_is_handed_over_on_promote_leave_or_repeated_failure() {
+fn lease_moves_to_a_successor_on_promote_leave_or_repeated_failure() {
     let n3 = || "n3".to_owned();
     for process in [EngineProcess::Nimsforest, EngineProcess::Standby] {
         let promoted = ready_scenario(3)
@@ -368,11 +368,11 @@ fn streams_scale_up_before_the_start_and_down_only_while_nimsforest_is_stopped()
         two().next_action(),
         FailoverAction::TransferLeader(RaftGroupKind::Stream(LEASE_STREAM.to_owned()), "n1".to_owned())
     );
-    let led = two().with(|scenario| {
+    let local_leader = two().with(|scenario| {
         scenario.contents.streams =
             [LEASE_STREAM, RIVER, HUMUS, SOIL].map(|name| stream(name, "n1", &["n2", "n3"])).to_vec();
     });
-    assert_eq!(led.next_action(), FailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
+    assert_eq!(local_leader.next_action(), FailoverAction::ScaleDown(LEASE_STREAM.to_owned()));
     assert_eq!(single(two()).next_action(), FailoverAction::Start);
     assert_eq!(single(two()).with_nimsforest_running().next_action(), FailoverAction::Idle);
 }
@@ -383,7 +383,7 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
         let river = stream(RIVER, leader, others);
         ready_scenario(4).with_leaving_node("n4").with(|scenario| scenario.contents.streams[1] = river)
     };
-    let lead =
+    let transfer =
         |to: &str| FailoverAction::TransferLeader(RaftGroupKind::Stream(RIVER.to_owned()), to.to_owned());
     assert_eq!(
         river("n2", &["n1", "n3"]).with_nimsforest_running().next_action(),
@@ -394,9 +394,9 @@ fn replicas_move_off_a_leaving_fourth_node_only_while_nimsforest_is_stopped() {
         river("n2", &["n1", "n4"]).with_nimsforest_running().next_action(),
         FailoverAction::Stop(NimsforestStopReason::ReplicaRemoval)
     );
-    let released = FailoverAction::PeerRemove(RIVER.to_owned(), "n4".to_owned());
-    assert_eq!(river("n2", &["n1", "n4"]).next_action(), released);
-    assert_eq!(river("n4", &["n2", "n3"]).next_action(), lead("n2"));
+    let peer_remove = FailoverAction::PeerRemove(RIVER.to_owned(), "n4".to_owned());
+    assert_eq!(river("n2", &["n1", "n4"]).next_action(), peer_remove);
+    assert_eq!(river("n4", &["n2", "n3"]).next_action(), transfer("n2"));
     assert_eq!(river("n4", &[]).next_action(), FailoverAction::ScaleUp(RIVER.to_owned(), 2));
     // There is no scale-up, because the new replica could be placed on the leaving node.
     assert_eq!(river("n2", &[]).with_nimsforest_running().next_action(), FailoverAction::Idle);

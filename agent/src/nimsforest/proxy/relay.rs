@@ -35,7 +35,8 @@ pub(super) async fn relay(
     engine: &mut TcpStream,
     timeouts: RelayTimeouts,
 ) -> io::Result<()> {
-    let ((from_client, to_client), (from_engine, to_engine)) = (client.split(), engine.split());
+    let (from_client, to_client) = client.split();
+    let (from_engine, to_engine) = engine.split();
     let upstream = copy_one_way(from_client, to_engine, timeouts.write);
     let downstream = copy_one_way(from_engine, to_client, timeouts.write);
     tokio::pin!(upstream, downstream);

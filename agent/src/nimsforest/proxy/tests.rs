@@ -48,9 +48,9 @@ impl ProxyFixture {
         Self { listen, proxy, snapshots, stop }
     }
 
-    fn set_target(&self, pid: u32, addr: SocketAddr) {
+    fn set_target(&self, pid: u32, address: SocketAddr) {
         self.snapshots.send_modify(|snapshot| {
-            Arc::make_mut(snapshot).proxy_target = Some(ProxyTarget { pid, address: addr })
+            Arc::make_mut(snapshot).proxy_target = Some(ProxyTarget { pid, address })
         });
     }
 
@@ -74,8 +74,8 @@ impl Drop for ProxyFixture {
 fn wait_for<T>(mut poll: impl FnMut() -> Option<T>) -> T {
     let started_at = Instant::now();
     loop {
-        if let Some(poll) = poll() {
-            return poll;
+        if let Some(value) = poll() {
+            return value;
         }
         assert!(started_at.elapsed() < TEST_TIMEOUT, "timed out waiting for the condition");
         thread::park_timeout(Duration::from_millis(5));
@@ -153,10 +153,11 @@ fn port_in_use_is_reported_and_bound_once_it_is_free() {
 /// Starts a listener with these limits that relays to `engine`. Returns its address and the runtime that keeps it
 /// running.
 fn start_listener(limits: ProxyLimits, engine: SocketAddr) -> (SocketAddr, tokio::runtime::Runtime) {
-    let (listen, (listen_error, _)) = (free_address(), watch::channel(None));
+    let listen = free_address();
+    let (error_tx, _) = watch::channel(None);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(async move {
-        ProxyListener { listen, limits, error_tx: listen_error }
+        ProxyListener { listen, limits, error_tx }
             .forward(Some(ProxyTarget { pid: 1, address: engine }))
             .await;
     });

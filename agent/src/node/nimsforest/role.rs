@@ -45,7 +45,7 @@ impl FailoverStatusReceiver {
         self.0.borrow().role
     }
 
-    /// See [`Told::under_replicated`].
+    /// See [`FailoverStatus::under_replicated`].
     #[must_use]
     pub fn under_replicated(&self) -> Vec<(String, String)> {
         self.0.borrow().under_replicated.clone()

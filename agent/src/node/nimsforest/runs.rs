@@ -11,8 +11,8 @@ use crate::node::NimsforestStartup;
 
 /// Time for which a run must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
-/// Number of consecutive failures that counts as a crash loop. The next run must then be healthy for [`CRASH_LOOP_READY_DELAY`] before it
-/// is reported as ready.
+/// Number of consecutive failures that counts as a crash loop. The next run must then be healthy for
+/// [`CRASH_LOOP_READY_DELAY`] before it is reported as ready.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
 const CRASH_LOOP_READY_DELAY: Duration = Duration::from_secs(10);
 const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -102,7 +102,8 @@ impl RunHistory {
         }
         let since = *run.ready_since.get_or_insert(now);
         if now.saturating_duration_since(since) >= FAILURE_RESET_DELAY {
-            (self.failures, self.last_exit) = (0, None);
+            self.failures = 0;
+            self.last_exit = None;
         }
     }
 

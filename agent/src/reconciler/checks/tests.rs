@@ -93,8 +93,8 @@ impl CheckFixture {
     }
 }
 
-fn peer(reachable: bool, has_route: bool, sees: Option<&str>) -> PeerProbe {
-    let unlisted_source = sees.map(|address| address.parse().unwrap());
+fn peer(reachable: bool, has_route: bool, unlisted_source: Option<&str>) -> PeerProbe {
+    let unlisted_source = unlisted_source.map(|address| address.parse().unwrap());
     PeerProbe {
         node: "grove-node-2".to_owned(),
         address: "fd00::3".to_owned(),
@@ -183,12 +183,12 @@ fn jetstream_check_reports_missing_membership_and_members_that_are_not_current()
         let jetstream = &result[CheckName::NatsJetstream];
         (jetstream.reason, jetstream.not_current.clone(), jetstream.observed_value)
     };
-    let me = "grove-node-1";
+    let own_id = "grove-node-1";
     let other = "grove-node-2";
-    assert_eq!(group(&[(me, true), (other, true)]), (None, Vec::new(), ObservedValue::Count(2)));
+    assert_eq!(group(&[(own_id, true), (other, true)]), (None, Vec::new(), ObservedValue::Count(2)));
     assert_eq!(group(&[(other, true)]).0, Some(Reason::NotMember));
     let expected = (Some(Reason::MemberNotCurrent), vec!["grove-node-3".to_owned()], ObservedValue::Count(3));
-    assert_eq!(group(&[(me, true), (other, true), ("grove-node-3", false)]), expected);
+    assert_eq!(group(&[(own_id, true), (other, true), ("grove-node-3", false)]), expected);
 }
 
 #[test]

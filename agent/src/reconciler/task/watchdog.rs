@@ -1,4 +1,4 @@
-//! Collects the inputs from which [`crate::driver::watchdog`] detects child processes that are running but hung.
+//! Collects the inputs from which [`crate::reconciler::watchdog`] detects child processes that are running but hung.
 
 use std::sync::Arc;
 use std::time::Instant;

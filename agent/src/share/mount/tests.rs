@@ -149,9 +149,9 @@ impl ShareFixture {
     }
 
     fn step_with_mount_timeout(&self, addresses: &[&'static str], mount: Duration) -> ShareStep {
-        let limits = ShareTimeouts { probe: TEST_TIMEOUT, mount, ..ShareTimeouts::default() };
+        let timeouts = ShareTimeouts { probe: TEST_TIMEOUT, mount, ..ShareTimeouts::default() };
         let resolver = Arc::new(FakeResolver(addresses.to_vec()));
-        ShareStep::with_deps(self.share.clone(), Arc::clone(&self.mounter) as _, resolver, limits)
+        ShareStep::with_deps(self.share.clone(), Arc::clone(&self.mounter) as _, resolver, timeouts)
     }
 
     fn with_mount(self, fstype: &str, source: &str, probe: Option<Errno>) -> Self {
@@ -345,15 +345,19 @@ async fn hung_share_is_distinguished_from_an_unreachable_server() {
         let (_release, gate) = mpsc::channel();
         fixture.mounter.state().push("cifs", source);
         fixture.mounter.state().probe_gate = Some(gate);
-        let limits = ShareTimeouts {
+        let timeouts = ShareTimeouts {
             probe: Duration::from_millis(200),
             connect: TEST_TIMEOUT,
             resolve: TEST_TIMEOUT,
             mount: TEST_TIMEOUT,
         };
         let resolver = Arc::new(FakeResolver(addresses.to_vec()));
-        let step =
-            ShareStep::with_deps(fixture.share.clone(), Arc::clone(&fixture.mounter) as _, resolver, limits);
+        let step = ShareStep::with_deps(
+            fixture.share.clone(),
+            Arc::clone(&fixture.mounter) as _,
+            resolver,
+            timeouts,
+        );
         for _ in 0..2 {
             let fault = step.check().await.unwrap_err();
             assert_eq!(fault.reason, reason, "{fault}");

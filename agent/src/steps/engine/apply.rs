@@ -174,7 +174,7 @@ impl EngineStep {
         Ok((run, draft))
     }
 
-    /// Reloads the server `pid` with `config`, and then writes the `spec` configuration for its next start.
+    /// Reloads the server `pid` with `config`, and then writes the configuration in `spec` for its next start.
     async fn reload_config(&self, pid: u32, config: RenderedConfig, spec: LaunchSpec) -> Result<(), Fault> {
         let transitional = LaunchSpec { config: config.clone(), ..spec.clone() };
         let pending_routes = PendingRoutesFile::new(&self.settings);

@@ -194,7 +194,7 @@ pub(super) fn decide(
 ) -> (Decision<EngineAction>, Vec<EngineStateUpdate>) {
     let child = inputs.child;
     let drifted =
-        |cause, message: &str| Decision::Pending(Fault::new(cause, message), EngineAction::KeepRunning);
+        |reason, message: &str| Decision::Pending(Fault::new(reason, message), EngineAction::KeepRunning);
     // Persist the version as early as possible, because it keeps older servers off the store.
     let mut updates: Vec<_> =
         inputs.version.iter().map(|(version, kind)| EngineStateUpdate::Version(*version, *kind)).collect();
@@ -377,11 +377,13 @@ fn is_config_stale(
         }
         // Compare timestamps only until the loaded configuration is known, because the clock may be adjusted later.
         let current = inputs.actual.config_written_at.map(|written_at| (&spec.config, written_at));
-        let previous = inputs.actual.previous_config.as_ref().map(|(text, written_at)| (text, *written_at));
+        let previous =
+            inputs.actual.previous_config.as_ref().map(|(config, written_at)| (config, *written_at));
         let was_loaded = |(_, written_at): &(&RenderedConfig, Timestamp)| {
             inputs.config_loaded_at.is_some_and(|loaded| loaded >= *written_at + FILE_TIMESTAMP_TOLERANCE)
         };
-        state.loaded_config = current.or(previous).filter(was_loaded).map(|(text, _)| (pid, text.clone()));
+        state.loaded_config =
+            current.or(previous).filter(was_loaded).map(|(config, _)| (pid, config.clone()));
     }
     let Some(loaded) = state.loaded_config(pid) else { return true };
     let needs_reload = routes::needs_reload(loaded, &spec.config, inputs.all_routes_up);

@@ -44,7 +44,7 @@ pub(super) enum DesiredEngine {
 #[derive(Clone, Copy)]
 pub(super) struct NatsServerBinary<'a> {
     pub(super) binary: &'a Path,
-    /// See [`needs_door`](crate::jetstream::version::needs_client_gate).
+    /// See [`needs_client_gate`](crate::nats::quirks::needs_client_gate).
     pub(super) has_client_gate: bool,
 }
 
@@ -234,12 +234,13 @@ fn member_spec(
     let credentials = record.active_credentials();
     let listen = settings.listen;
     let requires_route_auth = settings.engine.kind == EngineKind::NatsServer;
-    let dial = if requires_route_auth {
+    let dial_credentials = if requires_route_auth {
         routes::engine_dial_credentials(record, new_password_only)
     } else {
         Vec::new()
     };
-    let takes_streams = record.leaving.as_ref().is_none_or(|leaving| leaving.node != settings.node.as_str());
+    let accepts_streams =
+        record.leaving.as_ref().is_none_or(|leaving| leaving.node != settings.node.as_str());
     let cluster = ClusterConfig {
         name: settings.forest.as_str(),
         listen: listen.cluster,
@@ -247,11 +248,11 @@ fn member_spec(
         routes: &membership.routes,
         expected_voters: membership.plan.expected_voters.unwrap_or_default(),
         route_auth: requires_route_auth.then_some(credentials.accept),
-        dial_credentials: &dial,
+        dial_credentials: &dial_credentials,
         system_user: credentials.sys,
         tls,
     };
-    server_launch_spec(settings, server, limits, takes_streams, Some(cluster))
+    server_launch_spec(settings, server, limits, accepts_streams, Some(cluster))
 }
 
 fn server_launch_spec(

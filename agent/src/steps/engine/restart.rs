@@ -173,8 +173,8 @@ impl EngineStep {
         Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
     }
 
-    /// Stops the process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that clients can
-    /// move.
+    /// Stops the process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that clients
+    /// can move.
     async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
         if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {
@@ -182,8 +182,8 @@ impl EngineStep {
         }
     }
 
-    /// Waits until a process other than `pid` serves JetStream and, if `requires_leader` is set, has a meta leader. The wait is
-    /// limited, because a large store takes a long time to load.
+    /// Waits until a process other than `pid` serves JetStream and, if `requires_leader` is set, has a meta leader. The
+    /// wait is limited, because a large store takes a long time to load.
     async fn wait_until_restarted(&self, pid: u32, requires_leader: bool) {
         let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
         let is_serving = |jsz: Jsz| {

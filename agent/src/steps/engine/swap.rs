@@ -57,11 +57,11 @@ pub(super) enum SwapAction {
     SwitchToStandby(u32, String),
 }
 
-/// Returns the next action. The second argument is the pid and time of the last request to replace a process.
+/// Returns the next action. `last_replacement` is the pid and time of the last request to replace a process.
 pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32, Instant)>) -> SwapAction {
     let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else { return SwapAction::DoNothing };
-    if last_replacement.is_some_and(|(last_replacement, at)| {
-        last_replacement == pid && now.saturating_duration_since(at) < REPLACE_RETRY_INTERVAL
+    if last_replacement.is_some_and(|(replaced_pid, requested_at)| {
+        replaced_pid == pid && now.saturating_duration_since(requested_at) < REPLACE_RETRY_INTERVAL
     }) {
         return SwapAction::DoNothing;
     }

@@ -41,7 +41,7 @@ impl FakeFirewallState {
                 let mut listed = vec![json!({"table": {"family": "inet", "name": name}})];
                 listed.extend(objects.iter().cloned());
                 if self.reformats_rules {
-                    listed.push(json!({"rule": {"family": "inet", "table": name, "words": "others"}}));
+                    listed.push(json!({"rule": {"family": "inet", "table": name, "format": "different"}}));
                 }
                 Ok(json!({"nftables": listed}).to_string())
             }
@@ -136,7 +136,7 @@ impl FirewallFixture {
 
     async fn check(&mut self) -> Result<StepCheck, Fault> {
         let outcome = self.step.check(self.observed.clone()).await;
-        outcome.facts.into_iter().for_each(|fact| self.observed.apply_update(fact));
+        outcome.updates.into_iter().for_each(|update| self.observed.apply_update(update));
         outcome.result
     }
 

@@ -88,8 +88,8 @@ impl NodeRegistrar {
         }
     }
 
-    /// Returns whether `identity` is this machine's agent and not a clone. A command finds out by asking the local agent
-    /// for its identity.
+    /// Returns whether `identity` is this machine's agent and not a clone. A command finds out by asking the local
+    /// agent for its identity.
     async fn is_local_agent(&self, identity: &AgentIdentity) -> bool {
         if identity.instance != *self.instance {
             return false;

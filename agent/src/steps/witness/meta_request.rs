@@ -54,9 +54,9 @@ impl WitnessStep {
             send(client).await.map_err(to_fault)?;
             ""
         } else {
-            let destination = self.admin_server_target(membership, observed)?;
+            let target = self.admin_server_target(membership, observed)?;
             self.binary.download_if_needed(observed).await?;
-            self.admin_server.run_request(destination, send).await?;
+            self.admin_server.run_request(target, send).await?;
             ", through a temporary admin server"
         };
         Ok(match request {

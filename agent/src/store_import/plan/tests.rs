@@ -184,9 +184,9 @@ impl NodeModel {
             journal.mark_for_verification();
         }
         // One event follows each action. A kill does not undo completed actions.
-        macro_rules! deed {
-            ($deed:expr) => {
-                $deed;
+        macro_rules! interruptible {
+            ($action:expr) => {
+                $action;
                 let event = events.next();
                 if let Some(event) = &event {
                     self.inject(event);
@@ -199,25 +199,25 @@ impl NodeModel {
         loop {
             match self.next_action() {
                 ImportAction::TakeSnapshots => {
-                    deed!(self.journal = Some(journal()));
-                    deed!({
+                    interruptible!(self.journal = Some(journal()));
+                    interruptible!({
                         let journal = self.journal.as_mut().unwrap();
                         journal.streams = STREAM_NAMES.map(imported_stream).to_vec();
                         journal.stage = ImportStage::Moving;
                     });
-                    deed!((self.store, self.store_moved) = (StoreKind::Empty, true));
+                    interruptible!((self.store, self.store_moved) = (StoreKind::Empty, true));
                 }
                 ImportAction::RecordMoved => {
-                    deed!(self.set_stage(ImportStage::Restoring));
+                    interruptible!(self.set_stage(ImportStage::Restoring));
                 }
                 // The agent has bootstrapped the meta group by now.
                 ImportAction::QueryStreams => self.store = StoreKind::Clustered,
                 ImportAction::Restore(name) => {
                     assert!(!self.streams.contains_key(&name));
-                    deed!(self.set_progress(&name, RestoreProgress::Started));
+                    interruptible!(self.set_progress(&name, RestoreProgress::Started));
                     // The restore is refused if another client created the stream first.
                     if !self.streams.contains_key(&name) {
-                        deed!({
+                        interruptible!({
                             self.streams.insert(name.clone(), StreamModel::NameOnly);
                         });
                         self.complete_restore(&name);
@@ -226,7 +226,7 @@ impl NodeModel {
                             Some(StreamModel::Present { from_snapshot: true, .. })
                         ) {
                             let progress = self.progress_after_verify(&name);
-                            deed!(self.set_progress(&name, progress));
+                            interruptible!(self.set_progress(&name, progress));
                         }
                     }
                 }
@@ -239,17 +239,17 @@ impl NodeModel {
                 }
                 ImportAction::RecordRestored(name) => {
                     let progress = self.progress_after_verify(&name);
-                    deed!(self.set_progress(&name, progress));
+                    interruptible!(self.set_progress(&name, progress));
                 }
                 // No client can write to the stream after this check.
                 ImportAction::RollBack(name) if self.streams[&name] == restored_stream(&name) => {
-                    deed!(self.streams.remove(&name));
+                    interruptible!(self.streams.remove(&name));
                 }
                 ImportAction::RollBack(name) => {
-                    deed!(self.set_progress(&name, RestoreProgress::Started));
+                    interruptible!(self.set_progress(&name, RestoreProgress::Started));
                 }
                 ImportAction::Finish => {
-                    deed!(self.set_stage(ImportStage::Done));
+                    interruptible!(self.set_stage(ImportStage::Done));
                 }
                 ImportAction::AlreadyDone | ImportAction::Conflict(_) => return true,
                 other => panic!("{other:?} {self:?}"),
@@ -283,7 +283,7 @@ fn journal() -> ImportJournal {
         started_at: jiff::Timestamp::UNIX_EPOCH,
         finished_at: None,
         stage: ImportStage::Reading,
-        old_store_path: "/aside".into(),
+        old_store_path: "/old-store".into(),
         streams: Vec::new(),
         left_behind: Vec::new(),
     }

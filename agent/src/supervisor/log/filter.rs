@@ -49,12 +49,12 @@ mod tests {
     fn filter_retains_the_first_significant_lines_of_the_latest_run() {
         let classify = |line: &str| match line {
             "start" => LogLineClass::RunStart,
-            "chat" => LogLineClass::Ordinary,
+            "ordinary" => LogLineClass::Ordinary,
             _ => LogLineClass::Significant,
         };
         let filter = LogFilter { classify, ..LogFilter::default() };
         let mut retained = Vec::new();
-        ["old", "start", "chat"]
+        ["old", "start", "ordinary"]
             .into_iter()
             .for_each(|line| filter.retain_if_significant(&mut retained, line));
         (0..100).for_each(|n| filter.retain_if_significant(&mut retained, &n.to_string()));

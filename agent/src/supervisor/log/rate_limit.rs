@@ -65,7 +65,7 @@ pub(super) struct FloodDetector {
 }
 
 impl FloodDetector {
-    /// Creates a meter that reports a flood when more than the given number of bytes arrive within a second, and
+    /// Creates a detector that reports a flood when more than the given number of bytes arrive within a second, and
     /// for the hold time afterwards.
     pub(super) fn new(bytes_per_window: u64, hold_time: Duration, now: Instant) -> Self {
         Self { bytes_per_window, hold_time, window_start: now, bytes: 0, flooding_until: None }

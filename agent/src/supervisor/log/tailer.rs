@@ -1,4 +1,4 @@
-//! Tails one log file. The log thread calls [`Follower::poll`] at each poll. All blocking work on a log happens here,
+//! Tails one log file. The log thread calls [`LogTailer::poll`] at each poll. All blocking work on a log happens here,
 //! and memory use is bounded however much the child writes.
 
 use std::collections::VecDeque;
@@ -33,8 +33,9 @@ pub(super) struct LogTailer {
     splitter: LineSplitter,
     outputs: LineOutputs,
     flood_detector: FloodDetector,
-    /// File length at the last poll. The next field counts the bytes added since.
+    /// File length at the last poll.
     last_len: u64,
+    /// Bytes added since the last poll.
     new_bytes: u64,
     last_save: (Option<LogPosition>, Instant),
     buffer: Vec<u8>,

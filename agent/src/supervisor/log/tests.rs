@@ -179,7 +179,7 @@ fn tailer_continues_after_the_file_is_truncated_deleted_or_replaced() {
 async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
     let fixture = LogFixture::new(|limits| limits.poll_interval = Duration::from_millis(5));
     let dir = fixture.dir.path().join("later");
-    std::fs::write(&dir, "in the way").unwrap();
+    std::fs::write(&dir, "a file, not a directory").unwrap();
     let limits = fixture.limits.clone();
     let sink = tracing_sink("engine");
     let log = LogThread::start().unwrap().tail(dir.join("engine.log"), limits, LogFilter::default(), sink);
@@ -207,11 +207,11 @@ async fn tailing_starts_once_an_unopenable_log_can_be_opened() {
 async fn panic_in_one_log_does_not_affect_the_others() {
     let fixture = LogFixture::new(|_| ());
     let log_thread = LogThread::start().unwrap();
-    let follow = |name: &str, sink: LineSink| {
+    let tail = |name: &str, sink: LineSink| {
         log_thread.tail(fixture.dir.path().join(name), fixture.limits.clone(), LogFilter::default(), sink)
     };
-    let bad = follow("bad.log", Box::new(|line| panic!("{line}")));
-    let good = follow("good.log", tracing_sink("good"));
+    let bad = tail("bad.log", Box::new(|line| panic!("{line}")));
+    let good = tail("good.log", tracing_sink("good"));
     for (log, name) in [(&bad, "bad.log"), (&good, "good.log")] {
         log.sync().await;
         let mut child = OpenOptions::new().append(true).open(fixture.dir.path().join(name)).unwrap();

@@ -3,12 +3,12 @@
 //! actions.
 //!
 //! ```text
-//!            want run                 spawned
+//!           desired: run              spawned
 //!   Idle ───────────────► Starting ────────────► Running ──┐ exited
 //!                          ▲   │ spawn failed       │      ▼
-//!                  waited  │   └────────────► Backoff ◄────┘
+//!                 elapsed  │   └────────────► Backoff ◄────┘
 //!                          └──────────────────────┘ │
-//!                                     want stop     │ want stop
+//!                                 desired: stop     │ desired: stop
 //!          Stopped ◄─── exited ── Stopping ◄── Running      (SIGTERM, then SIGKILL after the grace period)
 //!                                     │
 //!                                     └ exited, to be replaced ──► Backoff
@@ -142,7 +142,7 @@ pub(super) struct EventTime {
 /// An action for the supervisor task to apply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SupervisorAction {
-    /// Start a process. The result is [`Event::Spawned`] or [`Event::SpawnFailed`].
+    /// Start a process. The result is [`SupervisorEvent::Spawned`] or [`SupervisorEvent::SpawnFailed`].
     Spawn,
     Terminate,
     /// Kill the process and its process group.
@@ -165,7 +165,7 @@ pub(super) fn step(
 }
 
 impl SupervisorState {
-    /// Returns the time of the next [`Event::Tick`], or `None` if no timer is pending.
+    /// Returns the time of the next [`SupervisorEvent::Tick`], or `None` if no timer is pending.
     pub(super) fn deadline(&self, limits: &SupervisorLimits) -> Option<Duration> {
         match self.phase {
             SupervisorPhase::Backoff { until } => Some(until),
@@ -224,7 +224,8 @@ impl SupervisorState {
                 self.move_towards_desired(now.at)
             }
             (SupervisorEvent::ExitedForNewCommand { planned }, SupervisorPhase::Stopping { .. }) => {
-                (self.is_command_change, self.healthy_since) = (planned, None);
+                self.is_command_change = planned;
+                self.healthy_since = None;
                 self.phase = SupervisorPhase::Stopped;
                 self.move_towards_desired(now.at)
             }
@@ -303,7 +304,9 @@ impl SupervisorState {
         self.restarts += u64::from(self.has_started && !self.is_command_change);
         self.has_started = true;
         self.ignores_sigterm = false;
-        (self.replaced, self.exit_expected, self.is_command_change) = (false, false, false);
+        self.replaced = false;
+        self.exit_expected = false;
+        self.is_command_change = false;
         self.healthy_since = None;
         self.phase = SupervisorPhase::Running { since: at };
     }

@@ -156,9 +156,12 @@ impl SupervisorModel {
                 SupervisorEvent::SetDesired(DesiredChildState::Stop("test".to_owned()))
             }
             ModelInput::SpawnSucceeds if self.spawn_requested => {
-                (self.spawn_requested, self.alive) = (false, true);
-                (self.sigterm_sent, self.killed) = (false, false);
-                (self.replaced, self.exit_expected) = (false, false);
+                self.spawn_requested = false;
+                self.alive = true;
+                self.sigterm_sent = false;
+                self.killed = false;
+                self.replaced = false;
+                self.exit_expected = false;
                 SupervisorEvent::Spawned
             }
             ModelInput::SpawnFails if self.spawn_requested => {

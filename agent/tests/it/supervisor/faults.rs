@@ -38,7 +38,7 @@ async fn child_that_exits_immediately_is_in_a_crash_loop_until_fixed_and_healthy
     fixture.wait_until_all_exited().await;
 }
 
-/// Each case has a way to break the program, the expected error kind and part of the expected message.
+/// Each case has a way to break the binary, the expected error kind and part of the expected message.
 #[tokio::test]
 async fn spawn_failure_reports_its_cause_and_the_child_starts_once_fixed() {
     type BreakBinary = fn(&Path);
@@ -91,7 +91,7 @@ fn make_directory(path: &Path) {
 }
 
 #[tokio::test]
-async fn missing_working_directory_is_distinguished_from_a_missing_program() {
+async fn missing_working_directory_is_distinguished_from_a_missing_binary() {
     let fixture = ChildFixture::new(LONG_RUNNING_SCRIPT);
     let handle = fixture.supervise();
     handle.set_desired(DesiredRun::Run(fixture.command().cwd("/nonexistent")));
@@ -131,10 +131,10 @@ async fn leftovers_of_an_exited_child_are_killed_before_the_restart() {
     handle.set_desired(DesiredRun::Run(fixture.command()));
     let leader = wait_until_running(&handle).await;
     eventually("the child and two grandchildren", || fixture.sleep_pids().len() == 3).await;
-    let first = fixture.pids();
+    let original_pids = fixture.pids();
     super::kit::send_signal(leader, rustix::process::Signal::KILL);
     wait_for(&handle, "the restart", |status| status.restarts == 1).await;
-    assert!(first.iter().all(|pid| !is_alive(*pid)), "{first:?}");
+    assert!(original_pids.iter().all(|pid| !is_alive(*pid)), "{original_pids:?}");
     handle.shutdown().await.unwrap();
     fixture.wait_until_all_exited().await;
 }
@@ -176,7 +176,7 @@ async fn log_flood_of_100_mb_neither_fills_the_disk_nor_blocks_the_child() {
 
 #[tokio::test]
 async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
-    let fixture = ChildFixture::new("echo \"given: $KEY\"; exec sleep 1000");
+    let fixture = ChildFixture::new("echo \"value: $KEY\"; exec sleep 1000");
     let handle = fixture.supervise();
     let command_with_key = |value: &str| {
         let env = vec![("KEY".to_owned(), value.into())];
@@ -191,7 +191,7 @@ async fn launch_option_values_are_redacted_in_one_off_and_regular_runs() {
     let first = wait_until_running(&handle).await.cast_unsigned();
     let has_line_count = |count| {
         move |status: &ChildStatus| {
-            status.log_tail.iter().filter(|line| line.starts_with("given")).count() == count
+            status.log_tail.iter().filter(|line| line.starts_with("value")).count() == count
         }
     };
     wait_for(&handle, "the first run's output", has_line_count(1)).await;

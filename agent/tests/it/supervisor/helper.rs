@@ -31,7 +31,7 @@ impl AgentProcess {
     pub(super) fn next_message(&mut self) -> String {
         let lines = self.lines.by_ref().map(Result::unwrap);
         let mut messages =
-            lines.filter_map(|line| line.split_once('@').map(|(_, messages)| messages.to_owned()));
+            lines.filter_map(|line| line.split_once('@').map(|(_, message)| message.to_owned()));
         messages.next().expect("the agent should print a message before it exits")
     }
 }
@@ -46,7 +46,7 @@ impl Drop for AgentProcess {
 fn agent_command(dir: &Path, reexec: bool) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
-        .args(["child::helper::agent", "--exact", "--ignored", "--nocapture"])
+        .args(["supervisor::helper::agent", "--exact", "--ignored", "--nocapture"])
         .env(DIR_ENV_VAR, dir)
         .env(REEXEC_ENV_VAR, if reexec { "yes" } else { "no" });
     command

@@ -69,7 +69,7 @@ fn node_row(probe: &NodeProbe, leader: Option<&str>) -> Vec<String> {
 /// Returns the table row of a stream. Unreachable nodes are marked as such, even if the other nodes still report their
 /// replicas as current.
 fn stream_row(stream: &StreamReport, unreachable: &[&NodeId]) -> Vec<String> {
-    let is_unreachable = |node: &str| unreachable.iter().any(|unreachable| unreachable.as_str() == node);
+    let is_unreachable = |node: &str| unreachable.iter().any(|id| id.as_str() == node);
     let replicas = stream.replicas.iter().map(|replica| match (replica.current, replica.lag) {
         _ if is_unreachable(&replica.node_id) => format!("{} (unreachable)", replica.node_id),
         (true, _) => replica.node_id.clone(),
@@ -107,7 +107,7 @@ mod tests {
     #[test]
     fn stream_row_shows_replica_lag_and_unreachable_nodes() {
         let replica = |node: &str, current, lag| ReplicaReport { node_id: node.to_owned(), current, lag };
-        let row = StreamReport {
+        let stream = StreamReport {
             name: "ORDERS".to_owned(),
             leader: None,
             messages: 7,
@@ -119,7 +119,7 @@ mod tests {
                 replica("d", true, 0),
             ],
         };
-        let row = stream_row(&row, &[&"d".parse().unwrap()]);
+        let row = stream_row(&stream, &[&"d".parse().unwrap()]);
         assert_eq!(
             row,
             [

@@ -280,7 +280,8 @@ impl WatchedNode {
         while self.samples.len() > MAX_SAMPLES {
             self.samples.pop_front();
         }
-        (self.probe, self.last_message_count) = (probe, message_count);
+        self.probe = probe;
+        self.last_message_count = message_count;
     }
 }
 
@@ -342,8 +343,8 @@ pub(super) mod tests {
         dashboard.handle_key(KeyCode::Char('s'));
         dashboard.handle_key(KeyCode::Char('s'));
         assert_eq!((dashboard.sort, dashboard.selected()), (SortColumn::Cpu, 0));
-        let (first, second): (NodeId, NodeId) =
-            ("grove-node-1".parse().unwrap(), "grove-node-2".parse().unwrap());
+        let first: NodeId = "grove-node-1".parse().unwrap();
+        let second: NodeId = "grove-node-2".parse().unwrap();
         assert_eq!(dashboard.handle_key(KeyCode::Char('l')), Some(KeyAction::FollowLog(second.clone())));
         dashboard.append_log_line(&second, "a line".to_owned());
         dashboard.append_log_line(&first, "too late".to_owned());

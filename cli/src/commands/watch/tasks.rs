@@ -104,7 +104,7 @@ impl ScreenTask {
     ) -> Result<(), CliError> {
         let mut interrupted = pin!(interrupted);
         let mut last_located = Instant::now();
-        let mut result = Vec::new();
+        let mut results = Vec::new();
         loop {
             screen.draw(|frame| view::draw(&self.dashboard, frame))?;
             tokio::select! {
@@ -117,8 +117,8 @@ impl ScreenTask {
                     Some(None) => {}
                 },
                 Some(update) = self.feed.next() => self.dashboard.apply_update(update),
-                1.. = self.result_rx.recv_many(&mut result, MAX_LINES_PER_REDRAW) => {
-                    result.drain(..).for_each(|result| self.handle_result(result));
+                1.. = self.result_rx.recv_many(&mut results, MAX_LINES_PER_REDRAW) => {
+                    results.drain(..).for_each(|result| self.handle_result(result));
                 }
             }
             if self.dashboard.has_membership_changed() && last_located.elapsed() >= MIN_LOCATE_INTERVAL {

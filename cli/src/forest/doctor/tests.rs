@@ -40,7 +40,8 @@ fn report_mut(probe: &mut NodeProbe) -> &mut HealthReport {
 
 fn set_check(probe: &mut NodeProbe, name: CheckName, status: HealthStatus, reason: Reason) {
     let check = &mut report_mut(probe).checks[name];
-    (check.status, check.reason) = (status, Some(reason.into()));
+    check.status = status;
+    check.reason = Some(reason.into());
     check.output = format!("something is wrong; {}", reason.remedy());
 }
 

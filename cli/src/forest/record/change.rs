@@ -231,7 +231,7 @@ fn write_binaries<P: RecordedBinaries>(
     now: Timestamp,
 ) -> Option<Registry> {
     let new_artifacts = binaries.artifacts();
-    record.previous.retain(|file| new_artifacts.iter().all(|new_artifacts| new_artifacts.file != file.file));
+    record.previous.retain(|file| new_artifacts.iter().all(|artifact| artifact.file != file.file));
     record.binaries = binaries.clone();
     edit_forest(registry, &record.id, now, |stored| record.write_into(stored))
 }

@@ -24,7 +24,7 @@ fn mark_removing(registry: &Registry) -> Option<Registry> {
     super::mark_removing::<TestBinaries>(registry, &grove(), NOW)
 }
 
-/// Returns a worker on another host, whose process cannot be checked for liveness.
+/// Returns a writer on another host, whose process cannot be checked for liveness.
 fn writer_on(host: &str, now: Timestamp) -> RecordWriter {
     let owner = ProcessIdentity {
         host: host.to_owned(),
@@ -145,8 +145,7 @@ fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
     assert_eq!(remove_forest(&cleared, &grove(), NOW).unwrap().forest(&grove()), None);
 }
 
-/// The stored format must not change by accident. A forest with open monitoring and no launch options is written as
-/// commit 9e028f5 wrote it.
+/// The stored format must not change by accident.
 #[test]
 fn stored_record_matches_the_golden_file() {
     let grove = grove();
@@ -189,7 +188,7 @@ fn stored_record_matches_the_golden_file() {
     let next = set_binaries(&registry, &grove, &binaries("agent-2"), Some(&members[0]), NOW);
     record_step("upgrading", &mut registry, next);
     let next = set_binaries(&registry, &grove, &binaries("agent-2"), Some(&members[1]), NOW);
-    record_step("upgrading the next", &mut registry, next);
+    record_step("upgrading the second node", &mut registry, next);
     let next = set_binaries(&registry, &grove, &binaries("agent-2"), None, NOW);
     record_step("upgraded", &mut registry, next);
     let next = set_binaries_for_new_nodes(&registry, &grove, &binaries("agent-3"), NOW);
@@ -218,7 +217,8 @@ fn unsafe_names_in_the_record_are_discarded() {
             "architecture": "x86_64", "agent": artifact(file), "engine_kind": "nats-server", "engine": artifact("n")});
         let mut registry: Value = serde_json::from_str(&active_registry(1).render()).unwrap();
         let stored = &mut registry["forests"]["grove"];
-        (stored["provisioning"], stored["binaries"]) = (provisioning_id.into(), binaries);
+        stored["provisioning"] = provisioning_id.into();
+        stored["binaries"] = binaries;
         stored["previous"] = serde_json::json!([artifact("../secrets"), artifact("o")]);
         TestRecord::find(&Registry::parse(registry.to_string().as_bytes()).unwrap(), &grove())
     };

@@ -134,7 +134,8 @@ proptest! {
                 }
                 RotationAction::Begin => {
                     secrets = secrets.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap();
-                    (has_started, start_count) = (true, start_count + 1);
+                    has_started = true;
+                    start_count += 1;
                 }
                 RotationAction::Advance(from) => {
                     prop_assert!(nodes.iter().all(|progress| *progress == from));

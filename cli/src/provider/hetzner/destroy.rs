@@ -15,7 +15,7 @@ use super::api::{ApiError, ApiErrorCode, HetznerClient, endpoints};
 use super::create::timeout_error;
 use super::inventory::CloudInventory;
 use super::labels::{ForestLabels, MANAGED_BY_LABEL};
-use super::record::HetznerForestPlan;
+use super::record::HetznerForestRecord;
 use crate::error::CliError;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
 
@@ -83,7 +83,7 @@ async fn run_destroy_step(
 pub async fn destroy_forest(
     api: &HetznerClient,
     registry: &Registry,
-    plan: &HetznerForestPlan,
+    plan: &HetznerForestRecord,
     timeout: Duration,
 ) -> Result<Vec<NodeOutcome>, CliError> {
     destroy_resources(api, &plan.forest_labels(), timeout).await?;

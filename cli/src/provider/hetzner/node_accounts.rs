@@ -17,7 +17,7 @@ use super::create::{NodeUserData, UserDataSource};
 use super::destroy::destroy_forest;
 use super::labels::ForestLabels;
 use super::provider::SERVER_DELETE_TIMEOUT;
-use super::record::HetznerForestPlan;
+use super::record::HetznerForestRecord;
 use super::user_data::UserDataInputs;
 use crate::error::CliError;
 use crate::forest::provider::LocatedForest;
@@ -165,7 +165,7 @@ impl HetznerProvider {
     pub(super) async fn destroy_servers_and_accounts(
         &self,
         registry: &Registry,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let api = self.api()?;
         let forest_labels = plan.forest_labels();

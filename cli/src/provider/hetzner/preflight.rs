@@ -14,7 +14,7 @@ use super::context::{HetznerProvider, MAX_SHARE_CONNECTIONS};
 use super::create::plan::SshPublicKey;
 use super::labels::ForestLabels;
 use super::offers::{ServerCatalogue, ServerOffer, rank_offers};
-use super::record::HetznerForestPlan;
+use super::record::HetznerForestRecord;
 use super::ssh_key;
 use crate::args;
 use crate::config::EngineKind;
@@ -55,7 +55,7 @@ impl HetznerProvider {
     pub(super) async fn run_preflight(
         &self,
         registry: &Registry,
-        plan: Option<&HetznerForestPlan>,
+        plan: Option<&HetznerForestRecord>,
         count: usize,
         args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
@@ -86,7 +86,7 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         }
-        let forest_labels = plan.map(HetznerForestPlan::forest_labels);
+        let forest_labels = plan.map(HetznerForestRecord::forest_labels);
         let existing = recorded.as_ref().zip(forest_labels.as_ref());
         let (binaries, binary_set) = self.resolve_binaries(existing, &offers[0], args, downloader).await?;
         let total_nodes = count + plan.map_or(0, |plan| plan.members.len());

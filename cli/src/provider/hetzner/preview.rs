@@ -8,7 +8,7 @@ use super::artifacts::SHARE_BIN_DIR;
 use super::context::HetznerProvider;
 use super::offers::ServerOffer;
 use super::preflight::HetznerPreflight;
-use super::record::HetznerForestPlan;
+use super::record::HetznerForestRecord;
 use super::user_data::{MASK, UserDataInputs};
 use crate::config::registry::SmbShare;
 use crate::error::CliError;
@@ -18,7 +18,7 @@ use crate::ui::table::render_table;
 /// Returns the preview as JSON and as text.
 pub(super) fn render(
     provider: &HetznerProvider,
-    plan: &HetznerForestPlan,
+    plan: &HetznerForestRecord,
     preflight: &HetznerPreflight,
 ) -> Result<(Value, String), CliError> {
     let binaries = &preflight.binaries;
@@ -55,7 +55,7 @@ pub(super) fn render(
 
 fn render_text(
     provider: &HetznerProvider,
-    plan: &HetznerForestPlan,
+    plan: &HetznerForestRecord,
     preflight: &HetznerPreflight,
     node_user_data: &[(&NodeId, String)],
 ) -> String {

@@ -18,7 +18,7 @@ use super::hosts::{node_hosts, server_host};
 use super::inventory::CloudInventory;
 use super::node_accounts::UserDataBuilder;
 use super::preflight::HetznerPreflight;
-use super::record::{HetznerForestPlan, PROVIDER_NAME};
+use super::record::{HetznerForestRecord, PROVIDER_NAME};
 use super::repair::ForestDrift;
 use super::servers::{ServerProvisioner, ServerTemplate};
 use super::ssh::{self, CloudSshClient, REMOTE_AGENT_PATH};
@@ -97,7 +97,7 @@ impl Provider for HetznerProvider {
 
     /// Locates nodes from the registry and, if it is available, the API's server list. Addresses from the API take
     /// precedence over those that nodes report.
-    async fn locate(&self, registry: &Registry, plan: &HetznerForestPlan) -> LocatedNodes {
+    async fn locate(&self, registry: &Registry, plan: &HetznerForestRecord) -> LocatedNodes {
         let servers = self.list_servers(plan).await;
         let forest_labels = plan.forest_labels();
         let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
@@ -129,7 +129,7 @@ impl Provider for HetznerProvider {
 
     fn agent_command(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         _: &NodeId,
         host: TrustedHost,
         cli_args: &[&str],
@@ -139,7 +139,7 @@ impl Provider for HetznerProvider {
 
     fn tunnel_command(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         host: TrustedHost,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
@@ -166,13 +166,14 @@ impl Provider for HetznerProvider {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&HetznerForestPlan>,
+        plan: Option<&HetznerForestRecord>,
         new_nodes: usize,
         binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
     ) -> Result<HetznerPreflight, CliError> {
         // An interrupted `plant` resumes from its existing record.
-        let interrupted_plan = if plan.is_none() { HetznerForestPlan::find(registry, forest) } else { None };
+        let interrupted_plan =
+            if plan.is_none() { HetznerForestRecord::find(registry, forest) } else { None };
         let new_nodes = if interrupted_plan.is_some() { 0 } else { new_nodes };
         let preflight = self
             .run_preflight(registry, plan.or(interrupted_plan.as_ref()), new_nodes, binary_args, downloader)
@@ -210,13 +211,13 @@ impl Provider for HetznerProvider {
         })
     }
 
-    async fn check_available(&self, plan: &HetznerForestPlan, nodes: &[NodeId]) -> Result<(), CliError> {
+    async fn check_available(&self, plan: &HetznerForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
         self.check_names_available(&plan.forest_labels(), nodes).await
     }
 
     fn preview(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         preflight: &HetznerPreflight,
     ) -> Result<Option<(Value, String)>, CliError> {
         preview::render(self, plan, preflight).map(Some)
@@ -224,7 +225,7 @@ impl Provider for HetznerProvider {
 
     async fn provision(
         &self,
-        plan: &mut HetznerForestPlan,
+        plan: &mut HetznerForestRecord,
         nodes: &[NodeId],
         preflight: &HetznerPreflight,
         launch_inputs: &LaunchInputs,
@@ -287,7 +288,7 @@ impl Provider for HetznerProvider {
         self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
     }
 
-    async fn destroy_node(&self, plan: &HetznerForestPlan, node: &NodeId) -> Result<(), CliError> {
+    async fn destroy_node(&self, plan: &HetznerForestRecord, node: &NodeId) -> Result<(), CliError> {
         let api = self.api()?;
         let forest_labels = plan.forest_labels();
         let with_retry_hint = |err: CliError| {
@@ -321,7 +322,7 @@ impl Provider for HetznerProvider {
     async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         _: DestroyOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
@@ -332,7 +333,7 @@ impl Provider for HetznerProvider {
         outcomes
     }
 
-    async fn clean_up_after_teardown(&self, plan: &HetznerForestPlan) -> Result<(), CliError> {
+    async fn clean_up_after_teardown(&self, plan: &HetznerForestRecord) -> Result<(), CliError> {
         let forest_labels = plan.forest_labels();
         ssh::delete_known_hosts(&forest_labels, &self.env);
         self.deployment_records.delete(&forest_labels);
@@ -353,7 +354,7 @@ impl Provider for HetznerProvider {
 
     async fn set_env(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         values: &[(String, Secret)],
         _: &mut ProgressReporter,
     ) -> Result<String, CliError> {
@@ -362,7 +363,7 @@ impl Provider for HetznerProvider {
 
     async fn inspect_upgrade(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         files: UpgradePaths<'_>,
     ) -> Result<HetznerUpgrade, CliError> {
         self.inspect_upgrade_binaries(plan, files)
@@ -424,13 +425,13 @@ impl Provider for HetznerProvider {
 }
 
 impl HetznerProvider {
-    fn ssh_client(&self, plan: &HetznerForestPlan) -> Result<CloudSshClient, CliError> {
+    fn ssh_client(&self, plan: &HetznerForestRecord) -> Result<CloudSshClient, CliError> {
         CloudSshClient::new(&self.machine, &plan.forest_labels(), &self.env)
     }
 
     /// Lists the forest's servers. A failure is logged at info level, because it only makes a status report less
     /// detailed.
-    async fn list_servers(&self, plan: &HetznerForestPlan) -> Result<Vec<CloudServer>, CliError> {
+    async fn list_servers(&self, plan: &HetznerForestRecord) -> Result<Vec<CloudServer>, CliError> {
         let listed_servers = match self.api() {
             Ok(api) => api.servers(&plan.forest_labels().forest_selector()).await.map_err(CliError::from),
             Err(err) => Err(err),

@@ -10,14 +10,14 @@ use crate::forest::{artifacts, record};
 pub const PROVIDER_NAME: &str = "hetzner";
 
 /// Desired state of a cloud forest.
-pub type HetznerForestPlan = record::ForestRecord<Option<artifacts::Binaries>>;
+pub type HetznerForestRecord = record::ForestRecord<Option<artifacts::Binaries>>;
 
 /// Returns a forest's desired state if it is a Hetzner forest.
-pub fn find_plan(registry: &Registry, forest: &ForestId) -> Option<HetznerForestPlan> {
-    HetznerForestPlan::find(registry, forest).filter(|plan| plan.provider == PROVIDER_NAME)
+pub fn find_record(registry: &Registry, forest: &ForestId) -> Option<HetznerForestRecord> {
+    HetznerForestRecord::find(registry, forest).filter(|plan| plan.provider == PROVIDER_NAME)
 }
 
-impl HetznerForestPlan {
+impl HetznerForestRecord {
     /// Returns the identity that labels all of the forest's resources.
     pub fn forest_labels(&self) -> ForestLabels {
         ForestLabels { forest: self.id.clone(), instance_id: self.provisioning_id.clone() }
@@ -40,7 +40,7 @@ pub fn membership_status(
     forest_labels: &ForestLabels,
     nodes: &[NodeId],
 ) -> MembershipStatus {
-    let Ok(plan) = HetznerForestPlan::require_live(registry, &forest_labels.forest) else {
+    let Ok(plan) = HetznerForestRecord::require_live(registry, &forest_labels.forest) else {
         return MembershipStatus::ForestRemoved;
     };
     if plan.provisioning_id != forest_labels.instance_id {

@@ -13,7 +13,7 @@ use super::destroy::delete_servers;
 use super::hosts::server_host;
 use super::labels::ForestLabels;
 use super::node_accounts::may_have_accounts;
-use super::record::HetznerForestPlan;
+use super::record::HetznerForestRecord;
 use crate::error::CliError;
 use crate::forest::probe::{ProbeTarget, has_ipv6};
 use crate::forest::record::{RecordWriter, tombstone_and_remove_entries};
@@ -35,7 +35,7 @@ impl ForestDrift {
     /// always recorded before its server is created, so a server that another command is creating is not reported.
     pub fn detect(
         registry: &Registry,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         before: &[CloudServer],
         after: &[CloudServer],
         worker: &RecordWriter,
@@ -69,12 +69,12 @@ impl HetznerProvider {
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
         let api = self.api()?;
-        let selector = HetznerForestPlan::require_live(&self.read_registry()?, forest)?
+        let selector = HetznerForestRecord::require_live(&self.read_registry()?, forest)?
             .forest_labels()
             .forest_selector();
         let before = api.servers(&selector).await?;
         let registry = self.read_registry()?;
-        let plan = HetznerForestPlan::require_live(&registry, forest)?;
+        let plan = HetznerForestRecord::require_live(&registry, forest)?;
         let after = api.servers(&selector).await?;
         let mut drift = ForestDrift::detect(&registry, &plan, &before, &after, &RecordWriter::current());
         let responding = self.responding_orphans(forest, &drift.orphan_servers, &after, ui).await;
@@ -105,7 +105,7 @@ impl HetznerProvider {
     /// an account is orphaned if a registry read after the listing has no such member.
     async fn delete_orphan_accounts(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         servers: &[CloudServer],
         responding: &[String],
     ) -> Result<(), CliError> {
@@ -115,7 +115,7 @@ impl HetznerProvider {
         };
         let Some(accounts) = accounts else { return Ok(()) };
         let node_accounts = accounts.list_node_accounts(&plan.forest_labels()).await?;
-        let members = HetznerForestPlan::require_live(&self.read_registry()?, &plan.id)?.members;
+        let members = HetznerForestRecord::require_live(&self.read_registry()?, &plan.id)?.members;
         let is_member = |node: &str| members.iter().any(|member| member.as_str() == node);
         let is_responding = |node: &str| responding.iter().any(|name| name == node);
         let orphans = node_accounts
@@ -192,7 +192,7 @@ mod tests {
         RecordWriter { owner: ProcessIdentity::current("morpheus"), now: NOW }
     }
 
-    fn planted(worker: &RecordWriter) -> (Registry, HetznerForestPlan) {
+    fn planted(worker: &RecordWriter) -> (Registry, HetznerForestRecord) {
         let request = PlantRequest {
             provider: "hetzner",
             count: 2,
@@ -215,7 +215,7 @@ mod tests {
     }
 
     fn detect_drift(registry: &Registry, before: &[CloudServer], after: &[CloudServer]) -> ForestDrift {
-        let plan = HetznerForestPlan::find(registry, &grove()).unwrap();
+        let plan = HetznerForestRecord::find(registry, &grove()).unwrap();
         ForestDrift::detect(registry, &plan, before, after, &current_worker())
     }
 

@@ -12,7 +12,7 @@ use super::create::plan::{DesiredServers, SshPublicKey};
 use super::create::{ServerCreation, UserDataSource};
 use super::labels::firewall_rules;
 use super::offers::ServerOffer;
-use super::record::{self, HetznerForestPlan};
+use super::record::{self, HetznerForestRecord};
 use crate::error::CliError;
 use crate::forest::provider::RegistryAccess;
 use crate::ui::progress::ProgressReporter;
@@ -43,7 +43,7 @@ impl ServerProvisioner<'_> {
     /// there. If another command tore the forest down in the meantime, they are deleted.
     pub async fn create_servers(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         nodes: Vec<NodeId>,
         template: &ServerTemplate<'_>,
         timeout: Duration,
@@ -79,7 +79,7 @@ impl ServerProvisioner<'_> {
     }
 
     /// Deletes this forest's binaries from the share, except those that a forest still uses.
-    fn remove_unused_artifacts(&self, plan: &HetznerForestPlan) -> Result<(), CliError> {
+    fn remove_unused_artifacts(&self, plan: &HetznerForestRecord) -> Result<(), CliError> {
         let files = plan.artifacts();
         self.registry_access.update(&mut |registry| {
             self.registry_access.delete_unused_artifacts(registry, &plan.id, &files);

@@ -47,7 +47,7 @@ impl LocalProvider {
         };
         let redactor = Redactor::default();
         // A forest without a secrets file has no values to redact.
-        if let Ok(secrets) = self.store.read_secrets(forest) {
+        if let Ok(secrets) = self.registry_client.read_secrets(forest) {
             let values: Vec<_> = secrets.env_var_names().filter_map(|name| secrets.env_var(name)).collect();
             redactor.add_secrets(&values);
         }
@@ -127,7 +127,8 @@ impl LogFileCursor {
 
 /// Returns whether the line is the agent's copy of a line from a child's log.
 fn is_forwarded_child_line(line: &str) -> bool {
-    let is_child_name = |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase());
+    let is_child_name =
+        |name: &str| !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
     let child_field = line.trim_end().strip_suffix('"').and_then(|line| line.rsplit_once(" child=\""));
     child_field.is_some_and(|(_, name)| is_child_name(name))
 }
@@ -152,6 +153,13 @@ fn read_from_offset(path: &Path, source: &mut LogFileCursor) -> io::Result<Strin
 mod tests {
     use super::super::layout::LocalLayout;
     use super::*;
+
+    #[test]
+    fn forwarded_line_is_recognized_for_every_child_name() {
+        for child in ["engine", "witness", "admin-server", "ingress"] {
+            assert!(is_forwarded_child_line(&format!("[1] ready child=\"{child}\"")), "{child}");
+        }
+    }
 
     #[test]
     fn logs_are_merged_followed_redacted_and_reread_after_truncation() {

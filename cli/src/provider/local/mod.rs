@@ -42,13 +42,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Desired state of a local forest.
-pub type LocalForestPlan = record::ForestRecord<LocalBinaries>;
+pub type LocalForestRecord = record::ForestRecord<LocalBinaries>;
 
 /// The local provider: its directory layout, registry and clients.
 pub struct LocalProvider {
     /// Directory layout of local forests.
     pub layout: LocalLayout,
-    pub store: RegistryClient,
+    pub registry_client: RegistryClient,
     http: ProbeClient,
     env: Environment,
     /// Configured engine for new forests.
@@ -67,10 +67,10 @@ impl LocalProvider {
             return Err(CliError::new(Reason::NotSupported, message));
         }
         let layout = layout(env)?;
-        let store = open_registry(&layout)?;
+        let registry_client = open_registry(&layout)?;
         Ok(Self {
             layout,
-            store,
+            registry_client,
             http: ProbeClient::new()?,
             env: env.clone(),
             engine: EngineConfig::default(),
@@ -128,8 +128,8 @@ impl LocalProvider {
     /// Picks an unused loopback network. The search is seeded from the forest's name and the state directory, so a dry
     /// run predicts the result.
     fn choose_network(&self, registry: &Registry, forest: &ForestId) -> Result<LoopbackNetwork, CliError> {
-        let taken: BTreeSet<LoopbackNetwork> = LocalForestPlan::all(registry)
-            .filter_map(|plan| plan.network)
+        let taken: BTreeSet<LoopbackNetwork> = LocalForestRecord::all(registry)
+            .filter_map(|record| record.network)
             .chain(ports::networks_in_use())
             .collect();
         LoopbackNetwork::choose(name_generator::seed(forest, self.layout.root()), &taken).ok_or_else(|| {
@@ -149,37 +149,41 @@ impl LocalProvider {
         }
         match launch_inputs.values.is_empty() {
             true => Ok(()),
-            false => self.store.set_variables(forest, &launch_inputs.values),
+            false => self.registry_client.set_variables(forest, &launch_inputs.values),
         }
     }
 
     /// Starts a node's agent unless it is already running.
-    fn ensure_agent_started(&self, plan: &LocalForestPlan, node: &NodeId) -> Result<AwaitedNode, CliError> {
-        let dir = self.layout.node(&plan.id, node);
-        let agent = if self.is_agent_running(&plan.id, node) {
+    fn ensure_agent_started(
+        &self,
+        record: &LocalForestRecord,
+        node: &NodeId,
+    ) -> Result<AwaitedNode, CliError> {
+        let dir = self.layout.node(&record.id, node);
+        let agent = if self.is_agent_running(&record.id, node) {
             None
         } else {
-            node::write_node_config(&self.layout, plan, node)?;
-            Some((launch::spawn_agent(&plan.binaries, &plan.launch_options, &dir)?, dir.agent_log()))
+            node::write_node_config(&self.layout, record, node)?;
+            Some((launch::spawn_agent(&record.binaries, &record.launch_options, &dir)?, dir.agent_log()))
         };
-        Ok(AwaitedNode { target: probe_target(plan, node)?, agent })
+        Ok(AwaitedNode { target: probe_target(record, node)?, agent })
     }
 
-    /// Applies the plan's binaries and configuration to a node. The agent is replaced while its servers keep running.
-    async fn reconfigure_node(&self, plan: &LocalForestPlan, node: &NodeId) -> Result<(), CliError> {
-        node::write_node_config(&self.layout, plan, node)?;
-        self.replace_agent(plan, node, &self.layout.node(&plan.id, node)).await
+    /// Applies the recorded binaries and configuration to a node. The agent is replaced while its servers keep running.
+    async fn reconfigure_node(&self, record: &LocalForestRecord, node: &NodeId) -> Result<(), CliError> {
+        node::write_node_config(&self.layout, record, node)?;
+        self.replace_agent(record, node, &self.layout.node(&record.id, node)).await
     }
 
     /// Makes the running agent execute the new binary, which also reloads its configuration. An agent that was not
     /// started through the node's symlink is killed and restarted instead. Its servers keep running in both cases.
     async fn replace_agent(
         &self,
-        plan: &LocalForestPlan,
+        record: &LocalForestRecord,
         node: &NodeId,
         dir: &NodeDir,
     ) -> Result<(), CliError> {
-        let binaries = &plan.binaries;
+        let binaries = &record.binaries;
         let signal_error = |err: std::io::Error| {
             CliError::new(Reason::AgentStart, format!("failed to signal the agent of {node}: {err}"))
         };
@@ -191,11 +195,11 @@ impl LocalProvider {
             Some(agent) => {
                 agent.kill().map_err(signal_error)?;
                 agent.wait_for_exit(AGENT_RESTART_TIMEOUT).await;
-                launch::spawn_agent(binaries, &plan.launch_options, dir)?;
+                launch::spawn_agent(binaries, &record.launch_options, dir)?;
             }
-            None => _ = launch::spawn_agent(binaries, &plan.launch_options, dir)?,
+            None => _ = launch::spawn_agent(binaries, &record.launch_options, dir)?,
         }
-        let target = probe_target(plan, node)?;
+        let target = probe_target(record, node)?;
         while !self.is_new_agent_running(binaries, &target, dir, requested_at).await {
             if requested_at.elapsed() >= AGENT_RESTART_TIMEOUT {
                 let message = format!(
@@ -211,7 +215,7 @@ impl LocalProvider {
         Ok(())
     }
 
-    /// Returns whether the agent runs the planned binary and has started since `requested_at`. If the binary is
+    /// Returns whether the agent runs the recorded binary and has started since `requested_at`. If the binary is
     /// unchanged, only the uptime distinguishes it from the old agent, which has the old configuration.
     async fn is_new_agent_running(
         &self,
@@ -228,10 +232,10 @@ impl LocalProvider {
     }
 
     /// Checks that the ports are free for those `nodes` that have no process yet.
-    async fn check_ports(&self, plan: &LocalForestPlan, nodes: &[NodeId]) -> Result<(), CliError> {
-        let is_nimsforest = plan.binaries.engine == EngineKind::Nimsforest;
-        let stopped = nodes.iter().filter(|node| !self.has_running_process(&plan.id, node));
-        for ip in stopped.filter_map(|node| plan.address(node)) {
+    async fn check_ports(&self, record: &LocalForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
+        let is_nimsforest = record.binaries.engine == EngineKind::Nimsforest;
+        let stopped = nodes.iter().filter(|node| !self.has_running_process(&record.id, node));
+        for ip in stopped.filter_map(|node| record.address(node)) {
             ports::wait_until_free(ip, is_nimsforest).await?;
         }
         Ok(())
@@ -239,11 +243,11 @@ impl LocalProvider {
 }
 
 /// Returns the address at which a node is queried.
-fn probe_target(plan: &LocalForestPlan, node: &NodeId) -> Result<ProbeTarget, CliError> {
-    let ip = plan.address(node).ok_or_else(|| {
+fn probe_target(record: &LocalForestRecord, node: &NodeId) -> Result<ProbeTarget, CliError> {
+    let ip = record.address(node).ok_or_else(|| {
         CliError::new(
             Reason::LocalState,
-            format!("{node} has no address in the record of forest {}", plan.id),
+            format!("{node} has no address in the record of forest {}", record.id),
         )
     })?;
     Ok(ProbeTarget::with_default_ports(node.clone(), ip.into()))

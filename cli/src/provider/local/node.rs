@@ -7,7 +7,7 @@ use forest_core::reason::Reason;
 
 use super::binaries::LocalBinaries;
 use super::layout::{LocalLayout, NodeDir};
-use super::{LocalForestPlan, probe_target};
+use super::{LocalForestRecord, probe_target};
 use crate::atomic_file;
 use crate::error::CliError;
 use crate::forest::launch_options::{EngineFile, LaunchOptions};
@@ -15,30 +15,30 @@ use crate::forest::launch_options::{EngineFile, LaunchOptions};
 /// Creates the directory of `node` and writes its agent's configuration. The function is idempotent.
 pub fn write_node_config(
     layout: &LocalLayout,
-    plan: &LocalForestPlan,
+    record: &LocalForestRecord,
     node: &NodeId,
 ) -> Result<(), CliError> {
-    let dir = layout.node(&plan.id, node);
+    let dir = layout.node(&record.id, node);
     atomic_file::create_private_dir(dir.path())?;
-    atomic_file::replace(&dir.config(), &render_agent_yaml(layout, plan, node)?)
+    atomic_file::replace(&dir.config(), &render_agent_yaml(layout, record, node)?)
 }
 
 /// Renders `agent.yaml`: standard ports on the node's own address, no firewall, and all state in the node's directory.
 fn render_agent_yaml(
     layout: &LocalLayout,
-    plan: &LocalForestPlan,
+    record: &LocalForestRecord,
     node: &NodeId,
 ) -> Result<String, CliError> {
-    let forest = &plan.id;
-    let launch_options = &plan.launch_options;
-    let ip = probe_target(plan, node)?.ip;
+    let forest = &record.id;
+    let launch_options = &record.launch_options;
+    let ip = probe_target(record, node)?.ip;
     let dir = layout.node(forest, node);
     let listen = |port: u16| Some((ip, port).into());
     let config = AgentYaml {
         address: Some(ip),
         registry: Some(layout.registry()),
         poll_interval: Some("1s"),
-        engine: Some(engine_config(&plan.binaries, &dir).with_launch_options(
+        engine: Some(engine_config(&record.binaries, &dir).with_launch_options(
             &launch_options.secrets,
             &engine_files(launch_options, &layout.engine_files_dir(forest))?,
         )),
@@ -105,11 +105,11 @@ mod tests {
             binary: Some("/opt/a \"b\" #c: {d}".into()),
             download: None,
         };
-        let record = serde_json::json!({"id": "grove", "status": "active", "next_node": 2, "network": "127.3.2",
+        let stored = serde_json::json!({"id": "grove", "status": "active", "next_node": 2, "network": "127.3.2",
             "members": ["grove-node-1"], "binaries": binaries});
-        let plan: LocalForestPlan = serde_json::from_value(record).unwrap();
+        let record: LocalForestRecord = serde_json::from_value(stored).unwrap();
         let layout = LocalLayout::new(PathBuf::from("/home/me: \\x/state"));
-        let text = render_agent_yaml(&layout, &plan, &plan.members[0]).unwrap();
+        let text = render_agent_yaml(&layout, &record, &record.members[0]).unwrap();
         let raw::YamlValue::Map(entries) = raw::parse(&text).unwrap().kind else { panic!("{text}") };
         let find = |entries: &[(raw::YamlKey, raw::YamlNode)], name: &str| match &entries
             .iter()

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tokio::process::Command;
 
 use super::binaries::{self, LocalBinaries, SINGLE_NIMSFOREST_NODE_MESSAGE};
-use super::{LocalForestPlan, LocalProvider, binary_cache, lock, probe_target, process};
+use super::{LocalForestRecord, LocalProvider, binary_cache, lock, probe_target, process};
 use crate::args::{self, MonitoringAccess};
 use crate::atomic_file;
 use crate::config::EngineKind;
@@ -43,20 +43,20 @@ const DEFAULT_TAIL_LINES: usize = 10;
 
 impl RegistryAccess for LocalProvider {
     fn read(&self) -> Result<Registry, CliError> {
-        self.store.read()
+        self.registry_client.read()
     }
 
     fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        self.store.update(change)
+        self.registry_client.update(change)
     }
 
     fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
-        self.store.delete_secrets(forest)
+        self.registry_client.delete_secrets(forest)
     }
 
     fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, _: &[Artifact]) {
-        if let Some(plan) = LocalForestPlan::find(registry, forest) {
-            binary_cache::remove_unused(&self.layout, forest, &plan.binaries);
+        if let Some(record) = LocalForestRecord::find(registry, forest) {
+            binary_cache::remove_unused(&self.layout, forest, &record.binaries);
         }
     }
 }
@@ -74,7 +74,7 @@ impl Provider for LocalProvider {
     }
 
     fn registry_client(&self) -> &RegistryClient {
-        &self.store
+        &self.registry_client
     }
 
     fn unreachable_hint(_: IpAddr) -> String {
@@ -92,34 +92,34 @@ impl Provider for LocalProvider {
 
     fn lock(&self, forest: &ForestId, is_new: bool) -> Result<Option<InstanceLock>, CliError> {
         let lock = lock::acquire(&self.layout, forest)?;
-        if is_new && self.store.read()?.forest(forest).is_none() {
+        if is_new && self.registry_client.read()?.forest(forest).is_none() {
             // Delete secrets left by a previous forest of this name, because its bootstrap cannot be resumed.
-            self.store.delete_secrets(forest)?;
+            self.registry_client.delete_secrets(forest)?;
         }
         Ok(Some(lock))
     }
 
-    async fn locate(&self, registry: &Registry, plan: &LocalForestPlan) -> LocatedNodes {
-        let entries: Vec<String> = registry.entries(&plan.id).into_iter().map(|entry| entry.id).collect();
-        let directories = self.nodes_with_directory(&plan.id);
-        let is_orphan = |id: &str| plan.members.iter().all(|member| member.as_str() != id);
+    async fn locate(&self, registry: &Registry, record: &LocalForestRecord) -> LocatedNodes {
+        let entries: Vec<String> = registry.entries(&record.id).into_iter().map(|entry| entry.id).collect();
+        let directories = self.nodes_with_directory(&record.id);
+        let is_orphan = |id: &str| record.members.iter().all(|member| member.as_str() != id);
         let orphans = entries.iter().map(|id| OrphanedResource { kind: "entry", id: id.clone() });
         let orphans = orphans
             .chain(directories.iter().map(|id| OrphanedResource { kind: "directory", id: id.to_string() }));
         // A node that has left counts as gone even if its agent is still running.
         let has_left = |node: &NodeId| {
-            registry.tombstone(&plan.id, node).is_some() && entries.iter().all(|id| id != node.as_str())
+            registry.tombstone(&record.id, node).is_some() && entries.iter().all(|id| id != node.as_str())
         };
-        let nodes: BTreeSet<&NodeId> = plan.members.iter().chain(&directories).collect();
+        let nodes: BTreeSet<&NodeId> = record.members.iter().chain(&directories).collect();
         let running =
-            nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&plan.id, node));
+            nodes.into_iter().filter(|node| !has_left(node) && self.is_agent_running(&record.id, node));
         LocatedNodes {
-            targets: plan.members.iter().filter_map(|node| probe_target(plan, node).ok()).collect(),
+            targets: record.members.iter().filter_map(|node| probe_target(record, node).ok()).collect(),
             absent: Vec::new(),
             orphans: orphans.filter(|orphan| is_orphan(&orphan.id)).collect(),
             hosts: Ok(running
                 .filter_map(|node| {
-                    Some((node.clone(), TrustedHost::from_provider(plan.address(node)?.into())))
+                    Some((node.clone(), TrustedHost::from_provider(record.address(node)?.into())))
                 })
                 .collect()),
         }
@@ -127,17 +127,17 @@ impl Provider for LocalProvider {
 
     fn agent_command(
         &self,
-        plan: &LocalForestPlan,
+        record: &LocalForestRecord,
         node: &NodeId,
         _: TrustedHost,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
-        Ok(self.agent_command(plan, node, agent_args))
+        Ok(self.agent_command(record, node, agent_args))
     }
 
     fn tunnel_command(
         &self,
-        _: &LocalForestPlan,
+        _: &LocalForestRecord,
         _: TrustedHost,
         _: &str,
     ) -> Result<Option<Command>, CliError> {
@@ -148,25 +148,25 @@ impl Provider for LocalProvider {
         &self,
         forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        range: LogQuery,
+        query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
         let mut logs = self.log_reader(&forest.record.id, nodes);
         let mut is_first = true;
         loop {
             let mut lines = logs.read_new_lines();
-            lines.retain(|line| range.from.is_none() || line.time >= range.from);
+            lines.retain(|line| query.from.is_none() || line.time >= query.from);
             if std::mem::take(&mut is_first) {
                 // When following, show only a few past lines as context.
-                let default_tail = (range.follow && range.from.is_none()).then_some(DEFAULT_TAIL_LINES);
-                lines = keep_newest(lines, range.tail.or(default_tail));
+                let default_tail = (query.follow && query.from.is_none()).then_some(DEFAULT_TAIL_LINES);
+                lines = keep_newest(lines, query.tail.or(default_tail));
             }
             for line in lines {
                 if !on_line(line)? {
                     return Ok(());
                 }
             }
-            if !range.follow {
+            if !query.follow {
                 return Ok(());
             }
             logs.wait_poll_interval().await;
@@ -177,12 +177,12 @@ impl Provider for LocalProvider {
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&LocalForestPlan>,
+        record: Option<&LocalForestRecord>,
         new_nodes: usize,
         binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
     ) -> Result<LocalBinaries, CliError> {
-        let Some(plan) = plan else {
+        let Some(record) = record else {
             self.check_no_unrecorded_nodes(registry, forest)?;
             let binaries =
                 binaries::find_binaries(binary_args, &self.engine, new_nodes, &self.env, downloader).await?;
@@ -193,12 +193,12 @@ impl Provider for LocalProvider {
             return Ok(binaries);
         };
         let replacements =
-            binary_cache::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
+            binary_cache::replace_missing_binaries(forest, &record.binaries, binary_args).await?;
         if let Some(new_binaries) = &replacements {
             // The replacement becomes the agent of the existing members too.
-            self.check_state(plan, new_binaries).await?;
+            self.check_state(record, new_binaries).await?;
         }
-        let binaries = replacements.as_ref().unwrap_or(&plan.binaries);
+        let binaries = replacements.as_ref().unwrap_or(&record.binaries);
         if new_nodes > 0 && binaries.engine == EngineKind::Nimsforest {
             return Err(CliError::new(Reason::NotSupported, SINGLE_NIMSFOREST_NODE_MESSAGE));
         }
@@ -230,26 +230,26 @@ impl Provider for LocalProvider {
         })
     }
 
-    async fn check_available(&self, plan: &LocalForestPlan, nodes: &[NodeId]) -> Result<(), CliError> {
-        self.check_ports(plan, nodes).await
+    async fn check_available(&self, record: &LocalForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
+        self.check_ports(record, nodes).await
     }
 
-    fn preview(&self, _: &LocalForestPlan, _: &LocalBinaries) -> Result<Option<(Value, String)>, CliError> {
+    fn preview(&self, _: &LocalForestRecord, _: &LocalBinaries) -> Result<Option<(Value, String)>, CliError> {
         Ok(None)
     }
 
     async fn provision(
         &self,
-        plan: &mut LocalForestPlan,
+        record: &mut LocalForestRecord,
         nodes: &[NodeId],
         preflight: &LocalBinaries,
         launch_inputs: &LaunchInputs,
         _: &mut ProgressReporter,
     ) -> Result<Vec<AwaitedNode>, CliError> {
         // Store the launch options before any engine starts and needs them.
-        self.store_launch_inputs(&plan.id, launch_inputs)?;
-        self.install_binaries(plan, preflight)?;
-        nodes.iter().map(|node| self.ensure_agent_started(plan, node)).collect()
+        self.store_launch_inputs(&record.id, launch_inputs)?;
+        self.install_binaries(record, preflight)?;
+        nodes.iter().map(|node| self.ensure_agent_started(record, node)).collect()
     }
 
     /// Replaces missing binaries and returns the members whose agent is not running. Running members keep their current
@@ -260,40 +260,40 @@ impl Provider for LocalProvider {
         binary_args: &args::BinaryArgs,
         ui: &Ui,
     ) -> Result<Vec<NodeId>, CliError> {
-        let mut plan = LocalForestPlan::require_live(&self.store.read()?, forest)?;
+        let mut record = LocalForestRecord::require_live(&self.registry_client.read()?, forest)?;
         let (running, stopped): (Vec<NodeId>, Vec<NodeId>) =
-            plan.members.iter().cloned().partition(|node| self.is_agent_running(forest, node));
-        self.check_ports(&plan, &stopped).await?;
+            record.members.iter().cloned().partition(|node| self.is_agent_running(forest, node));
+        self.check_ports(&record, &stopped).await?;
         let replacements =
-            binary_cache::replace_missing_binaries(forest, &plan.binaries, binary_args).await?;
+            binary_cache::replace_missing_binaries(forest, &record.binaries, binary_args).await?;
         if let Some(new_binaries) = &replacements {
-            self.check_state(&plan, new_binaries).await?;
-            self.install_binaries(&mut plan, new_binaries)?;
+            self.check_state(&record, new_binaries).await?;
+            self.install_binaries(&mut record, new_binaries)?;
         }
         let mut progress = ui.progress();
         let needs_binaries =
             |node: &&NodeId| replacements.is_some() || !self.layout.node(forest, node).agent().exists();
         for node in running.iter().filter(needs_binaries) {
             progress.set_status(node.as_str(), "restoring binaries");
-            self.reconfigure_node(&plan, node).await?;
+            self.reconfigure_node(&record, node).await?;
             progress.finish(node.as_str(), "binaries restored");
         }
         Ok(stopped)
     }
 
-    async fn destroy_node(&self, plan: &LocalForestPlan, node: &NodeId) -> Result<(), CliError> {
-        self.remove_node(&plan.id, node).await
+    async fn destroy_node(&self, record: &LocalForestRecord, node: &NodeId) -> Result<(), CliError> {
+        self.remove_node(&record.id, node).await
     }
 
     async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &LocalForestPlan,
+        record: &LocalForestRecord,
         _: DestroyOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let forest = &plan.id;
-        let mut nodes = known_nodes(registry, plan);
+        let forest = &record.id;
+        let mut nodes = known_nodes(registry, record);
         let orphans = self.nodes_with_directory(forest).into_iter().map(|node| (node, String::new()));
         let orphans: Vec<_> = orphans.filter(|(node, _)| nodes.iter().all(|(id, _)| id != node)).collect();
         nodes.extend(orphans);
@@ -312,43 +312,43 @@ impl Provider for LocalProvider {
         Ok(outcomes)
     }
 
-    async fn clean_up_after_teardown(&self, plan: &LocalForestPlan) -> Result<(), CliError> {
+    async fn clean_up_after_teardown(&self, record: &LocalForestRecord) -> Result<(), CliError> {
         // This removes the directory only if it is empty.
         let _ = std::fs::remove_dir(self.layout.forests());
-        lock::remove(&self.layout, &plan.id)
+        lock::remove(&self.layout, &record.id)
     }
 
     async fn set_env(
         &self,
-        plan: &LocalForestPlan,
+        record: &LocalForestRecord,
         values: &[(String, Secret)],
         progress: &mut ProgressReporter,
     ) -> Result<String, CliError> {
-        let forest = &plan.id;
-        let existing_names = &plan.launch_options.secrets;
+        let forest = &record.id;
+        let existing_names = &record.launch_options.secrets;
         let new_names = values.iter().map(|(name, _)| name);
         let names: BTreeSet<String> = existing_names.iter().chain(new_names).cloned().collect();
         let has_no_new_names = names.len() == existing_names.len();
         if !has_no_new_names {
             let launch_options =
-                LaunchOptions { secrets: names.into_iter().collect(), ..plan.launch_options.clone() };
-            let plan = LocalForestPlan { launch_options, ..plan.clone() };
-            self.store.update(|registry| {
+                LaunchOptions { secrets: names.into_iter().collect(), ..record.launch_options.clone() };
+            let record = LocalForestRecord { launch_options, ..record.clone() };
+            self.registry_client.update(|registry| {
                 Ok(record::set_launch_options::<LocalBinaries>(
                     registry,
                     forest,
-                    &plan.launch_options,
+                    &record.launch_options,
                     Timestamp::now(),
                 ))
             })?;
-            for node in plan.members.iter().filter(|node| self.is_agent_running(forest, node)) {
+            for node in record.members.iter().filter(|node| self.is_agent_running(forest, node)) {
                 progress.set_status(node.as_str(), "adding environment variables");
-                self.reconfigure_node(&plan, node).await?;
+                self.reconfigure_node(&record, node).await?;
                 progress.finish(node.as_str(), "environment variables added");
             }
         }
         let change = if has_no_new_names { "the changed values" } else { "the new variables" };
-        let first = plan.members.first().map(|node| self.layout.node(forest, node));
+        let first = record.members.first().map(|node| self.layout.node(forest, node));
         let restart_hint = first.map_or_else(String::new, |node| {
             format!(": {} restart --config {}", node.agent().display(), node.config().display())
         });
@@ -357,14 +357,14 @@ impl Provider for LocalProvider {
 
     async fn inspect_upgrade(
         &self,
-        plan: &LocalForestPlan,
-        files: UpgradePaths<'_>,
+        record: &LocalForestRecord,
+        paths: UpgradePaths<'_>,
     ) -> Result<LocalBinaries, CliError> {
         let agent =
-            files.agent.map(|path| binaries::resolve_executable(path, "--agent-binary")).transpose()?;
+            paths.agent.map(|path| binaries::resolve_executable(path, "--agent-binary")).transpose()?;
         let engine =
-            files.engine.map(|path| binaries::resolve_executable(path, "--engine-binary")).transpose()?;
-        let current = plan.binaries.clone();
+            paths.engine.map(|path| binaries::resolve_executable(path, "--engine-binary")).transpose()?;
+        let current = record.binaries.clone();
         let new_binaries = LocalBinaries {
             agent: agent.unwrap_or(current.agent),
             download: current.download.filter(|_| engine.is_none()),
@@ -372,7 +372,7 @@ impl Provider for LocalProvider {
             engine: current.engine,
         };
         binary_cache::verify_binaries(&new_binaries).await?;
-        self.check_state(plan, &new_binaries).await?;
+        self.check_state(record, &new_binaries).await?;
         Ok(new_binaries)
     }
 
@@ -397,18 +397,18 @@ impl Provider for LocalProvider {
         restart: RestartOptions,
         progress: &mut ProgressReporter,
     ) -> Result<(), CliError> {
-        let plan = &forest.record;
+        let record = &forest.record;
         progress.set_status(node.as_str(), "switching to the new binaries");
-        self.reconfigure_node(plan, node).await?;
-        let servers = process::find_children(&self.layout.node(&plan.id, node));
-        if let Some(binary) = &plan.binaries.binary
+        self.reconfigure_node(record, node).await?;
+        let servers = process::find_children(&self.layout.node(&record.id, node));
+        if let Some(binary) = &record.binaries.binary
             && servers.iter().any(|server| !server.is_running_binary(binary))
         {
             let seconds = format!("{}s", restart.timeout.as_secs());
             let mut agent_args = vec!["restart", "--wait", &seconds];
             agent_args.extend(restart.allow_downgrade.then_some("--downgrade"));
             agent_exec::run(
-                self.agent_command(plan, node, &agent_args),
+                self.agent_command(record, node, &agent_args),
                 &agent_args,
                 None,
                 node.as_str(),
@@ -424,14 +424,14 @@ impl LocalProvider {
     /// Checks that the agent in `new_binaries` can read the state of every member, before any node is changed.
     async fn check_state(
         &self,
-        plan: &LocalForestPlan,
+        record: &LocalForestRecord,
         new_binaries: &LocalBinaries,
     ) -> Result<(), CliError> {
-        for node in &plan.members {
+        for node in &record.members {
             agent_exec::check_state(
                 &new_binaries.agent,
                 node.as_str(),
-                &self.layout.node(&plan.id, node).state(),
+                &self.layout.node(&record.id, node).state(),
             )
             .await?;
         }
@@ -441,24 +441,28 @@ impl LocalProvider {
     /// Copies these binaries into the forest's directory and records the copies as its binaries.
     fn install_binaries(
         &self,
-        plan: &mut LocalForestPlan,
+        record: &mut LocalForestRecord,
         new_binaries: &LocalBinaries,
     ) -> Result<(), CliError> {
-        let cached = binary_cache::cache_binaries(&self.layout, &plan.id, new_binaries)?;
-        if cached != plan.binaries {
-            plan.binaries = cached;
-            self.store.update(|registry| {
-                let upgrading = plan.upgrading.as_ref();
-                Ok(record::set_binaries(registry, &plan.id, &plan.binaries, upgrading, Timestamp::now()))
+        let cached = binary_cache::cache_binaries(&self.layout, &record.id, new_binaries)?;
+        if cached != record.binaries {
+            record.binaries = cached;
+            self.registry_client.update(|registry| {
+                let upgrading = record.upgrading.as_ref();
+                Ok(record::set_binaries(registry, &record.id, &record.binaries, upgrading, Timestamp::now()))
             })?;
         }
         Ok(())
     }
 
     /// Builds an agent command for a node.
-    fn agent_command(&self, plan: &LocalForestPlan, node: &NodeId, agent_args: &[&str]) -> Command {
-        let mut command = Command::new(&plan.binaries.agent);
-        command.args(agent_args).arg("--json").arg("--config").arg(self.layout.node(&plan.id, node).config());
+    fn agent_command(&self, record: &LocalForestRecord, node: &NodeId, agent_args: &[&str]) -> Command {
+        let mut command = Command::new(&record.binaries.agent);
+        command
+            .args(agent_args)
+            .arg("--json")
+            .arg("--config")
+            .arg(self.layout.node(&record.id, node).config());
         command
     }
 }

@@ -13,7 +13,7 @@ use crate::forest::record::{
 
 const NOW: Timestamp = Timestamp::UNIX_EPOCH;
 
-fn worker() -> RecordWriter {
+fn writer() -> RecordWriter {
     RecordWriter { now: NOW, ..RecordWriter::current() }
 }
 
@@ -40,69 +40,70 @@ fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-fn planted(count: u8) -> Registry {
-    plant(&Registry::empty(), &grove(), &request(count, 7), &worker()).unwrap().0.unwrap()
+fn provisioning_registry(count: u8) -> Registry {
+    plant(&Registry::empty(), &grove(), &request(count, 7), &writer()).unwrap().0.unwrap()
 }
 
-fn plan(registry: &Registry) -> LocalForestPlan {
-    LocalForestPlan::find(registry, &grove()).unwrap()
+fn find_record(registry: &Registry) -> LocalForestRecord {
+    LocalForestRecord::find(registry, &grove()).unwrap()
 }
 
-fn settled(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
+fn mark_nodes_ready(registry: &Registry, nodes: &[NodeId]) -> Option<Registry> {
     mark_ready::<LocalBinaries>(registry, &grove(), nodes, NOW)
 }
 
-fn grown(registry: &Registry, count: u8) -> (Option<Registry>, LocalForestPlan, Vec<NodeId>) {
-    grow(registry, &grove(), count, &worker()).unwrap()
+fn grow_by(registry: &Registry, count: u8) -> (Option<Registry>, LocalForestRecord, Vec<NodeId>) {
+    grow(registry, &grove(), count, &writer()).unwrap()
 }
 
 #[test]
 fn resumed_grow_does_not_add_nodes_twice() {
-    let active = settled(&planted(1), &plan(&planted(1)).members).unwrap();
-    let (grown_once, first, nodes) = grown(&active, 2);
+    let active =
+        mark_nodes_ready(&provisioning_registry(1), &find_record(&provisioning_registry(1)).members).unwrap();
+    let (grown_once, first, nodes) = grow_by(&active, 2);
     assert_eq!((first.members.len(), nodes.len()), (3, 2));
-    assert_eq!(grown(grown_once.as_ref().unwrap(), 2), (None, first, nodes));
+    assert_eq!(grow_by(grown_once.as_ref().unwrap(), 2), (None, first, nodes));
 }
 
 #[test]
 fn grow_fails_when_the_network_is_full() {
-    let all = |registry: &Registry| settled(registry, &plan(registry).members).unwrap();
-    let mut registry = all(&planted(100));
+    let mark_all_ready =
+        |registry: &Registry| mark_nodes_ready(registry, &find_record(registry).members).unwrap();
+    let mut registry = mark_all_ready(&provisioning_registry(100));
     for count in [100, 54] {
-        registry = all(&grown(&registry, count).0.unwrap());
+        registry = mark_all_ready(&grow_by(&registry, count).0.unwrap());
     }
-    let err = grow::<LocalBinaries>(&registry, &grove(), 1, &worker()).unwrap_err();
+    let err = grow::<LocalBinaries>(&registry, &grove(), 1, &writer()).unwrap_err();
     assert!(err.message.contains("addresses in its network"), "{err}");
 }
 
-/// Compares the registry with golden files from commit 9e028f5 and from the current format. A forest without launch
-/// options must serialize as it did in that commit.
+/// The stored format must not change by accident.
 #[test]
 fn registry_records_match_the_golden_file() {
     let grove = grove();
     let mut states = Vec::new();
-    let mut registry = planted(3);
+    let mut registry = provisioning_registry(3);
     let mut record_state = |label, registry: &mut Registry, next: Option<Registry>| {
         *registry = next.unwrap();
         states.push((label, registry.clone()));
     };
-    let members = plan(&registry).members;
+    let members = find_record(&registry).members;
     let upgraded_binaries = LocalBinaries { agent: "/bin/newer".into(), ..request(3, 7).binaries };
     let artifact = Artifact { file: "engine-file-a".to_owned(), sha256: "a".repeat(64) };
     let file = EngineFile { path: "forest.yaml".to_owned(), artifact };
     let launch_options = LaunchOptions { secrets: vec!["KEY".to_owned()], files: vec![file] };
-    let next = settled(&registry, &members[..1]);
+    let next = mark_nodes_ready(&registry, &members[..1]);
     record_state("one of three is healthy", &mut registry, next);
-    let next = settled(&registry, &members);
+    let next = mark_nodes_ready(&registry, &members);
     record_state("planted", &mut registry, next);
-    let next = grown(&registry, 2).0;
+    let next = grow_by(&registry, 2).0;
     record_state("growing", &mut registry, next);
-    let next = settled(&registry, &plan(&registry).members);
+    let next = mark_nodes_ready(&registry, &find_record(&registry).members);
     record_state("grown", &mut registry, next);
     let next = set_binaries(&registry, &grove, &upgraded_binaries, Some(&members[0]), NOW);
     record_state("upgrading", &mut registry, next);
     let next = set_binaries(&registry, &grove, &upgraded_binaries, Some(&members[1]), NOW);
-    record_state("upgrading the next", &mut registry, next);
+    record_state("upgrading the second node", &mut registry, next);
     let next = set_binaries(&registry, &grove, &upgraded_binaries, None, NOW);
     record_state("upgraded", &mut registry, next);
     let next = remove_member::<LocalBinaries>(&registry, &grove, &members[1], NOW);
@@ -110,10 +111,10 @@ fn registry_records_match_the_golden_file() {
     let next = set_launch_options::<LocalBinaries>(&registry, &grove, &launch_options, NOW);
     record_state("launch options set", &mut registry, next);
     let request_with_options = PlantRequest { launch_options, ..request(1, 9) };
-    let next = plant(&registry, &"elm".parse().unwrap(), &request_with_options, &worker()).unwrap().0;
+    let next = plant(&registry, &"elm".parse().unwrap(), &request_with_options, &writer()).unwrap().0;
     record_state("second forest with launch options", &mut registry, next);
     let next = mark_removing::<LocalBinaries>(&registry, &grove, NOW);
-    record_state("half torn down", &mut registry, next);
+    record_state("partly torn down", &mut registry, next);
     crate::golden::assert_matches_golden_file("local.txt", &states);
     assert_eq!(remove_forest(&registry, &grove, NOW).unwrap().forest_names(), ["elm"]);
 }
@@ -122,15 +123,15 @@ proptest! {
     /// In any order of operations, no node number is reused and every member has its own address.
     #[test]
     fn node_numbers_and_addresses_are_unique(steps in proptest::collection::vec((any::<bool>(), 1u8..4), 0..20)) {
-        let mut registry = planted(1);
-        let mut last_next_node = plan(&registry).next_node;
+        let mut registry = provisioning_registry(1);
+        let mut last_next_node = find_record(&registry).next_node;
         for (should_grow, count) in steps {
             let next = match should_grow {
-                true => grown(&registry, count).0,
-                false => settled(&registry, &plan(&registry).members),
+                true => grow_by(&registry, count).0,
+                false => mark_nodes_ready(&registry, &find_record(&registry).members),
             };
             registry = next.unwrap_or(registry);
-            let current = plan(&registry);
+            let current = find_record(&registry);
             let addresses: BTreeSet<_> = current.members.iter().map(|node| current.address(node).unwrap()).collect();
             let ids: BTreeSet<_> = current.members.iter().collect();
             prop_assert!(addresses.len() == current.members.len() && ids.len() == current.members.len());

@@ -7,7 +7,7 @@ use forest_core::agent_yaml::{AgentYaml, DEFAULT_SHARE_PASSWORD_FILE, EngineSect
 use forest_core::id::NodeId;
 use forest_core::reason::Reason;
 
-use super::{NodeRegistryAccess, SshForestPlan, SshProvider};
+use super::{NodeRegistryAccess, SshForestRecord, SshProvider};
 use crate::args::MonitoringAccess;
 use crate::error::CliError;
 use crate::forest::artifacts::{Artifact, Binaries};
@@ -22,7 +22,7 @@ const AGENT_CONFIG_PATH: &str = "/etc/morpheus/agent.yaml";
 /// Preflight script. Prints the architecture, the user ID, the init system, whether the directory `$1` exists, and the
 /// IDs of any installed node.
 const GATHER_FACTS_SCRIPT: &str = "uname -m; id -u; test -d /run/systemd/system && echo systemd || echo none
-test -d \"$1\" && echo there || echo missing
+test -d \"$1\" && echo exists || echo missing
 sed -n 's/^forest_id: *//p; s/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d '\"' | tr '\\n' ' '";
 
 /// Waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a delay. A
@@ -193,7 +193,7 @@ impl SshProvider {
     /// Builds a node's agent configuration.
     pub(super) fn agent_config(
         &self,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         node: &NodeId,
         binaries: &Binaries,
         launch_options: &LaunchOptions,
@@ -215,11 +215,11 @@ impl SshProvider {
             }
             NodeRegistryAccess::MountedPath(path) => (None, Some(path.clone())),
         };
-        let node = AgentYaml::new(plan.id.clone(), node.clone());
+        let node = AgentYaml::new(record.id.clone(), node.clone());
         Ok(AgentYaml { share, registry, ..node }.with_binaries(
             engine,
             witness,
-            plan.monitoring == MonitoringAccess::Closed,
+            record.monitoring == MonitoringAccess::Closed,
         ))
     }
 }
@@ -238,7 +238,7 @@ fn parse_facts(text: &str, dir: &Path) -> Result<MachineFacts, String> {
     if init != "systemd" {
         return Err("the machine does not run systemd, which forest-agent requires".to_owned());
     }
-    if dir_status != "there" {
+    if dir_status != "exists" {
         let dir = dir.display();
         return Err(format!(
             "the registry directory {dir} does not exist; mount the shared directory at that path"
@@ -266,11 +266,11 @@ mod tests {
         let path = home.path().to_str().unwrap();
         let provider =
             SshProvider::open(Some(&config), &Environment::from([("HOME", path), ("PATH", path)])).unwrap();
-        let plan = serde_json::json!({
+        let stored = serde_json::json!({
             "id": "grove", "provider": "ssh", "status": "active", "next_node": 2, "members": ["grove-node-1"],
             "monitoring": "closed",
         });
-        let plan: SshForestPlan = serde_json::from_value(plan).unwrap();
+        let record: SshForestRecord = serde_json::from_value(stored).unwrap();
         let artifact = |file: &str| Artifact { file: file.to_owned(), sha256: "a".repeat(64) };
         let binaries = Binaries {
             architecture: "x86_64".to_owned(),
@@ -280,7 +280,7 @@ mod tests {
             witness: None,
         };
         let agent_yaml =
-            provider.agent_config(&plan, &plan.members[0], &binaries, &LaunchOptions::default()).unwrap();
+            provider.agent_config(&record, &record.members[0], &binaries, &LaunchOptions::default()).unwrap();
         let agent_yaml = agent_yaml.to_yaml().unwrap();
         for part in [
             "share:\n  source: //u1.example.org/backup/m\n  username: u1\n  password_file: /etc/morpheus/storagebox.password\n",
@@ -294,13 +294,13 @@ mod tests {
     #[test]
     fn unsuitable_machine_is_rejected_with_the_reason() {
         let facts = |text| parse_facts(text, Path::new("/mnt/forest"));
-        let parsed = facts("x86_64\n0\nsystemd\nthere\n").unwrap();
+        let parsed = facts("x86_64\n0\nsystemd\nexists\n").unwrap();
         assert_eq!((parsed.architecture.as_str(), parsed.installed_node), ("x86_64", None));
-        let parsed = facts("x86_64\n0\nsystemd\nthere\nelm elm-node-1 ").unwrap();
+        let parsed = facts("x86_64\n0\nsystemd\nexists\nelm elm-node-1 ").unwrap();
         assert_eq!(parsed.installed_node.as_deref(), Some("elm elm-node-1"));
         for (text, cause) in [
-            ("x86_64\n1000\nsystemd\nthere\n", "root@host"),
-            ("x86_64\n0\nnone\nthere\n", "systemd"),
+            ("x86_64\n1000\nsystemd\nexists\n", "root@host"),
+            ("x86_64\n0\nnone\nexists\n", "systemd"),
             ("x86_64\n0\nsystemd\nmissing\n", "/mnt/forest does not exist"),
         ] {
             assert!(facts(text).unwrap_err().contains(cause), "{text}");

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use forest_core::reason::Reason;
 use serde::{Deserialize, Serialize};
 
-use super::SshForestPlan;
+use super::SshForestRecord;
 use crate::atomic_file;
 use crate::environment::Environment;
 use crate::error::CliError;
@@ -44,8 +44,8 @@ impl InventoryStore {
         })
     }
 
-    fn path(&self, plan: &SshForestPlan) -> PathBuf {
-        self.0.join(format!("{}-{}.json", plan.id, plan.provisioning_id))
+    fn path(&self, record: &SshForestRecord) -> PathBuf {
+        self.0.join(format!("{}-{}.json", record.id, record.provisioning_id))
     }
 
     fn read(path: &std::path::Path) -> Option<MachineInventory> {
@@ -53,18 +53,22 @@ impl InventoryStore {
     }
 
     /// Returns the forest's inventory, which is empty if another CLI host planted the forest.
-    pub(super) fn load(&self, plan: &SshForestPlan) -> MachineInventory {
-        Self::read(&self.path(plan)).unwrap_or_default()
+    pub(super) fn load(&self, record: &SshForestRecord) -> MachineInventory {
+        Self::read(&self.path(record)).unwrap_or_default()
     }
 
-    pub(super) fn save(&self, plan: &SshForestPlan, inventory: &MachineInventory) -> Result<(), CliError> {
+    pub(super) fn save(
+        &self,
+        record: &SshForestRecord,
+        inventory: &MachineInventory,
+    ) -> Result<(), CliError> {
         atomic_file::create_private_dir(&self.0)?;
-        atomic_file::replace(&self.path(plan), &serde_json::to_string_pretty(inventory).unwrap_or_default())
+        atomic_file::replace(&self.path(record), &serde_json::to_string_pretty(inventory).unwrap_or_default())
     }
 
-    pub(super) fn delete(&self, plan: &SshForestPlan) {
+    pub(super) fn delete(&self, record: &SshForestRecord) {
         // The file may not exist.
-        let _ = std::fs::remove_file(self.path(plan));
+        let _ = std::fs::remove_file(self.path(record));
     }
 
     /// Returns whether a node of any forest uses this SSH destination.

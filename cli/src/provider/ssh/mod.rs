@@ -33,12 +33,12 @@ use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 const PROVIDER_NAME: &str = "ssh";
 
 /// Desired state of an SSH forest.
-type SshForestPlan = record::ForestRecord<Option<artifacts::Binaries>>;
+type SshForestRecord = record::ForestRecord<Option<artifacts::Binaries>>;
 
 /// Returns a forest's desired state if it is an SSH forest.
 #[must_use]
-pub(super) fn find_plan(registry: &Registry, forest: &ForestId) -> Option<SshForestPlan> {
-    SshForestPlan::find(registry, forest).filter(|plan| plan.provider == PROVIDER_NAME)
+pub(super) fn find_record(registry: &Registry, forest: &ForestId) -> Option<SshForestRecord> {
+    SshForestRecord::find(registry, forest).filter(|record| record.provider == PROVIDER_NAME)
 }
 
 /// The way in which nodes access the registry.
@@ -58,7 +58,7 @@ pub struct SshProvider {
     node_access: NodeRegistryAccess,
     /// WebDAV backend for creating the share's directory, if the registry is on a Storage Box.
     backend: Option<WebDavBackend>,
-    store: RegistryClient,
+    registry_client: RegistryClient,
     http: ProbeClient,
     inventories: InventoryStore,
     ssh: SshClient,
@@ -103,7 +103,7 @@ impl SshProvider {
             engine: config.engine,
             node_access,
             backend,
-            store: RegistryClient::open_configured(registry_config)?,
+            registry_client: RegistryClient::open_configured(registry_config)?,
             http: ProbeClient::new()?,
             inventories: InventoryStore::new(env)?,
             ssh: SshClient::new(env)?,
@@ -118,7 +118,7 @@ impl SshProvider {
                 Ok(forest_core::registry::SharedDocument::empty())
             }
             Some(Err(err)) => Err(CliError::new(err.reason(), format_error_chain(&err))),
-            _ => self.store.read(),
+            _ => self.registry_client.read(),
         }
     }
 

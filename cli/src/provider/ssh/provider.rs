@@ -14,7 +14,7 @@ use tokio::process::Command;
 
 use super::install::REMOTE_ARTIFACT_DIR;
 use super::inventory::SshMachine;
-use super::{PROVIDER_NAME, SshForestPlan, SshProvider, find_plan};
+use super::{PROVIDER_NAME, SshForestRecord, SshProvider, find_record};
 use crate::args::{self, MonitoringAccess};
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
@@ -59,11 +59,11 @@ impl RegistryAccess for SshProvider {
     }
 
     fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        self.store.update(change)
+        self.registry_client.update(change)
     }
 
     fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
-        self.store.delete_secrets(forest)
+        self.registry_client.delete_secrets(forest)
     }
 
     /// Does nothing, because binaries are stored on the machines and not on the share.
@@ -84,7 +84,7 @@ impl Provider for SshProvider {
     }
 
     fn registry_client(&self) -> &RegistryClient {
-        &self.store
+        &self.registry_client
     }
 
     fn unreachable_hint(ip: IpAddr) -> String {
@@ -110,12 +110,12 @@ impl Provider for SshProvider {
 
     /// Locates nodes. The local inventory takes precedence over self-reported addresses, which are used only for health
     /// queries.
-    async fn locate(&self, registry: &Registry, plan: &SshForestPlan) -> LocatedNodes {
-        let machines = self.inventories.load(plan).machines;
-        let entries = registry.entries(&plan.id);
+    async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> LocatedNodes {
+        let machines = self.inventories.load(record).machines;
+        let entries = registry.entries(&record.id);
         let mut targets = Vec::new();
         let mut absent = Vec::new();
-        for node in &plan.members {
+        for node in &record.members {
             let entry =
                 entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
             match (machines.get(node.as_str()), entry) {
@@ -132,7 +132,7 @@ impl Provider for SshProvider {
                 }
             }
         }
-        let is_orphan = |id: &String| plan.members.iter().all(|node| node.as_str() != id);
+        let is_orphan = |id: &String| record.members.iter().all(|node| node.as_str() != id);
         let orphan_ids = entries.into_iter().map(|entry| entry.id).filter(is_orphan);
         let hosts = machines
             .iter()
@@ -144,12 +144,12 @@ impl Provider for SshProvider {
 
     fn agent_command(
         &self,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         node: &NodeId,
         _: TrustedHost,
         agent_args: &[&str],
     ) -> Result<Command, CliError> {
-        let machine = self.find_machine(plan, |(id, _)| id == node.as_str())?;
+        let machine = self.find_machine(record, |(id, _)| id == node.as_str())?;
         Ok(self.ssh.command(
             &machine.destination,
             &["-o", "ClearAllForwardings=yes"],
@@ -159,11 +159,11 @@ impl Provider for SshProvider {
 
     fn tunnel_command(
         &self,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         host: TrustedHost,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
-        let machine = self.find_machine(plan, |(_, machine)| machine.ip == host.ip())?;
+        let machine = self.find_machine(record, |(_, machine)| machine.ip == host.ip())?;
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
         Ok(Some(self.ssh.command(&machine.destination, &options, &[])))
     }
@@ -172,33 +172,33 @@ impl Provider for SshProvider {
         &self,
         forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        range: LogQuery,
+        query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
-        let command = |node: &NodeId, agent_args: &[&str]| {
+        let command = |node: &NodeId, remote_args: &[&str]| {
             let machine = self.find_machine(&forest.record, |(id, _)| id == node.as_str())?;
-            Ok((machine.ip, self.ssh.command(&machine.destination, &[], agent_args)))
+            Ok((machine.ip, self.ssh.command(&machine.destination, &[], remote_args)))
         };
-        journal::stream_journals(command, nodes, range, on_line).await
+        journal::stream_journals(command, nodes, query, on_line).await
     }
 
     async fn prepare(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&SshForestPlan>,
+        record: Option<&SshForestRecord>,
         new_nodes: usize,
         binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
     ) -> Result<SshPreflight, CliError> {
         // An interrupted `plant` resumes with the machines that it already has.
-        let interrupted_plan = if plan.is_none() { find_plan(registry, forest) } else { None };
-        let nodes_to_add = if interrupted_plan.is_some() { 0 } else { new_nodes };
+        let interrupted_record = if record.is_none() { find_record(registry, forest) } else { None };
+        let nodes_to_add = if interrupted_record.is_some() { 0 } else { new_nodes };
         let (available, architecture) =
-            self.select_machines(plan.or(interrupted_plan.as_ref()), nodes_to_add, binary_args).await?;
+            self.select_machines(record.or(interrupted_record.as_ref()), nodes_to_add, binary_args).await?;
         let platform = TargetPlatform { architecture, image: String::new() };
         let binary_set = BinarySet::find(binary_args, &self.engine, platform, &self.env, downloader).await?;
-        let recorded = plan.and_then(|plan| plan.binaries.as_ref());
+        let recorded = record.and_then(|record| record.binaries.as_ref());
         if recorded.is_some_and(|recorded| new_nodes > 0 && recorded.engine != binary_set.to_record().engine)
         {
             let Some(server) = &binary_args.engine_binary else {
@@ -225,7 +225,7 @@ impl Provider for SshProvider {
     ) -> Result<PlantRequest<Option<Binaries>>, CliError> {
         Ok(PlantRequest {
             provider: PROVIDER_NAME,
-            location: "own".to_owned(),
+            location: "self-hosted".to_owned(),
             count: 1,
             provisioning_id: format!("{:016x}", rand::random::<u64>()),
             network: None,
@@ -235,23 +235,23 @@ impl Provider for SshProvider {
         })
     }
 
-    async fn check_available(&self, _: &SshForestPlan, _: &[NodeId]) -> Result<(), CliError> {
+    async fn check_available(&self, _: &SshForestRecord, _: &[NodeId]) -> Result<(), CliError> {
         Ok(())
     }
 
-    fn preview(&self, _: &SshForestPlan, _: &SshPreflight) -> Result<Option<(Value, String)>, CliError> {
+    fn preview(&self, _: &SshForestRecord, _: &SshPreflight) -> Result<Option<(Value, String)>, CliError> {
         Ok(None)
     }
 
     async fn provision(
         &self,
-        plan: &mut SshForestPlan,
+        record: &mut SshForestRecord,
         nodes: &[NodeId],
         preflight: &SshPreflight,
         launch_inputs: &LaunchInputs,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<AwaitedNode>, CliError> {
-        let mut inventory = self.inventories.load(plan);
+        let mut inventory = self.inventories.load(record);
         let mut available = preflight.available_machines.iter();
         for node in nodes {
             if !inventory.machines.contains_key(node.as_str()) {
@@ -265,14 +265,14 @@ impl Provider for SshProvider {
             let message = format!(
                 "{} was planted with engine files (--file), and copying them to new nodes is not supported \
                  yet",
-                plan.id
+                record.id
             );
             return Err(CliError::new(Reason::NotSupported, message));
         }
         // Save the inventory before changing any machine.
-        self.inventories.save(plan, &inventory)?;
+        self.inventories.save(record, &inventory)?;
         if !launch_inputs.values.is_empty() {
-            self.store.set_variables(&plan.id, &launch_inputs.values)?;
+            self.registry_client.set_variables(&record.id, &launch_inputs.values)?;
         }
         let binaries = preflight.binary_set.to_record();
         let mut files = launch_inputs.contents.clone();
@@ -281,8 +281,8 @@ impl Provider for SshProvider {
         }
         let install = async |node: &NodeId| {
             let machine = &inventory.machines[node.as_str()];
-            let config = self.agent_config(plan, node, &binaries, &inventory.launch_options)?;
-            self.install(&machine.destination, (&plan.provisioning_id, &config), &binaries.agent, &files)
+            let config = self.agent_config(record, node, &binaries, &inventory.launch_options)?;
+            self.install(&machine.destination, (&record.provisioning_id, &config), &binaries.agent, &files)
                 .await?;
             Ok::<_, CliError>(AwaitedNode {
                 target: ProbeTarget::with_default_ports(node.clone(), machine.ip),
@@ -299,21 +299,21 @@ impl Provider for SshProvider {
     /// Returns the unreachable nodes. They are then reinstalled, which starts them.
     async fn repair(&self, forest: &ForestId, _: &args::BinaryArgs, _: &Ui) -> Result<Vec<NodeId>, CliError> {
         let registry = self.read_registry()?;
-        let plan = SshForestPlan::require_live(&registry, forest)?;
-        let unreachable = self.http.filter_unreachable(self.locate(&registry, &plan).await.targets).await;
+        let record = SshForestRecord::require_live(&registry, forest)?;
+        let unreachable = self.http.filter_unreachable(self.locate(&registry, &record).await.targets).await;
         Ok(unreachable.into_iter().map(|target| target.node).collect())
     }
 
     /// Uninstalls a node. An unreachable machine is skipped, because the node's tombstone keeps it from starting an
     /// engine if it returns.
-    async fn destroy_node(&self, plan: &SshForestPlan, node: &NodeId) -> Result<(), CliError> {
-        let mut inventory = self.inventories.load(plan);
+    async fn destroy_node(&self, record: &SshForestRecord, node: &NodeId) -> Result<(), CliError> {
+        let mut inventory = self.inventories.load(record);
         let Some(machine) = inventory.machines.remove(node.as_str()) else { return Ok(()) };
         match self.uninstall(&machine.destination, node.as_str(), false).await {
-            Err(failure) if failure.reason == Reason::SshFailed => warn_machine_skipped(&machine, &failure),
+            Err(error) if error.reason == Reason::SshFailed => warn_machine_skipped(&machine, &error),
             result => result?,
         }
-        self.inventories.save(plan, &inventory)
+        self.inventories.save(record, &inventory)
     }
 
     /// Uninstalls all nodes. A node that is missing from the local inventory fails unless forced, because it would keep
@@ -321,81 +321,81 @@ impl Provider for SshProvider {
     async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         options: DestroyOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let machines = self.inventories.load(plan).machines;
-        let entries = registry.entries(&plan.id);
+        let machines = self.inventories.load(record).machines;
+        let entries = registry.entries(&record.id);
         let untracked = entries.iter().filter(|entry| !options.force && !machines.contains_key(&entry.id));
         let untracked = untracked.filter_map(|entry| {
             let node: NodeId = entry.id.parse().ok()?;
             let CliError { reason, message, .. } = not_in_inventory_error(&node);
-            let failure = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
-            Some((node, entry.ip.clone(), Err(failure)))
+            let error = CliError::new(reason, format!("{message}, or pass --force to abandon the node"));
+            Some((node, entry.ip.clone(), Err(error)))
         });
-        let outcome = async |(node, machine): (&String, &SshMachine)| {
+        let uninstall_node = async |(node, machine): (&String, &SshMachine)| {
             let outcome = match self.uninstall(&machine.destination, node, options.delete_data).await {
-                Err(failure) if failure.reason == Reason::SshFailed && options.force => {
-                    warn_machine_skipped(machine, &failure);
+                Err(error) if error.reason == Reason::SshFailed && options.force => {
+                    warn_machine_skipped(machine, &error);
                     Ok(())
                 }
-                Err(failure) if failure.reason == Reason::SshFailed => {
+                Err(error) if error.reason == Reason::SshFailed => {
                     let message = format!(
                         "{}; if the machine is permanently down, pass --force to abandon it",
-                        failure.message
+                        error.message
                     );
-                    Err(CliError::new(failure.reason, message))
+                    Err(CliError::new(error.reason, message))
                 }
                 result => result,
             };
             Some((node.parse().ok()?, machine.ip.to_string(), outcome))
         };
-        progress.set_status(plan.id.as_str(), "uninstalling forest-agent from the machines");
-        let outcomes = join_all(machines.iter().map(outcome)).await;
+        progress.set_status(record.id.as_str(), "uninstalling forest-agent from the machines");
+        let outcomes = join_all(machines.iter().map(uninstall_node)).await;
         let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().flatten().chain(untracked).collect();
         let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
-        progress.finish(plan.id.as_str(), if is_done { "removed" } else { "not fully removed" });
+        progress.finish(record.id.as_str(), if is_done { "removed" } else { "not fully removed" });
         Ok(node_outcomes)
     }
 
-    async fn clean_up_after_teardown(&self, plan: &SshForestPlan) -> Result<(), CliError> {
-        self.inventories.delete(plan);
+    async fn clean_up_after_teardown(&self, record: &SshForestRecord) -> Result<(), CliError> {
+        self.inventories.delete(record);
         Ok(())
     }
 
     async fn set_env(
         &self,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         values: &[(String, Secret)],
         _: &mut ProgressReporter,
     ) -> Result<String, CliError> {
-        Ok(restart_instructions(&plan.launch_options, values))
+        Ok(restart_instructions(&record.launch_options, values))
     }
 
     async fn inspect_upgrade(
         &self,
-        plan: &SshForestPlan,
-        files: UpgradePaths<'_>,
+        record: &SshForestRecord,
+        paths: UpgradePaths<'_>,
     ) -> Result<SshUpgrade, CliError> {
-        let current = plan.binaries.as_ref().ok_or_else(|| {
+        let current = record.binaries.as_ref().ok_or_else(|| {
             CliError::new(
                 Reason::NotSupported,
-                format!("the registry does not record which binaries the nodes of {} run", plan.id),
+                format!("the registry does not record which binaries the nodes of {} run", record.id),
             )
         })?;
         let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
             CliError::new(
                 Reason::BinaryArchitecture,
-                format!("forest {} has an unsupported architecture in its registry record", plan.id),
+                format!("forest {} has an unsupported architecture in its registry record", record.id),
             )
         })?;
         let platform = TargetPlatform { architecture, image: String::new() };
-        let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
+        let binary_set = BinarySet::for_upgrade(current, paths.agent, paths.engine, platform)?;
         let binaries = binary_set.to_record();
-        let agent = files.agent.map(|_| ("agent", binaries.agent));
+        let agent = paths.agent.map(|_| ("agent", binaries.agent));
         let changed_binaries =
-            agent.into_iter().chain(files.engine.map(|_| ("engine", binaries.engine))).collect();
+            agent.into_iter().chain(paths.engine.map(|_| ("engine", binaries.engine))).collect();
         Ok(SshUpgrade { binary_set, changed_binaries })
     }
 
@@ -428,16 +428,16 @@ impl Provider for SshProvider {
 }
 
 impl SshProvider {
-    /// Copies the ordered binaries to a node's machine unless it has them. Returns each as the name of its
+    /// Copies the changed binaries to a node's machine unless it has them. Returns each as the name of its
     /// `forest-agent upgrade` option and its location on the machine.
     async fn copy_upgrade_binaries(
         &self,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         node: &NodeId,
         upgrade: &SshUpgrade,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
-        let destination = self.find_machine(plan, |(id, _)| id == node.as_str())?.destination;
+        let destination = self.find_machine(record, |(id, _)| id == node.as_str())?.destination;
         let mut binaries = Vec::new();
         for (option, binary) in &upgrade.changed_binaries {
             self.upload_binary(
@@ -454,15 +454,15 @@ impl SshProvider {
     /// Looks up a node's machine in the local inventory.
     fn find_machine(
         &self,
-        plan: &SshForestPlan,
+        record: &SshForestRecord,
         predicate: impl Fn(&(String, SshMachine)) -> bool,
     ) -> Result<SshMachine, CliError> {
-        let entry = self.inventories.load(plan).machines.into_iter().find(predicate);
+        let entry = self.inventories.load(record).machines.into_iter().find(predicate);
         entry.map(|(_, machine)| machine).ok_or_else(|| {
             let message = format!(
                 "the node is not in this machine's SSH inventory for {}; run the command on the machine \
                  that planted the forest",
-                plan.id
+                record.id
             );
             CliError::new(Reason::AgentUnreachable, message)
         })

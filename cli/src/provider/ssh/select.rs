@@ -5,7 +5,7 @@ use forest_core::reason::Reason;
 use futures::future::{join_all, try_join_all};
 
 use super::inventory::SshMachine;
-use super::{SshForestPlan, SshProvider};
+use super::{SshForestRecord, SshProvider};
 use crate::args;
 use crate::elf::CpuArchitecture;
 use crate::error::CliError;
@@ -18,13 +18,13 @@ impl SshProvider {
     /// those. Also returns their common architecture.
     pub(super) async fn select_machines(
         &self,
-        plan: Option<&SshForestPlan>,
+        record: Option<&SshForestRecord>,
         new_nodes: usize,
         binary_args: &args::BinaryArgs,
     ) -> Result<(Vec<SshMachine>, CpuArchitecture), CliError> {
-        let assigned = plan.map(|plan| self.inventories.load(plan).machines).unwrap_or_default();
+        let assigned = record.map(|record| self.inventories.load(record).machines).unwrap_or_default();
         let is_unassigned = |node: &&PendingNode| !assigned.contains_key(node.id().as_str());
-        let unassigned = plan.map_or(0, |plan| plan.pending.iter().filter(is_unassigned).count());
+        let unassigned = record.map_or(0, |record| record.pending.iter().filter(is_unassigned).count());
         let available = self.find_available_machines(new_nodes.max(unassigned), binary_args).await?;
         let (available, mut architectures): (Vec<SshMachine>, Vec<String>) = available.into_iter().unzip();
         if let Some(machine) = assigned.values().next().filter(|_| architectures.is_empty()) {

@@ -24,8 +24,8 @@ impl From<BackendError> for AcquireError {
     }
 }
 
-/// Waits for the lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that finds the lease
-/// held, and returns `None` once that is true.
+/// Waits for the lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that finds the
+/// lease held, and returns `None` once that is true.
 pub(crate) fn acquire<'a>(
     cx: UpdateContext<'a>,
     should_stop: &mut dyn FnMut() -> bool,
@@ -66,8 +66,8 @@ impl PreparedLease {
     }
 
     fn into_lease(self, cx: UpdateContext<'_>) -> Lease<'_> {
-        let Self { nonce, record, requested_at: acquired_at, .. } = self;
-        Lease::new(cx, nonce, record, acquired_at)
+        let Self { nonce, record, requested_at, .. } = self;
+        Lease::new(cx, nonce, record, requested_at)
     }
 }
 

@@ -44,7 +44,7 @@ impl SharedDocument for Registry {
         self.lacks_revision()
     }
 
-    /// Applies a serialized registration ([`Registration`]). One that fails or needs probes is left to the node itself.
+    /// Applies a serialized [`Registration`]. One that fails or needs probes is left to the node itself.
     fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
         let registration: Registration = serde_json::from_slice(intent)
             .map_err(|err| CorruptDocument(format!("invalid registration intent: {err}")))?;

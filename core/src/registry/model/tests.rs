@@ -69,7 +69,7 @@ fn number_digits_and_key_order_survive_a_round_trip() {
 }
 
 #[test]
-fn every_node_includes_nodes_with_a_tombstone() {
+fn all_node_ids_includes_nodes_with_a_tombstone() {
     let text = r#"{"forests": {"grove": {"removed": {"n9": "2026-11-22T20:00:00Z"}}},
         "nodes": {"grove": [{"id": "n1", "ip": "::1"}], "wood": null}}"#;
     let registry = Registry::parse(text.as_bytes()).unwrap();

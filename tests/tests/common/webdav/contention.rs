@@ -33,10 +33,10 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
     let apache = ApacheServer::start(options);
     let fixture = WebDavFixture::new(&apache, &Arc::new(apache.client()));
     let dir = fixture.dir();
-    let limits = generous_timeouts();
+    let timeouts = generous_timeouts();
     let queue = Arc::new(UpdateQueue::new(dir.join("queue.lock")));
     let file_backend = || Box::new(FsBackend::open(&dir, Some(Arc::clone(&queue))).unwrap());
-    write_marker(&*fixture.backend(), &SystemClock, &ProcessIdentity::current("first"), &limits, "first")
+    write_marker(&*fixture.backend(), &SystemClock, &ProcessIdentity::current("first"), &timeouts, "first")
         .unwrap();
 
     let done = AtomicBool::new(false);
@@ -55,20 +55,20 @@ pub(crate) fn run_concurrent_writers(options: ApacheOptions, writers: usize, upd
         scope.spawn(|| {
             let backend = apache.backend(&fixture.registry_path());
             while !done.load(Ordering::SeqCst) {
-                read::<Registry>(&backend, &SystemClock, &limits, &DocumentPaths::default())
+                read::<Registry>(&backend, &SystemClock, &timeouts, &DocumentPaths::default())
                     .expect("failed to read the registry over WebDAV");
                 reads[1].fetch_add(1, Ordering::SeqCst);
                 SystemClock.sleep(READ_INTERVAL);
             }
         });
-        let limits = &limits;
+        let timeouts = &timeouts;
         let fixture = &fixture;
         let apache = &apache;
         let file_backend = &file_backend;
         let write = move |backend: Box<dyn Backend>, name: String| {
             let owner = ProcessIdentity::current(&name);
             for update in 0..updates {
-                write_marker(&*backend, &SystemClock, &owner, limits, &format!("{name}-{update}")).unwrap();
+                write_marker(&*backend, &SystemClock, &owner, timeouts, &format!("{name}-{update}")).unwrap();
             }
         };
         let writers: Vec<_> = (0..writers)

@@ -21,7 +21,7 @@ pub(crate) struct WebDavFixture<'a> {
 
 impl<'a> WebDavFixture<'a> {
     pub(crate) fn new(apache: &'a ApacheServer, client: &Arc<WebDavClient>) -> Self {
-        let dir = tempfile::Builder::new().prefix("bench").tempdir_in(apache.root()).unwrap();
+        let dir = tempfile::Builder::new().prefix("fixture").tempdir_in(apache.root()).unwrap();
         Self { apache, client: Arc::clone(client), dir }
     }
 

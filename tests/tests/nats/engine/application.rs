@@ -36,14 +36,14 @@ async fn publish_sample(jetstream: &Context, subject: &'static str) {
     jetstream.publish(subject, message.into()).await.unwrap().await.unwrap();
 }
 
-fn read_record(fixture: &EngineFixture) -> NimsForestEventLog {
-    NimsForestEventLog::read(&fixture.store().join("stand-in.jsonl"))
+fn read_event_log(fixture: &EngineFixture) -> NimsForestEventLog {
+    NimsForestEventLog::read(&fixture.store().join("fake-nimsforest.jsonl"))
 }
 
 async fn wait_until_stored_in_soil(fixture: &EngineFixture) {
     let started_at = Instant::now();
-    while !read_record(fixture).stored_numbers().contains(&7) {
-        assert!(started_at.elapsed() < EXIT_TIMEOUT, "{:?}", read_record(fixture));
+    while !read_event_log(fixture).stored_numbers().contains(&7) {
+        assert!(started_at.elapsed() < EXIT_TIMEOUT, "{:?}", read_event_log(fixture));
         sleep(Duration::from_millis(20)).await;
     }
 }
@@ -90,7 +90,7 @@ async fn fake_creates_the_same_streams_and_consumers_as_real_nimsforest() {
     }
     publish_sample(&jetstream, "river.general.test").await;
     wait_until_stored_in_soil(&fixture).await;
-    assert_eq!(read_record(&fixture).consumed_counts()[&7], 1);
+    assert_eq!(read_event_log(&fixture).consumed_counts()[&7], 1);
     assert_eq!(api_request(&jetstream, "STREAM.INFO.RIVER").await["state"]["messages"], 0);
 }
 
@@ -118,8 +118,8 @@ async fn leftover_observer_consumers_fail_every_restart_until_deleted() {
         assert_eq!(consumers(&jetstream, "HUMUS").await, ["decomposer"]);
     }
     let _running = start_until_operational(&fixture).await;
-    assert_eq!(read_record(&fixture).runs().len(), 7);
-    assert_eq!(read_record(&fixture).overlaps(), [""; 0]);
+    assert_eq!(read_event_log(&fixture).runs().len(), 7);
+    assert_eq!(read_event_log(&fixture).overlaps(), [""; 0]);
 }
 
 /// Starts a standby nats-server of the same version on the same store.
@@ -130,9 +130,10 @@ async fn start_standby_server(fixture: &EngineFixture) -> ChildGuard {
         fixture.address(MONITOR_PORT),
         fixture.store()
     );
-    write(&fixture.path("plain.conf"), &config);
-    let command = ChildCommand::new(nats::oldest_supported()).args(["-c".into(), fixture.path("plain.conf")]);
-    let running = ChildGuard::start(&command, &fixture.path("plain.log")).unwrap();
+    write(&fixture.path("standby.conf"), &config);
+    let command =
+        ChildCommand::new(nats::oldest_supported()).args(["-c".into(), fixture.path("standby.conf")]);
+    let running = ChildGuard::start(&command, &fixture.path("standby.log")).unwrap();
     probe_until(&mut probe(), &fixture.target(None), |observed| {
         observed.round_trip.is_ok() || observed.varz.is_ok()
     })

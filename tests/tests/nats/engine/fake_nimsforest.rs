@@ -20,7 +20,11 @@ pub(super) async fn wait_for_log_line(running: &mut ChildGuard, part: &str) {
             return;
         }
         assert!(is_running, "the process exited without logging `{part}`: {:?}", running.log_lines());
-        assert!(started_at.elapsed() < EXIT_TIMEOUT, "no `{part}`: {:?}", running.log_lines());
+        assert!(
+            started_at.elapsed() < EXIT_TIMEOUT,
+            "timed out waiting for `{part}`: {:?}",
+            running.log_lines()
+        );
         sleep(Duration::from_millis(5)).await;
     }
 }
@@ -74,7 +78,7 @@ async fn fake_runs_alone_without_a_valid_registry_and_exits_on_a_bad_peer_ip() {
         if let Some(text) = registry {
             write(&fixture.path("registry.json"), text);
         }
-        let mut running = start(&fixture, &[("STAND_IN_TIMEOUT", "700")]);
+        let mut running = start(&fixture, &[("FAKE_NIMSFOREST_TIMEOUT", "700")]);
         if outcome == "peers: none" {
             wait_for_log_line(&mut running, outcome).await;
             continue;
@@ -113,14 +117,14 @@ async fn killing_the_fake_stops_its_inner_server() {
 #[ignore = "needs nats-server: make test"]
 async fn fake_can_be_configured_to_ignore_sigterm_or_flood_its_log() {
     let fixture = EngineFixture::new();
-    let mut running = start(&fixture, &[("STAND_IN_FAULT", "ignore_term")]);
+    let mut running = start(&fixture, &[("FAKE_NIMSFOREST_FAULT", "ignore_term")]);
     wait_for_log_line(&mut running, "fully operational").await;
     running.signal(Signal::TERM);
     probe_until(&mut probe(), &fixture.target(None), |observed| observed.round_trip.is_ok()).await;
     assert!(running.is_running());
 
     let fixture = EngineFixture::new();
-    let running = start(&fixture, &[("STAND_IN_FAULT", "flood")]);
+    let running = start(&fixture, &[("FAKE_NIMSFOREST_FAULT", "flood")]);
     let started_at = Instant::now();
     let log = fixture.path("log");
     while std::fs::metadata(&log).map_or(0, |log| log.len()) < 100_000_000 {

@@ -70,7 +70,7 @@ async fn probe_until(
         if condition(&observed) {
             return observed;
         }
-        assert!(started_at.elapsed() < EXIT_TIMEOUT, "still {observed:#?}");
+        assert!(started_at.elapsed() < EXIT_TIMEOUT, "timed out; last probe result: {observed:#?}");
         sleep(Duration::from_millis(20)).await;
     }
 }

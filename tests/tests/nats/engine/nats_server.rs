@@ -246,12 +246,12 @@ async fn non_local_listen_address_is_diagnosed() {
 #[ignore = "needs nats-server: make test"]
 async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     let fixture = EngineFixture::new();
-    let binary = fixture.path("starts");
+    let binary = fixture.path("starting-server");
     let log = fixture.path("log");
     // The script ignores the first two signals, like a server that is still starting.
     let body = "count=0\ntrap 'count=$((count + 1)); [ $count = 3 ] && echo Entering lame duck mode && exit 0' USR2\n\
                 echo starting\nwhile :; do sleep 0.05; done\n";
-    forest_tests::programs::write_script(&binary, &format!("#!/bin/sh\n{body}"));
+    forest_tests::executables::write_script(&binary, &format!("#!/bin/sh\n{body}"));
     let spec = ChildCommand::new(binary);
     let mut starting_server = ChildGuard::start(&spec, &log).unwrap();
     while starting_server.log_lines().is_empty() {
@@ -264,8 +264,8 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     // Left alone, a server in lame duck mode would disconnect its clients one by one over 30 seconds.
     probe_until(&mut probe(), &fixture.target(Some(fixture.address(CLIENT_PORT))), is_healthy).await;
     let clients = [(); 20].map(|()| std::net::TcpStream::connect(fixture.address(CLIENT_PORT)).unwrap());
-    let retired = tokio::time::timeout(Duration::from_secs(15), shut_down(running.pid(), &log)).await;
-    assert_eq!(retired, Ok(true), "{:#?}", running.log_lines());
+    let result = tokio::time::timeout(Duration::from_secs(15), shut_down(running.pid(), &log)).await;
+    assert_eq!(result, Ok(true), "{:#?}", running.log_lines());
     running.wait_for_exit().await;
     drop(clients);
 }

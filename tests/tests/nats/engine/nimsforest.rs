@@ -20,12 +20,12 @@ pub(super) fn fake_command(fixture: &EngineFixture, variables: &[(&str, &str)]) 
         data_dir: &fixture.store(),
     });
     let ip = fixture.ip.to_string();
-    let ports = [("STAND_IN_MONITOR", MONITOR_PORT), ("STAND_IN_CLUSTER", CLUSTER_PORT)];
+    let ports = [("FAKE_NIMSFOREST_MONITOR", MONITOR_PORT), ("FAKE_NIMSFOREST_CLUSTER", CLUSTER_PORT)];
     command.env.extend(ports.map(|(name, port)| (name.into(), port.to_string().into())));
-    command.env.push(("STAND_IN_ADDRESS".into(), ip.into()));
-    command.env.push(("STAND_IN_NATS_SERVER".into(), nats::oldest_supported().into()));
+    command.env.push(("FAKE_NIMSFOREST_ADDRESS".into(), ip.into()));
+    command.env.push(("FAKE_NIMSFOREST_NATS_SERVER".into(), nats::oldest_supported().into()));
     // The real NimsForest's timeout of ten seconds is too short under load.
-    command.env.push(("STAND_IN_TIMEOUT".into(), "60000".into()));
+    command.env.push(("FAKE_NIMSFOREST_TIMEOUT".into(), "60000".into()));
     command.env.extend(variables.iter().map(|(name, value)| (name.into(), value.into())));
     command
 }
@@ -88,7 +88,8 @@ async fn each_fault_is_diagnosed_from_its_log() {
     ] {
         let fixture = EngineFixture::new();
         let timeout = if fault == "no_route" { "1000" } else { "60000" };
-        let mut running = start(&fixture, &[("STAND_IN_FAULT", fault), ("STAND_IN_TIMEOUT", timeout)]);
+        let mut running =
+            start(&fixture, &[("FAKE_NIMSFOREST_FAULT", fault), ("FAKE_NIMSFOREST_TIMEOUT", timeout)]);
         let diagnosis = diagnose_exit(EngineKind::Nimsforest, &mut running).await;
         assert_eq!(diagnosis.reason, reason, "{diagnosis}");
     }
@@ -112,7 +113,7 @@ async fn a_taken_monitoring_port_is_diagnosed() {
     let fixture = EngineFixture::new();
     let _socket = std::net::TcpListener::bind(fixture.address(MONITOR_PORT)).unwrap();
     // The fake waits for its inner server, which has already failed, so shorten the timeout.
-    let mut running = start(&fixture, &[("STAND_IN_TIMEOUT", "1000")]);
+    let mut running = start(&fixture, &[("FAKE_NIMSFOREST_TIMEOUT", "1000")]);
     let fault = diagnose_exit(EngineKind::Nimsforest, &mut running).await;
     assert_eq!(fault.reason, Reason::EnginePortTaken, "{fault}");
 }

@@ -44,7 +44,7 @@ fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
         (&"grove-node-2".into(), &"agent_unreachable".into())
     );
     assert!(
-        findings[0]["next"].as_str().unwrap().starts_with("morpheus grow grove --repair"),
+        findings[0]["next"].as_str().unwrap().starts_with("run `morpheus repair grove`"),
         "{findings:#?}"
     );
 
@@ -74,7 +74,7 @@ fn doctor_reports_the_root_cause_and_redacts_secrets_in_the_bundle() {
     assert_eq!(cli.run(&args).1["error"]["reason"], "local_state");
     assert_eq!(fs::read_to_string(&path).unwrap(), text);
 
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     wait_for_findings(&cli, 0);
     // Events from before the node was killed are still reported.
     let result = cli.run_ok(&["events", "grove"]);

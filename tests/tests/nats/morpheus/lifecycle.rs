@@ -3,7 +3,7 @@
 use std::process::Output;
 
 use forest_tests::client::JetStreamClient;
-use forest_tests::command::{self};
+use forest_tests::command;
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use rustix::process::Signal;
@@ -27,7 +27,7 @@ fn grow_reports_the_unhealthy_node_in_json_when_it_times_out() {
     schema::assert_matches_schema("grow", &grown);
     assert_eq!(grown["error"]["reason"], "not_healthy", "{grown:#}");
     assert!(grown["error"]["message"].as_str().unwrap().contains("grove-node-2: "), "{grown:#}");
-    let repaired = cli.run_ok(&["grow", "grove", "--repair"]);
+    let repaired = cli.run_ok(&["repair", "grove"]);
     schema::assert_matches_schema("grow", &repaired);
     cli.wait_until_healthy("grove", 2);
 }
@@ -73,14 +73,14 @@ fn list_status_and_prompts_reflect_the_actual_forest_state() {
         String::from_utf8([stdout, stderr].concat()).unwrap()
     };
     assert!(text(&["list"]).contains("stopped"));
-    assert!(text(&["status", "grove"]).contains("morpheus grow grove --repair"));
+    assert!(text(&["status", "grove"]).contains("morpheus repair grove"));
     // Simulate an interrupted teardown.
     let registry = cli.state.path().join("morpheus/local/registry.json");
     let mut content: Value = serde_json::from_slice(&std::fs::read(&registry).unwrap()).unwrap();
     content["forests"]["grove"]["status"] = "removing".into();
     std::fs::write(&registry, content.to_string()).unwrap();
     let status = text(&["status", "grove"]);
-    assert!(status.contains("morpheus teardown grove") && !status.contains("--repair"), "{status}");
+    assert!(status.contains("morpheus teardown grove") && !status.contains("morpheus repair"), "{status}");
     cli.run_ok(&["teardown", "grove"]);
 }
 
@@ -97,7 +97,7 @@ fn three_node_forest_keeps_its_messages_through_grow_kill_and_repair() {
     kill_matching(&cli, "/grove-node-1/");
     let (code, status) = cli.run(&["status", "grove"]);
     assert_eq!(code, Some(4), "{status:#}");
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
 
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     assert_eq!(orders_message_count(&client), MESSAGE_COUNT);

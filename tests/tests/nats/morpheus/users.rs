@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::{self, stream};
 use async_nats::{Client, ConnectOptions, Message, Subscriber};
-use forest_tests::client::JetStreamClient as Local;
-use forest_tests::client::create_stream_with_retry;
+use forest_tests::client::{JetStreamClient, create_stream_with_retry};
 use forest_tests::process::signal;
 use forest_tests::wait::wait_until;
 use futures::StreamExt as _;
@@ -56,7 +55,7 @@ impl NatsContext {
 }
 
 fn ingress_pids(cli: &LocalCli) -> Vec<u32> {
-    let all = cli.processes().into_iter().filter(|(_, command)| command.contains("front.conf"));
+    let all = cli.processes().into_iter().filter(|(_, command)| command.contains("ingress.conf"));
     all.map(|(pid, _)| pid).collect()
 }
 
@@ -94,7 +93,7 @@ async fn next_message(subscriber: &mut Subscriber) -> Message {
     timeout(WAIT_TIMEOUT, subscriber.next()).await.expect("a message should arrive in time").unwrap()
 }
 
-/// Sends a request on `work` with the subject `reply`, lets `worker` answer it, and returns whether the answer arrived.
+/// Sends a request on `work` with the subject `reply`, lets `worker` respond, and returns whether the response arrived.
 ///
 /// `requester` must be unrestricted. `worker` must be allowed to subscribe to `work` and to publish to `done`. Both must be
 /// connected to the same server.
@@ -109,8 +108,8 @@ async fn reply_is_delivered(requester: &Client, worker: &Client, reply: &'static
 
     requester.publish_with_reply("work", reply, "".into()).await.unwrap();
     let request = next_message(&mut requests).await;
-    worker.publish(request.reply.unwrap(), "answer".into()).await.unwrap();
-    // The server preserves the order of one client's messages, so an answer that was allowed arrives before `done`.
+    worker.publish(request.reply.unwrap(), "response".into()).await.unwrap();
+    // The server preserves the order of one client's messages, so a response that was allowed arrives before `done`.
     worker.publish("done", "".into()).await.unwrap();
     loop {
         match next_message(&mut observed).await.subject.as_str() {
@@ -194,7 +193,7 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     let engines = cli.engine_pids();
     assert_eq!(ingress_pids(&cli), [0; 0]);
-    let local = Local::connect(&cli.addresses("grove", 4222));
+    let local = JetStreamClient::connect(&cli.addresses("grove", 4222));
     local.run(|js| async move {
         let name = "orders".to_owned();
         let subjects = vec!["orders.>".to_owned()];
@@ -255,14 +254,14 @@ fn external_clients_need_their_key_and_are_limited_to_their_permissions() {
         let (code, failed) = cli.run(&add_args);
         assert_eq!((code, &failed["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{failed:#}");
         assert_eq!(NatsContext::load(&cli, "grove.shop").0, context_before);
-        cli.run_ok(&["grow", "grove", "--repair"]);
+        cli.run_ok(&["repair", "grove"]);
         cli.wait_until_healthy("grove", 3);
         assert_eq!(ingress_pids(&cli), before);
         // `user remove` fails if no agent can disconnect the user.
         kill_agents();
         let (code, remove_result) = cli.run(&["user", "remove", "grove", "shop"]);
         assert!(code.is_some_and(|code| code > 0), "{remove_result:#}");
-        cli.run_ok(&["grow", "grove", "--repair"]);
+        cli.run_ok(&["repair", "grove"]);
         cli.run_ok(&["user", "add", "grove", "shop", "--publish", "orders.>"]);
         let limited = shop.connect(true).await.unwrap();
 

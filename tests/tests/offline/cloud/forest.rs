@@ -13,9 +13,9 @@ use morpheus::testing::forest::artifacts::{Artifact, Binaries};
 use morpheus::testing::forest::launch_options::LaunchOptions;
 use morpheus::testing::forest::provider::{RegistryAccess, RegistryEdit, update_record};
 use morpheus::testing::forest::record::{self, PlantRequest, RecordWriter};
-use morpheus::testing::forest::teardown::teardown as torn_down;
+use morpheus::testing::forest::teardown::teardown as teardown_forest;
 use morpheus::testing::provider::hetzner::destroy::destroy_forest;
-use morpheus::testing::provider::hetzner::record::HetznerForestPlan;
+use morpheus::testing::provider::hetzner::record::HetznerForestRecord;
 use morpheus::testing::provider::hetzner::servers::{ServerProvisioner, ServerTemplate};
 use tempfile::TempDir;
 
@@ -52,8 +52,8 @@ impl TempShare {
         .unwrap();
     }
 
-    fn plan(&self) -> Option<HetznerForestPlan> {
-        HetznerForestPlan::find(&RegistryAccess::read(self).unwrap(), &forest_id())
+    fn plan(&self) -> Option<HetznerForestRecord> {
+        HetznerForestRecord::find(&RegistryAccess::read(self).unwrap(), &forest_id())
     }
 
     #[track_caller]
@@ -86,7 +86,7 @@ impl RegistryAccess for TempShare {
         let owner = ProcessIdentity::current("morpheus");
         match update(&self.backend(), &SystemClock, &owner, &RegistryTimeouts::default(), &options, change) {
             Ok(_) => Ok(()),
-            Err(UpdateError::Change(failure)) => Err(failure),
+            Err(UpdateError::Change(err)) => Err(err),
             Err(err) => panic!("{err}"),
         }
     }
@@ -112,14 +112,13 @@ async fn plant(
     command: &str,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let cloud = ServerProvisioner { api: &api, registry_access: share };
+    let provisioner = ServerProvisioner { api: &api, registry_access: share };
     let location = "fsn1".to_owned();
-    let provisioning = command.to_owned();
     let request = PlantRequest::<Option<Binaries>> {
         provider: "hetzner",
         count: 2,
         location,
-        provisioning_id: provisioning,
+        provisioning_id: command.to_owned(),
         network: None,
         binaries: None,
         monitoring: MonitoringAccess::Open,
@@ -128,7 +127,7 @@ async fn plant(
     let (plan, nodes) = update_record(share, |registry| {
         record::plant(registry, &forest_id(), &request, &RecordWriter::current())
     })?;
-    create_servers(&cloud, &plan, nodes, offers).await
+    create_servers(&provisioner, &plan, nodes, offers).await
 }
 
 async fn grow(
@@ -138,30 +137,31 @@ async fn grow(
     count: u8,
 ) -> Result<(), CliError> {
     let api = client(fake);
-    let cloud = ServerProvisioner { api: &api, registry_access: share };
+    let provisioner = ServerProvisioner { api: &api, registry_access: share };
     let (plan, nodes) = record_growth(share, count)?;
-    create_servers(&cloud, &plan, nodes, offers).await
+    create_servers(&provisioner, &plan, nodes, offers).await
 }
 
 /// Adds `count` nodes to the forest record.
-fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestPlan, Vec<NodeId>), CliError> {
+fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
     update_record(share, |registry| record::grow(registry, &forest_id(), count, &RecordWriter::current()))
 }
 
 async fn create_servers(
-    cloud: &ServerProvisioner<'_>,
-    plan: &HetznerForestPlan,
+    provisioner: &ServerProvisioner<'_>,
+    plan: &HetznerForestRecord,
     nodes: Vec<NodeId>,
     offers: &[ServerOffer],
 ) -> Result<(), CliError> {
-    let key = Some(SshPublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
+    let key =
+        Some(SshPublicKey { name: "workstation".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() });
     let template = ServerTemplate {
         offers,
         key,
         user_data_source: &|_: &NodeId| Secret::from("#cloud-config\n"),
         ipv4: false,
     };
-    cloud
+    provisioner
         .create_servers(plan, nodes, &template, WAIT_TIMEOUT, &mut ProgressReporter::silent())
         .await
         .map(drop)
@@ -169,10 +169,10 @@ async fn create_servers(
 
 async fn teardown(fake: &FakeHetzner, share: &TempShare) -> Result<(), CliError> {
     let api = client(fake);
-    let destroy = async |registry: &Registry, plan: &HetznerForestPlan| {
+    let destroy = async |registry: &Registry, plan: &HetznerForestRecord| {
         destroy_forest(&api, registry, plan, WAIT_TIMEOUT).await
     };
-    torn_down(share, &forest_id(), destroy).await.map(drop)
+    teardown_forest(share, &forest_id(), destroy).await.map(drop)
 }
 
 #[tokio::test]
@@ -252,7 +252,7 @@ async fn teardown_during_plant_leaves_no_resources() {
                 (Reason::TornDown, 1),
                 "after {calls} API calls: {err}"
             );
-            assert!(err.message.contains("forest grove was torn down by another command"), "{err}");
+            assert!(err.message.contains("another command tore down forest grove"), "{err}");
             interrupted += 1;
         }
         assert_no_resources(&fake);
@@ -278,7 +278,7 @@ async fn server_is_deleted_if_its_node_is_removed_during_creation() {
     let offers = server_offers().await;
     plant(&fake, &share, &offers, "one").await.unwrap();
     let api = client(&fake);
-    let cloud = ServerProvisioner { api: &api, registry_access: &share };
+    let provisioner = ServerProvisioner { api: &api, registry_access: &share };
     let (plan, nodes) = record_growth(&share, 1).unwrap();
     let removal = async {
         while fake.project().resources("servers").len() < 3 {
@@ -291,10 +291,10 @@ async fn server_is_deleted_if_its_node_is_removed_during_creation() {
         };
         share.update(&mut |registry| Ok(Some(without_last_member(registry)))).unwrap();
     };
-    let (grown, ()) = tokio::join!(create_servers(&cloud, &plan, nodes, &offers), removal);
+    let (grown, ()) = tokio::join!(create_servers(&provisioner, &plan, nodes, &offers), removal);
     let err = grown.unwrap_err();
     assert_eq!(err.reason, Reason::TornDown);
-    assert!(err.message.contains("grove-node-3 of forest grove was taken out"), "{err}");
+    assert!(err.message.contains("another command removed grove-node-3 from forest grove"), "{err}");
     assert_complete(&fake, 2);
 }
 

@@ -37,15 +37,18 @@ fn client(fake: &FakeHetzner) -> HetznerClient {
     HetznerClient::new(ApiCredentials::new(&fake.endpoint(), TOKEN.into()).unwrap(), timing).unwrap()
 }
 
-fn forest_labels(provisioning: &str) -> ForestLabels {
-    ForestLabels { forest: "grove".parse().unwrap(), instance_id: provisioning.to_owned() }
+fn forest_labels(instance_id: &str) -> ForestLabels {
+    ForestLabels { forest: "grove".parse().unwrap(), instance_id: instance_id.to_owned() }
 }
 
 fn desired_servers(nodes: usize) -> DesiredServers {
     DesiredServers {
         forest_labels: forest_labels("ours"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
-        key: Some(SshPublicKey { name: "laptop".to_owned(), text: "ssh-ed25519 AAAA me@here".to_owned() }),
+        key: Some(SshPublicKey {
+            name: "workstation".to_owned(),
+            text: "ssh-ed25519 AAAA me@here".to_owned(),
+        }),
         rules: firewall_rules(),
     }
 }
@@ -69,10 +72,8 @@ async fn create_servers(
     offers: &[ServerOffer],
 ) -> Result<Vec<String>, CliError> {
     let api = client(fake);
-    let instructions = |node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
-    let standing = || Ok(MembershipStatus::AllMembers);
-    let user_data_source = &instructions;
-    let check_membership = &standing;
+    let user_data_source = &|node: &NodeId| Secret::from(format!("#cloud-config\n# {node}\n"));
+    let check_membership = &|| Ok(MembershipStatus::AllMembers);
     let creation =
         ServerCreation { api: &api, desired, offers, user_data_source, ipv4: false, check_membership };
     let servers = creation.run(WAIT_TIMEOUT, &mut ProgressReporter::silent()).await?;
@@ -90,24 +91,24 @@ async fn destroy_all(fake: &FakeHetzner) -> Result<(), CliError> {
 
 #[track_caller]
 fn assert_complete(fake: &FakeHetzner, nodes: usize) {
-    let world = fake.project();
+    let project = fake.project();
     let expected: BTreeSet<String> = (1..=nodes).map(|n| format!("grove-node-{n}")).collect();
-    assert_eq!(world.names("servers"), expected);
-    for server in world.resources("servers") {
+    assert_eq!(project.names("servers"), expected);
+    for server in project.resources("servers") {
         assert_eq!(server["status"], "running", "{server:#}");
         assert_eq!(server["labels"]["node"], server["name"]);
         assert_eq!(server["public_net"]["ipv4"], serde_json::Value::Null);
     }
-    assert_eq!(world.names("firewalls"), BTreeSet::from(["morpheus-grove".to_owned()]));
-    assert_eq!(world.names("placement_groups"), BTreeSet::from(["morpheus-grove-1".to_owned()]));
-    assert_eq!(world.resources("placement_groups")[0]["servers"].as_array().unwrap().len(), nodes);
-    assert_eq!(world.resources("ssh_keys").len(), 1);
+    assert_eq!(project.names("firewalls"), BTreeSet::from(["morpheus-grove".to_owned()]));
+    assert_eq!(project.names("placement_groups"), BTreeSet::from(["morpheus-grove-1".to_owned()]));
+    assert_eq!(project.resources("placement_groups")[0]["servers"].as_array().unwrap().len(), nodes);
+    assert_eq!(project.resources("ssh_keys").len(), 1);
 }
 
 #[track_caller]
 fn assert_no_resources(fake: &FakeHetzner) {
-    let world = fake.project();
-    let remaining = ["servers", "firewalls", "placement_groups", "ssh_keys"].map(|kind| world.names(kind));
+    let project = fake.project();
+    let remaining = ["servers", "firewalls", "placement_groups", "ssh_keys"].map(|kind| project.names(kind));
     assert_eq!(remaining, [const { BTreeSet::new() }; 4]);
 }
 
@@ -237,7 +238,7 @@ async fn sold_out_server_falls_back_to_another_location_or_type() {
     fake.project().sell_out_except("ash");
     let err = create_servers(&fake, &desired_servers(3), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerUnavailable);
-    assert!(err.message.contains("every machine that was asked for is sold out"), "{err}");
+    assert!(err.message.contains("all requested server types are sold out"), "{err}");
     destroy_all(&fake).await.unwrap();
     assert_no_resources(&fake);
 }
@@ -291,7 +292,7 @@ async fn resources_of_another_forest_with_the_same_name_are_not_touched() {
     create_servers(&fake, &foreign, &offers).await.unwrap();
     let err = create_servers(&fake, &desired_servers(1), &offers).await.unwrap_err();
     assert_eq!(err.reason, Reason::HetznerNameTaken);
-    assert!(err.message.contains("another forest grove: grove-node-1, morpheus-grove"), "{err}");
+    assert!(err.message.contains("another forest named grove: grove-node-1, morpheus-grove"), "{err}");
     destroy_all(&fake).await.unwrap();
     assert_complete(&fake, 1);
 }

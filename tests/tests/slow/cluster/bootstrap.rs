@@ -29,7 +29,7 @@ fn forest_with_announced_founders(server: &Path, started_nodes: usize) -> TestFo
 
 fn has_fallen_back(forest: &TestForest) -> bool {
     let mut events = forest.nodes.iter().filter_map(|node| node.get("/events"));
-    events.any(|events| events.body.contains("did not come in time"))
+    events.any(|events| events.body.contains("timed out waiting for the other initial nodes"))
 }
 
 #[test]

@@ -97,11 +97,12 @@ fn grow_while_killing(victim: KillTarget) {
         // Replicated streams must not lose messages either.
         wait_until("a stream with three replicas is created", || {
             client.run(|js| async move {
-                js.create_stream(replicated_stream_config("copies", 3)).await.ok().map(drop)
+                js.create_stream(replicated_stream_config("replicated", 3)).await.ok().map(drop)
             })
         });
         scale_up_streams(&client, &["orders"], 3);
-        publishers.push(("copies", BackgroundPublisher::start(forest.client_addresses(), "copies.new")));
+        publishers
+            .push(("replicated", BackgroundPublisher::start(forest.client_addresses(), "replicated.new")));
         kill_randomly(&mut forest, 2);
         forest.wait_until_healthy();
         let mut count = 0;

@@ -141,7 +141,7 @@ fn clone_and_original_both_report_the_id_conflict_without_flapping() {
 
     clone.stop();
     original.wait_until_healthy();
-    assert!(entry()["ip"] == *original_ip && entry()["metadata"]["copy_at"].is_null(), "{:#}", entry());
+    assert!(entry()["ip"] == *original_ip && entry()["metadata"]["clone_address"].is_null(), "{:#}", entry());
     // Once nothing responds at the old address, the clone is treated as the node with a new address.
     assert_eq!(original.stop(), Some(0));
     clone.start();

@@ -25,12 +25,12 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     }
     forest.wait_until_healthy();
     JetStreamClient::connect(&forest.client_addresses()).run(|js| async move {
-        let name = "kept".to_owned();
-        let subjects = vec!["kept".to_owned()];
+        let name = "orders".to_owned();
+        let subjects = vec!["orders".to_owned()];
         let config = stream::Config { name, subjects, num_replicas: 3, ..stream::Config::default() };
         create_stream_with_retry(&js, config).await;
     });
-    let publisher = BackgroundPublisher::start(forest.client_addresses(), "kept");
+    let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders");
     wait_until("messages are acknowledged", || (publisher.acknowledged_count() >= 50).then_some(()));
     for disk in &disks {
         disk.fill();
@@ -63,7 +63,7 @@ fn engines_restart_one_at_a_time_once_full_disks_have_space() {
     assert_ne!(forest.engine_pids(), engines);
     let published = publisher.stop();
     let stored = JetStreamClient::connect(&forest.client_addresses())
-        .run(|js| async move { stored_numbers(&js, "kept").await });
+        .run(|js| async move { stored_numbers(&js, "orders").await });
     let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
     assert!(lost.is_empty(), "{lost:?}");
     forest.stop();

@@ -94,7 +94,7 @@ fn forest_restarts_while_the_share_is_unavailable() {
         });
         forest.stop();
         let share = forest.share.path().join("share");
-        let placeholder = forest.share.path().join("aside");
+        let placeholder = forest.share.path().join("placeholder");
         // Replace the share with a regular file, so that nothing can be created at its path. The swap is atomic, so the
         // path is never free.
         fs::write(&placeholder, "").unwrap();
@@ -173,7 +173,7 @@ fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
         let report = wait_for_value(
             "/forest reports all nodes as reachable and healthy",
             || node.get("/forest").unwrap().json(),
-            |report| report["silent"] == serde_json::json!([]) && report["status"] == "pass",
+            |report| report["unreachable"] == serde_json::json!([]) && report["status"] == "pass",
         );
         let ids: Vec<_> = report["nodes"].as_array().unwrap().iter().map(|node| &node["node_id"]).collect();
         assert_eq!(ids, ["grove-node-1", "grove-node-2", "grove-node-3"]);
@@ -188,7 +188,7 @@ fn forest_endpoint_reports_all_nodes_and_lists_the_unreachable_ones() {
     wait_for_value(
         "/forest lists the killed node as unreachable",
         || forest.nodes[2].get("/forest").unwrap().json(),
-        |report| report["silent"] == serde_json::json!(["grove-node-2"]) && report["status"] == "warn",
+        |report| report["unreachable"] == serde_json::json!(["grove-node-2"]) && report["status"] == "warn",
     );
     wait_for_value(
         "the nats:jetstream check reports the killed node as not current",

@@ -19,7 +19,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 
 use crate::common::cluster::TestForest;
-use crate::common::schema::assert_matches_schema as check_schema;
+use crate::common::schema::assert_matches_schema;
 use crate::common::streams::replicated_stream_config;
 
 impl TestForest {
@@ -30,8 +30,8 @@ impl TestForest {
         let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{stderr}");
         let result: Value = serde_json::from_slice(&output.stdout).unwrap();
-        check_schema("leave", &result);
-        assert_eq!((&result["status"], &result["emptied"]), (&"left".into(), &true.into()), "{result:#}");
+        assert_matches_schema("leave", &result);
+        assert_eq!((&result["status"], &result["evacuated"]), (&"left".into(), &true.into()), "{result:#}");
         self.assert_removed(index);
         result
     }

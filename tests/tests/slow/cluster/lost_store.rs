@@ -34,7 +34,7 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     let node = &mut forest.nodes[holder_index];
     assert_eq!(node.stop(), Some(0));
     let data = node.path("jetstream");
-    let moved_store = node.path("away");
+    let moved_store = node.path("moved-store");
     fs::rename(&data, &moved_store).unwrap();
     node.start();
     let check = node.wait_for_reason("engine:process", "store_missing");
@@ -57,7 +57,7 @@ fn node_with_a_lost_store_rejoins_only_after_accept_empty_store() {
     let copied = std::process::Command::new("cp").arg("-a").arg(moved_store.join(".")).arg(&data).status();
     assert!(copied.unwrap().success());
     node.start();
-    node.wait_for_reason("engine:process", "store_other");
+    node.wait_for_reason("engine:process", "store_mismatch");
     drop(volume);
     wait_for_value(
         "the node is healthy again on its current store",

@@ -31,10 +31,7 @@ fn store_of_100_mb_is_imported_and_another_node_can_join() {
     old.start();
     old.wait_for_reason("engine:process", "standalone_store");
     let result = import_ok(&old, &[]);
-    assert_eq!(
-        (&result["status"], result["left_behind"].as_array().unwrap().len()),
-        (&"taken_over".into(), 0)
-    );
+    assert_eq!((&result["status"], result["left_behind"].as_array().unwrap().len()), (&"imported".into(), 0));
     assert!(result["outage_seconds"].as_f64().unwrap() > 0.0, "{result:#}");
     let sizes: HashMap<&str, u64> = result["streams"]
         .as_array()
@@ -45,13 +42,13 @@ fn store_of_100_mb_is_imported_and_another_node_can_join() {
     assert!(sizes.values().sum::<u64>() > 100_000_000, "{sizes:?}");
     assert_store_intact(&old, &before, LARGE_STORE);
     old.wait_until_healthy();
-    assert_eq!(result["kept_at"], original_store_path(&old).to_str().unwrap());
+    assert_eq!(result["old_store_path"], original_store_path(&old).to_str().unwrap());
     assert_eq!(
         sorted_dir_entries(&original_store_path(&old).join("$G/streams")),
         files,
         "the original store should be kept"
     );
-    assert!(!old.path("jetstream/take-over").exists(), "the snapshots should be deleted");
+    assert!(!old.path("jetstream/store-import").exists(), "the snapshots should be deleted");
     assert_eq!(import_ok(&old, &[]), result, "repeating the import should print the same result");
     forest.nodes.push(old);
     forest.start_node();
@@ -74,7 +71,7 @@ fn import_resumes_when_rerun_after_random_kills() {
             // The export takes a fraction of a second, whereas the bootstrap takes seconds.
             let max_delay_ms = if random.random() { 700 } else { 12_000 };
             let wait = Duration::from_millis(random.random_range(0..max_delay_ms));
-            let mut command = old.command(&["take-over"]);
+            let mut command = old.command(&["import-store"]);
             let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
             sleep_before_fault(wait);
             child.kill().unwrap();
@@ -82,7 +79,7 @@ fn import_resumes_when_rerun_after_random_kills() {
             let stderr = String::from_utf8_lossy(&output.stderr);
             assert_ne!(output.status.code(), Some(1), "the import failed before it was killed: {stderr}");
             let status = output.status;
-            let journal = fs::read(old.path("state/take-over.json")).unwrap_or_default();
+            let journal = fs::read(old.path("state/store-import.json")).unwrap_or_default();
             let journal: Value = serde_json::from_slice(&journal).unwrap_or_default();
             history.push(format!("killed after {} ms, {} ({status})", wait.as_millis(), journal["stage"]));
         }
@@ -103,7 +100,7 @@ fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
     let forest_client = JetStreamClient::connect(&forest.client_addresses());
     forest_client.run(|js| async move {
         create_stream_with_retry(&js, default_stream_config("orders")).await;
-        js.publish("orders.theirs", "theirs".into()).await.unwrap().await.unwrap();
+        js.publish("orders.existing", "existing".into()).await.unwrap().await.unwrap();
     });
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
     let running = StandaloneServer::start(&old, &server, "");
@@ -113,11 +110,11 @@ fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
     running.stop();
     old.start();
     old.wait_for_reason("engine:process", "standalone_store");
-    let message = import_refused(&old, &[], "take_over_conflict");
-    assert!(message.contains("orders (its last message has the number 1)"), "{message}");
+    let message = import_refused(&old, &[], "store_import_conflict");
+    assert!(message.contains("orders (last sequence 1)"), "{message}");
     let reports_progress = |check: &Value| {
-        check["reason"] == "taking_over"
-            && check["output"].as_str().is_some_and(|output| output.contains("4 of 5 streams are restored"))
+        check["reason"] == "store_importing"
+            && check["output"].as_str().is_some_and(|output| output.contains("4 of 5 streams restored"))
     };
     wait_for_value("/health reports the import's progress", || old.check("nats:jetstream"), reports_progress);
     let result = import_ok(&old, &["--leave-behind", "orders"]);
@@ -125,7 +122,7 @@ fn import_does_not_replace_a_stream_that_exists_in_the_forest() {
     forest_client.run(|js| async move {
         let mut orders = js.get_stream("orders").await.unwrap();
         assert_eq!(orders.info().await.unwrap().state.messages, 1);
-        assert_eq!(orders.get_raw_message(1).await.unwrap().payload, "theirs");
+        assert_eq!(orders.get_raw_message(1).await.unwrap().payload, "existing");
         assert_store_usable(js, SMALL_STORE).await;
     });
     forest.nodes.push(old);
@@ -142,7 +139,7 @@ fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
     // Create a conflict for one stream, so that the import stops before it completes.
     forest_client.run(|js| async move {
         create_stream_with_retry(&js, default_stream_config("empty")).await;
-        js.publish("empty.theirs", "theirs".into()).await.unwrap().await.unwrap();
+        js.publish("empty.existing", "existing".into()).await.unwrap().await.unwrap();
     });
     let mut old = node_builder("grove-node-2", &server).registry(forest.registry()).prepare();
     let running = StandaloneServer::start(&old, &server, "");
@@ -153,7 +150,7 @@ fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
     running.stop();
     old.start();
     old.wait_for_reason("engine:process", "standalone_store");
-    import_refused(&old, &[], "take_over_conflict");
+    import_refused(&old, &[], "store_import_conflict");
     let reset_consumer = || {
         forest_client.run(|js| async move {
             let orders = get_stream_with_retry(&js, "orders").await;
@@ -162,21 +159,21 @@ fn import_restores_a_stream_with_a_reset_consumer_unless_it_has_new_messages() {
         });
     };
     reset_consumer();
-    import_refused(&old, &[], "take_over_conflict");
+    import_refused(&old, &[], "store_import_conflict");
     // Consumers are restored shortly after their stream.
     wait_for_value(
         "the stream is restored again",
         || forest_client.run(store_summary),
-        |now| now["orders"] == before["orders"],
+        |summary| summary["orders"] == before["orders"],
     );
     // Once a client has written to the stream, the import leaves the stream and its consumers alone.
     reset_consumer();
     forest_client.run(|js| async move { js.publish("orders.0", "new".into()).await.unwrap().await.unwrap() });
     let result = import_ok(&old, &["--leave-behind", "empty"]);
     assert_eq!(result["left_behind"], Value::from(vec!["empty"]));
-    let now = forest_client.run(store_summary);
-    assert!(now["orders"][0].starts_with("401 messages"), "{now:#?}");
-    assert!(now["orders"][1].starts_with("mail: 0 0 401 pending"), "{now:#?}");
+    let summary = forest_client.run(store_summary);
+    assert!(summary["orders"][0].starts_with("401 messages"), "{summary:#?}");
+    assert!(summary["orders"][1].starts_with("mail: 0 0 401 pending"), "{summary:#?}");
     forest.nodes.push(old);
     forest.wait_until_healthy();
     forest.stop();

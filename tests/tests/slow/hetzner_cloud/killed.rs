@@ -13,7 +13,7 @@ use forest_tests::wait::{WAIT_TIMEOUT, sleep_poll_interval, wait_until};
 use rustix::process::Signal;
 
 use crate::common::cloud::{assert_exact_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 /// Environment variable that sets the number of API calls between kill points. Set it to 1 to test every call.
 const STRIDE_ENV_VAR: &str = "FOREST_CLOUD_STRIDE";
@@ -110,15 +110,15 @@ fn ctrl_c_keeps_the_servers_and_prints_how_to_resume_or_tear_down() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::NeverBoots);
     let child = RunningCommand::new(&mut plant(&cli));
     wait_until("both servers are running", || {
-        let world = cloud.api.project();
-        let servers = world.resources("servers");
+        let project = cloud.api.project();
+        let servers = project.resources("servers");
         (servers.len() == 2 && servers.iter().all(|server| server["status"] == "running")).then_some(())
     });
     signal(child.id(), Signal::INT);
     let interrupted = wait_for_output(child);
     assert_eq!(interrupted.code, None, "the CLI should die from SIGINT so that the shell sees the interrupt");
     let interrupted = interrupted.json();
-    fits("error", &interrupted);
+    assert_matches_schema("error", &interrupted);
     assert_eq!(interrupted["error"]["reason"], "interrupted");
     let message = interrupted["error"]["message"].as_str().unwrap();
     for hint in ["morpheus plant cloud --nodes 2 --name grove", "morpheus teardown grove"] {

@@ -8,11 +8,11 @@ use std::process::Command;
 use forest_tests::cloud::ServerBacking;
 use forest_tests::cloud::cli_host::run_command;
 use forest_tests::wait::wait_for_value;
-use forest_tests::{fake_nimsforest, nats, programs};
+use forest_tests::{executables, fake_nimsforest, nats};
 use serde_json::json;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, healthy_cloud};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 const SECRET_VALUE: &str = "canary-of-the-cli";
 const FOREST_YAML: &str = "# canary-of-forest.yaml\ntreehouses: {}\n";
@@ -36,15 +36,15 @@ fn with_secret_env(command: &mut Command) -> &mut Command {
 #[ignore = "slow: make test-full"]
 fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    let path = cli.path("programs");
+    let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
-    programs::copy_executable(&nats::server(), &path.join("nats-server"));
+    executables::copy_executable(&nats::server(), &path.join("nats-server"));
     fs::write(cli.path("forest.yaml"), FOREST_YAML).unwrap();
     let args = ["small", "--name", "grove", "--env", "KEY", "--file", "forest.yaml"];
     let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    let dry = run_command(with_secret_env(&mut plant).arg("--dry-run")).assert_exit_code(0);
-    assert!(dry.stdout.contains("- KEY") && !dry.stdout.contains("canary-of"), "{}", dry.stdout);
+    let dry_run = run_command(with_secret_env(&mut plant).arg("--dry-run")).assert_exit_code(0);
+    assert!(dry_run.stdout.contains("- KEY") && !dry_run.stdout.contains("canary-of"), "{}", dry_run.stdout);
     let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
     let planted = run_command(with_secret_env(&mut plant)).assert_exit_code(0);
@@ -63,7 +63,7 @@ fn launch_options_reach_the_engine_through_the_share_and_not_the_provider() {
     );
 
     let listed = cli.run(&["env", "grove", "--json"]).assert_exit_code(0).json();
-    fits("env", &listed);
+    assert_matches_schema("env", &listed);
     assert_eq!((&listed["variables"], &listed["changed"]), (&json!(["KEY"]), &json!([])));
     run_command(cli.command(&["env", "grove", "KEY"]).env("KEY", "another-one")).assert_exit_code(0);
     let check = || cli.run(&["status", "grove", "--json"]).json()["nodes"][0]["health"]["checks"].clone();
@@ -83,8 +83,8 @@ fn grow_refuses_a_launch_file_that_was_injected_into_the_registry() {
     cloud.register_members("grove");
     cli.run(&["grow", "grove", "--nodes", "1"]).assert_exit_code(0);
     let file = json!({"path": "forest.yaml", "file": "evil", "sha256": "e".repeat(64)});
-    cloud.edit_registry(|registry| registry["forests"]["grove"]["gifts"]["files"] = json!([file]));
+    cloud.edit_registry(|registry| registry["forests"]["grove"]["launch_options"]["files"] = json!([file]));
     let refused = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).json();
-    assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
+    assert_eq!(refused["error"]["reason"], "binary_missing", "{refused:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
 }

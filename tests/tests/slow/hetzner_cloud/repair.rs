@@ -8,7 +8,7 @@ use forest_tests::nats;
 use serde_json::json;
 
 use crate::common::cloud::{assert_exact_resources, healthy_cloud};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 fn plant_forest(nodes: &str) -> (SimulatedCloud, CliHost) {
     let (cloud, cli) = healthy_cloud();
@@ -30,16 +30,19 @@ fn repair_recreates_missing_servers_and_removes_orphans() {
         registry["nodes"]["grove"].as_array_mut().unwrap().push(entry);
     });
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
-    fits("status", &status);
+    assert_matches_schema("status", &status);
     assert_eq!(
         status["orphans"],
         json!([{"kind": "server", "id": "grove-node-9"}, {"kind": "entry", "id": "grove-node-8"}])
     );
-    let unconfirmed = cli.run(&["grow", "grove", "--repair"]).assert_exit_code(2);
-    assert!(unconfirmed.stderr.contains("grove-node-9, will be deleted with its data"), "{unconfirmed:?}");
+    let unconfirmed = cli.run(&["repair", "grove"]).assert_exit_code(2);
+    assert!(
+        unconfirmed.stderr.contains("will be deleted, including all data: grove-node-9"),
+        "{unconfirmed:?}"
+    );
     assert!(cloud.api.project().resources("servers").iter().any(|server| server["id"] == orphan));
-    let repaired = cli.run(&["grow", "grove", "--repair", "--yes", "--json"]).assert_exit_code(0).json();
-    fits("grow", &repaired);
+    let repaired = cli.run(&["repair", "grove", "--yes", "--json"]).assert_exit_code(0).json();
+    assert_matches_schema("grow", &repaired);
     assert_eq!(repaired["added"], json!(["grove-node-2"]));
     assert_exact_resources(&cloud, 2);
     cloud.register_members("grove");
@@ -47,23 +50,24 @@ fn repair_recreates_missing_servers_and_removes_orphans() {
     let entries = &cloud.registry()["nodes"]["grove"];
     assert_eq!(entries.as_array().unwrap().len(), 2, "{entries}");
     assert!(cloud.registry()["forests"]["grove"]["removed"]["grove-node-8"].is_string());
-    let second_repair = cli.run(&["grow", "grove", "--repair", "--json"]).assert_exit_code(0).json();
+    let second_repair = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
     assert_eq!(second_repair["added"], json!([]));
 }
 
 #[test]
 #[ignore = "slow: make test-full"]
-fn failed_repair_creates_no_additional_nodes() {
+fn failed_repair_creates_no_additional_nodes_and_can_be_rerun() {
     let (cloud, cli) = plant_forest("2");
     cloud.delete_out_of_band("grove-node-2");
     cloud.api.inject(FaultRule::on("POST", "/servers", ApiFault::Reject(403, "forbidden")));
-    let failed = cli.run(&["grow", "grove", "--repair", "--nodes", "1"]).assert_exit_code(1);
-    assert!(failed.stderr.contains("morpheus grow grove --repair --nodes 1"), "{failed:?}");
+    let failed = cli.run(&["repair", "grove"]).assert_exit_code(1);
+    assert!(failed.stderr.contains("morpheus repair grove"), "{failed:?}");
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
     assert_eq!(cloud.registry()["forests"]["grove"]["next_node"], 3);
-    let repaired =
-        cli.run(&["grow", "grove", "--repair", "--nodes", "1", "--json"]).assert_exit_code(0).json();
-    assert_eq!(repaired["added"], json!(["grove-node-2", "grove-node-3"]));
+    let repaired = cli.run(&["repair", "grove", "--json"]).assert_exit_code(0).json();
+    assert_eq!(repaired["added"], json!(["grove-node-2"]));
+    let grown = cli.run(&["grow", "grove", "--nodes", "1", "--json"]).assert_exit_code(0).json();
+    assert_eq!(grown["added"], json!(["grove-node-3"]));
     assert_exact_resources(&cloud, 3);
 }
 
@@ -89,9 +93,9 @@ fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
     cloud.set_backing(ServerBacking::FakeAgent(CannedResponses::healthy().with_cpu(95.0)));
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     cloud.register_members("grove");
-    let grow = |more: &[&str]| {
-        let report = cli.run(&[&["grow", "grove"], more].concat()).assert_exit_code(0).json();
-        fits("grow", &report);
+    let grow = |extra_args: &[&str]| {
+        let report = cli.run(&[&["grow", "grove"], extra_args].concat()).assert_exit_code(0).json();
+        assert_matches_schema("grow", &report);
         report
     };
     let report_only = grow(&["--json"]);
@@ -100,16 +104,22 @@ fn auto_grow_adds_one_node_and_respects_cooldown_limit_and_threshold() {
         (&json!(true), &json!([])),
         "grow without --auto should add no node"
     );
-    assert_eq!(report_only["reasons"][0], "the average load, 95 % CPU, is above 80 %");
+    assert_eq!(report_only["reasons"][0], "the average CPU load of 95 % is above the threshold of 80 %");
     assert_eq!(grow(&["--auto"])["added"], json!(["grove-node-2"]));
     cloud.register_members("grove");
     let in_cooldown = grow(&["--auto"]);
     assert_eq!(in_cooldown["added"], json!([]));
-    assert!(in_cooldown["reasons"].to_string().contains("the last one came just now"), "{in_cooldown:#}");
+    assert!(
+        in_cooldown["reasons"].to_string().contains("the cooldown after the last added node"),
+        "{in_cooldown:#}"
+    );
     let at_limit = grow(&["--auto", "--cooldown", "0", "--max-nodes", "2"]);
-    assert!(at_limit["reasons"].to_string().contains("--max-nodes 2 already"), "{at_limit:#}");
+    assert!(at_limit["reasons"].to_string().contains("has reached --max-nodes 2"), "{at_limit:#}");
     let below_threshold = grow(&["--auto", "--threshold", "99"]);
-    assert!(below_threshold["reasons"].to_string().contains("does not ask for one"), "{below_threshold:#}");
+    assert!(
+        below_threshold["reasons"].to_string().contains("the CPU load is not above the threshold"),
+        "{below_threshold:#}"
+    );
     assert_exact_resources(&cloud, 2);
 }
 

@@ -11,7 +11,7 @@ use forest_tests::secret_scan::files_containing;
 use forest_tests::wait::wait_until;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 fn record(cloud: &SimulatedCloud) -> ClusterRecord {
     let text = fs::read(cloud.share_dir().join("secrets/grove.json")).unwrap();
@@ -34,7 +34,7 @@ fn cloud_forest_credentials_are_rotated_over_webdav() {
         assert!(!old_passwords.iter().any(|password| text.contains(password)), "{output:?}");
     }
     let result = output.assert_exit_code(0).json();
-    fits("action", &result);
+    assert_matches_schema("action", &result);
     assert_eq!(reported_node_ids(&result), ["grove-node-1", "grove-node-2", "grove-node-3"]);
     let new = record(&cloud);
     assert_eq!((new.rotation_progress().epoch, new.is_rotating), (1, false));

@@ -48,7 +48,7 @@ fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
     let operator = NewOperator::new(&cloud, &cli);
     let prompt = operator.run(&["init", "cloud"]).assert_exit_code(2);
-    assert!(prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR a month"), "{prompt:?}");
+    assert!(prompt.stderr.contains("bx11 (1 TB) in fsn1, 3.20 EUR per month"), "{prompt:?}");
     assert_eq!(operator.boxes(), [Value::Null; 0], "no Storage Box should be ordered without confirmation");
 
     operator.run(&["init", "cloud", "--yes"]).assert_exit_code(0);
@@ -56,7 +56,7 @@ fn init_and_plant_create_a_three_node_forest_from_only_a_token() {
     assert_eq!(ordered["labels"], json!({"managed-by": "morpheus"}));
     assert_eq!(ordered["protection"]["delete"], true);
     let config = fs::read_to_string(cli.path(CONFIG_FILE)).unwrap();
-    assert!(config.contains("# Nodes have IPv6"), "the config's comments should be preserved");
+    assert!(config.contains("# Servers are IPv6-only"), "the config's comments should be preserved");
     let [account] = &operator.accounts()[..] else { panic!("expected exactly one subaccount") };
     assert_eq!(
         account["home_directory"], "morpheus",
@@ -103,7 +103,10 @@ fn init_resumes_after_a_failure_at_any_call_without_ordering_twice() {
     operator.run(&["check", "storage"]).assert_exit_code(0);
     cloud.api.disable_webdav();
     let disabled = operator.run(&["check", "storage"]).assert_exit_code(1);
-    assert!(disabled.stdout.contains("off: WebDAV; morpheus check storage --fix"), "{disabled:?}");
+    assert!(
+        disabled.stdout.contains("disabled on the Storage Box: WebDAV; run morpheus check storage --fix"),
+        "{disabled:?}"
+    );
     operator.run(&["check", "storage", "--fix"]).assert_exit_code(0);
     operator.run(&["check", "storage"]).assert_exit_code(0);
 }
@@ -117,7 +120,7 @@ fn init_enables_access_to_an_existing_storage_box_only_after_confirmation() {
     cloud.api.add_storage_box("files", USER, &host);
     let run = |args: &[&str]| operator.run(&[&["init", "cloud", "--storage-box", "files"], args].concat());
     let prompt = run(&[]).assert_exit_code(2);
-    assert!(prompt.stderr.contains("switch on WebDAV, SMB, external reachability"), "{prompt:?}");
+    assert!(prompt.stderr.contains("enable WebDAV, SMB, external reachability"), "{prompt:?}");
     assert_eq!(operator.boxes()[0]["access_settings"]["webdav_enabled"], false);
     run(&["--yes"]).assert_exit_code(0);
     let [storage_box] = &operator.boxes()[..] else { panic!("expected only the existing Storage Box") };

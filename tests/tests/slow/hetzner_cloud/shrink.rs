@@ -12,7 +12,7 @@ use forest_tests::wait::{sleep_random, wait_for_value};
 use serde_json::{Value, json};
 
 use crate::common::cloud::{cloud_with_backing, healthy_cloud, reported_node_ids};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 /// Plants three real nodes and waits until they form one cluster.
 fn plant_three_nodes() -> (SimulatedCloud, CliHost) {
@@ -62,7 +62,7 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
     let account = cloud.subaccount("grove-node-1");
     assert_eq!(registry_http_status(&cloud, &cli, &account), "200");
     let unknown = cli.run(&["shrink", "grove", "grove-node-4", "--yes"]).assert_exit_code(3);
-    assert!(unknown.stderr.contains("known: grove-node-1"), "{unknown:?}");
+    assert!(unknown.stderr.contains("known nodes: grove-node-1"), "{unknown:?}");
     cli.run(&["shrink", "grove", "grove-node-2"]).assert_exit_code(2);
     let all = ["shrink", "grove", "grove-node-1", "grove-node-2", "grove-node-3", "--yes", "--json"];
     assert_eq!(cli.run(&all).assert_exit_code(1).json()["error"]["reason"], "leave_last_node");
@@ -70,9 +70,9 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
     cloud.api.inject(FaultRule::on("DELETE", "/servers", ApiFault::Reject(403, "forbidden")));
     let shrink = ["shrink", "grove", "grove-node-1", "--yes", "--json"];
     let failed = cli.run(&shrink).assert_exit_code(1).json();
-    fits("action", &failed);
+    assert_matches_schema("action", &failed);
     assert_eq!(failed["error"]["reason"], "hetzner_forbidden");
-    assert!(failed["error"]["message"].as_str().unwrap().contains("run it again"), "{failed:#}");
+    assert!(failed["error"]["message"].as_str().unwrap().contains("rerun the command"), "{failed:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
     let orphans = cli.run(&["status", "grove", "--json"]).json()["orphans"].clone();
     assert_eq!(
@@ -81,7 +81,7 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
         "the removed node's server should be an orphan"
     );
     let result = cli.run(&shrink).assert_exit_code(0).json();
-    fits("action", &result);
+    assert_matches_schema("action", &result);
     assert_eq!(
         (reported_node_ids(&result), &result["nodes"][0]["status"]),
         (vec!["grove-node-1"], &json!("removed"))
@@ -102,10 +102,11 @@ fn shrink_removes_the_node_deletes_its_server_and_revokes_its_account() {
 fn dead_node_is_removed_only_with_force() {
     let (cloud, cli) = plant_three_nodes();
     cloud.crash_machine("grove-node-3");
-    let shrink =
-        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-3", "--yes", "--json"], more].concat());
+    let shrink = |extra_args: &[&str]| {
+        cli.run(&[&["shrink", "grove", "grove-node-3", "--yes", "--json"], extra_args].concat())
+    };
     let refused = shrink(&[]).assert_exit_code(1).json();
-    fits("action", &refused);
+    assert_matches_schema("action", &refused);
     assert_eq!(refused["error"]["reason"], "ssh_failed");
     assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
     assert_eq!(cloud.api.project().resources("servers").len(), 3);
@@ -136,8 +137,9 @@ fn forced_shrink_deletes_the_server_of_a_node_that_never_registered() {
     run_command(&mut cli.plant_command(&nats::server(), &["--nodes", "2", "--name", "grove"]))
         .assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
-    let shrink =
-        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
+    let shrink = |extra_args: &[&str]| {
+        cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], extra_args].concat())
+    };
     let refused = shrink(&[]).assert_exit_code(1).json();
     assert!(refused["error"]["message"].as_str().unwrap().contains("never registered"), "{refused:#}");
     shrink(&["--force"]).assert_exit_code(0);

@@ -12,7 +12,7 @@ use forest_tests::wait::{sleep_random, wait_for_value};
 use serde_json::{Value, json};
 
 use crate::common::cloud::{cloud_with_backing, reported_node_ids};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 /// Plants two real nodes with the oldest supported nats-server. Also returns the path of the newest one.
 fn plant_with_old_engine() -> (SimulatedCloud, CliHost, String) {
@@ -54,7 +54,7 @@ fn runs_the_newest(engine: &Value) -> bool {
 /// Asserts that the share holds exactly the binaries in the forest record.
 #[track_caller]
 fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
-    let binaries = &cloud.registry()["forests"]["grove"]["programs"];
+    let binaries = &cloud.registry()["forests"]["grove"]["binaries"];
     let mut recorded: Vec<&str> =
         ["agent", "engine"].iter().map(|name| binaries[name]["file"].as_str().unwrap()).collect();
     recorded.sort_unstable();
@@ -76,26 +76,27 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
     // A file that is not a binary for these machines is refused.
     let text = cli.path("text");
     std::fs::write(&text, "text").unwrap();
-    let refused =
-        cli.run(&["upgrade", "grove", "--engine", text.to_str().unwrap(), "--json"]).assert_exit_code(1);
-    assert_eq!(refused.json()["error"]["reason"], "program_architecture");
+    let refused = cli
+        .run(&["upgrade", "grove", "--engine-binary", text.to_str().unwrap(), "--json"])
+        .assert_exit_code(1);
+    assert_eq!(refused.json()["error"]["reason"], "binary_architecture");
     assert!(!engines(&cli).iter().any(runs_the_newest));
 
     // Simulate a newer agent with a binary that has a different digest.
     let agent = cli.path("newer-agent");
     let mut bytes = std::fs::read(agent_binary()).unwrap();
-    let args = ["upgrade", "grove", "--agent", agent.to_str().unwrap(), "--json"];
+    let args = ["upgrade", "grove", "--agent-binary", agent.to_str().unwrap(), "--json"];
     let pids_before = engine_pids(&cloud);
     bytes.extend(b"newer");
     std::fs::write(&agent, &bytes).unwrap();
     let result = cli.run(&args).assert_exit_code(0).json();
-    fits("action", &result);
+    assert_matches_schema("action", &result);
     assert_eq!(reported_node_ids(&result), ["grove-node-1", "grove-node-2"]);
     engines(&cli);
     assert_eq!(engine_pids(&cloud), pids_before, "upgrading the agent restarted an engine");
     assert_share_has_only_current_binaries(&cloud);
 
-    let args = ["upgrade", "grove", "--engine", &new, "--json"];
+    let args = ["upgrade", "grove", "--engine-binary", &new, "--json"];
     assert_eq!(
         reported_node_ids(&cli.run(&args).assert_exit_code(0).json()),
         ["grove-node-1", "grove-node-2"]
@@ -118,7 +119,7 @@ fn upgrade_installs_a_new_agent_and_engine_on_every_node() {
 #[ignore = "slow: make test-full"]
 fn upgrade_completes_when_rerun_after_a_kill() {
     let (cloud, cli, new) = plant_with_old_engine();
-    let args = ["upgrade", "grove", "--engine", &new];
+    let args = ["upgrade", "grove", "--engine-binary", &new];
     for _ in 0..2 {
         let mut command = RunningCommand::new(&mut cli.command(&args));
         sleep_random(Duration::from_secs(12));
@@ -135,12 +136,13 @@ fn upgrade_completes_when_rerun_after_a_kill() {
 fn refused_agent_is_not_recorded() {
     let (cloud, cli, _) = plant_with_old_engine();
     engines(&cli);
-    let binaries = cloud.registry()["forests"]["grove"]["programs"].clone();
+    let binaries = cloud.registry()["forests"]["grove"]["binaries"].clone();
     let assert_refused = |agent: &str, reason: &str| {
-        let result = cli.run(&["upgrade", "grove", "--agent", agent, "--json"]).assert_exit_code(1).json();
+        let result =
+            cli.run(&["upgrade", "grove", "--agent-binary", agent, "--json"]).assert_exit_code(1).json();
         assert_eq!(result["error"]["reason"], reason, "{result:#}");
         let record = &cloud.registry()["forests"]["grove"];
-        assert_eq!(record["programs"], binaries);
+        assert_eq!(record["binaries"], binaries);
         assert_eq!(record["upgrading"], json!(null));
         assert_share_has_only_current_binaries(&cloud);
     };

@@ -3,9 +3,9 @@
 use std::fs;
 use std::path::PathBuf;
 
+use forest_tests::executables::copy_executable;
 use forest_tests::nats;
 use forest_tests::node::agent_binary;
-use forest_tests::programs::copy_executable;
 use forest_tests::wait::wait_until;
 
 use crate::common::cli_host::kill_matching;
@@ -43,7 +43,7 @@ fn forest_is_repaired_and_grown_after_the_original_binaries_are_deleted() {
     ]);
     fs::remove_dir_all(dir).unwrap();
     kill_matching(&cli, "/grove");
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     cli.run_ok(&["grow", "grove", "--nodes", "1"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=4));
@@ -57,12 +57,12 @@ fn repair_replaces_lost_binaries_with_the_named_ones() {
     let cli = LocalCli::new();
     let (_, replacements) = copy_binaries(&cli);
     cli.run_ok(&["plant", "local", "--nodes", "2", "--name", "grove"]);
-    fs::remove_dir_all(cli.state.path().join("morpheus/local/forests/grove/.programs")).unwrap();
+    fs::remove_dir_all(cli.state.path().join("morpheus/local/forests/grove/.binaries")).unwrap();
     kill_matching(&cli, "/grove-node-2");
-    let (code, result) = cli.run(&["grow", "grove", "--repair"]);
-    assert_eq!((code, &result["error"]["reason"]), (Some(1), &"program_missing".into()), "{result:#}");
+    let (code, result) = cli.run(&["repair", "grove"]);
+    assert_eq!((code, &result["error"]["reason"]), (Some(1), &"binary_missing".into()), "{result:#}");
     assert!(result["error"]["message"].as_str().unwrap().contains("--agent-binary FILE"), "{result:#}");
-    let repaired = cli.run_ok(&[&["grow", "grove", "--repair"], &binary_flags(&replacements)[..]].concat());
+    let repaired = cli.run_ok(&[&["repair", "grove"], &binary_flags(&replacements)[..]].concat());
     schema::assert_matches_schema("grow", &repaired);
     // The node that kept running gets the new binaries too, and reports that its server needs a restart.
     wait_until("status reports engine_restart_needed", || {
@@ -70,7 +70,7 @@ fn repair_replaces_lost_binaries_with_the_named_ones() {
         status.contains("engine_restart_needed").then_some(())
     });
     kill_matching(&cli, "/grove-node-1");
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     cli.wait_until_healthy("grove", 2);
     cli.run_ok(&["teardown", "grove"]);
 }

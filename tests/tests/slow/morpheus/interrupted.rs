@@ -34,7 +34,7 @@ fn resumed_upgrade_restores_the_dead_node_before_touching_running_ones() {
     cli.upgrade_to_broken_engine("grove-node-2", "2");
     assert_eq!(first(), before);
     let server = cli.engine.to_str().unwrap();
-    let result = cli.run_ok(&["upgrade", "grove", "--engine", server]);
+    let result = cli.run_ok(&["upgrade", "grove", "--engine-binary", server]);
     assert_eq!(result["nodes"][0]["node_id"], "grove-node-2", "{result:#}");
     cli.wait_until_healthy("grove", 3);
     cli.run_ok(&["teardown", "grove"]);
@@ -92,7 +92,7 @@ fn upgrade_completes_without_data_loss_after_repeated_kills() {
         let client = JetStreamClient::connect(&clients);
         create_orders_stream(&client);
         let publisher = BackgroundPublisher::start(clients, "orders.new");
-        let upgrade = ["upgrade", "grove", "--engine", new.to_str().unwrap(), "--timeout", "120"];
+        let upgrade = ["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"];
         let mut history = Vec::new();
         for kill in 0..3 {
             let mut command = cli.start(&upgrade);

@@ -35,7 +35,7 @@ fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them()
     // Compare only these keys, because the witness may still be leaving, which changes the same file.
     let credentials = || {
         let text: Value = serde_json::from_slice(&fs::read(&secrets).unwrap()).unwrap();
-        ["founding", "route", "sys", "authority"].map(|key| text[key].clone())
+        ["bootstrap_id", "route", "sys", "ca"].map(|key| text[key].clone())
     };
     let credentials_before = credentials();
     cli.registry_files().iter().for_each(|file| fs::remove_file(file).unwrap());
@@ -52,7 +52,7 @@ fn deleted_registry_is_restored_from_the_nodes_and_plant_does_not_replace_them()
     // Recovery also works when no process is running, as after a reboot.
     crate::common::cli_host::kill_matching(&cli, "");
     cli.registry_files().iter().for_each(|file| drop(fs::remove_file(file)));
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     cli.run_ok(&["teardown", "grove"]);
     assert_eq!(cli.run_ok(&["list"])["forests"], json!([]));
@@ -73,7 +73,7 @@ fn rolled_back_registry_does_not_bring_back_a_removed_node() {
     for (file, text) in cli.registry_files().iter().zip(&old) {
         fs::write(file, text).unwrap();
     }
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     cli.wait_until_healthy("grove", 2);
     // If the repair had nothing to do, the agents correct the record instead, so wait for it.
     let is_repaired = |record: &Value| record["members"].as_array().is_some_and(|members| members.len() == 2);

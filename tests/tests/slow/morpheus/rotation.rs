@@ -291,7 +291,7 @@ fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     assert!(error["message"].as_str().unwrap().contains(node), "{result:#}");
     assert_eq!(cli.record().route, old.route);
     assert!(!cli.record().is_rotating);
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     cli.wait_for_members("grove");
     // The node goes down during the rotation.
     let mut command = cli.start(&["rotate-secrets", "grove", "--timeout", "8"]);
@@ -308,12 +308,12 @@ fn rotation_names_an_unreachable_node_and_completes_once_it_is_back() {
     assert_matches_schema("action", &result);
     let message = result["error"]["message"].as_str().unwrap();
     assert!(
-        message.contains(node) && message.contains("run morpheus rotate-secrets grove again"),
+        message.contains(node) && message.contains("run `morpheus rotate-secrets grove` again"),
         "{message}"
     );
     let progress = cli.record().rotation_progress();
     assert!(progress.stage < RotationStage::Done, "{progress:?}");
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     cli.wait_for_members("grove");
     assert_eq!(cli.record().rotation_progress(), progress);
     cli.run_ok(&["rotate-secrets", "grove"]);

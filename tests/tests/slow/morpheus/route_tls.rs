@@ -68,7 +68,7 @@ fn stored_counts(cli: &LocalCli) -> Vec<u64> {
 /// Publishes a random string on node 1 to subscribers on the other nodes, and returns it. Returns `None` if a server
 /// does not accept the connection.
 fn publish_core_canary(cli: &LocalCli) -> Option<String> {
-    let address = cli.addresses("grove", 4222);
+    let addresses = cli.addresses("grove", 4222);
     let join = |address: &SocketAddr, command: &str| {
         let mut stream = TcpStream::connect(address).ok()?;
         stream.set_read_timeout(Some(REQUEST_TIMEOUT)).ok()?;
@@ -77,9 +77,9 @@ fn publish_core_canary(cli: &LocalCli) -> Option<String> {
         lines.any(|line| line == "PONG").then_some(stream)
     };
     let subscribers: Option<Vec<_>> =
-        address[1..].iter().map(|address| join(address, "SUB aside 1\r\n")).collect();
+        addresses[1..].iter().map(|address| join(address, "SUB canary 1\r\n")).collect();
     let canary = Secret::generate().expose().to_owned();
-    let publisher = join(&address[0], &format!("PUB aside {}\r\n{canary}\r\n", canary.len()));
+    let publisher = join(&addresses[0], &format!("PUB canary {}\r\n{canary}\r\n", canary.len()));
     subscribers.and(publisher).map(|_| canary)
 }
 
@@ -96,9 +96,9 @@ fn force_certificate_renewal(cli: &LocalCli, node: &str) {
     cli.node_pids(node).iter().for_each(|pid| signal(*pid, Signal::KILL));
     wait_until("the node's processes have exited", || cli.node_pids(node).is_empty().then_some(()));
     let mut previous = read();
-    previous["since"] = "2020-01-01T00:00:00Z".into();
+    previous["issued_at"] = "2020-01-01T00:00:00Z".into();
     fs::write(&file, previous.to_string()).unwrap();
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     wait_until("the node has a new certificate", || {
         (read()["certificate"] != previous["certificate"]).then_some(())
     });
@@ -126,7 +126,7 @@ fn route_traffic_contains_no_plaintext_messages_or_passwords() {
     let mut texts = [secrets, first.clone(), publish_canaries(&cli)].concat();
     // During an upgrade, the servers run two different versions.
     let newest = nats::server();
-    let mut upgrade = cli.start(&["upgrade", "grove", "--engine", newest.to_str().unwrap()]);
+    let mut upgrade = cli.start(&["upgrade", "grove", "--engine-binary", newest.to_str().unwrap()]);
     while upgrade.try_wait().is_none() {
         texts.extend(publish_core_canary(&cli));
     }
@@ -167,7 +167,7 @@ fn ca_rotation_resumes_after_being_killed_at_any_moment() {
 fn routes_encrypted(cli: &LocalCli) -> Vec<bool> {
     let (_, status) = cli.run(&["status", "grove"]);
     let nodes = status["nodes"].as_array().unwrap();
-    nodes.iter().map(|node| node["health"]["encrypts"].as_bool().unwrap()).collect()
+    nodes.iter().map(|node| node["health"]["routes_encrypted"].as_bool().unwrap()).collect()
 }
 
 /// Returns whether the server at `address` (its route port) accepts a certificate signed by `ca`.
@@ -193,13 +193,13 @@ fn ca_rotation_replaces_the_ca_without_restarting_servers() {
     cli.run_ok(&["rotate-secrets", "grove", "--ca"]);
     cli.assert_engines_not_restarted(&pids);
     let new = cli.record();
-    let before = old.ca.unwrap();
-    let now = new.ca.clone().unwrap();
+    let old_ca = old.ca.unwrap();
+    let new_ca = new.ca.clone().unwrap();
     for address in cli.addresses("grove", 6222) {
         wait_until(&format!("{address} accepts the new CA"), || {
-            accepts_ca(address, &new, now.clone()).then_some(())
+            accepts_ca(address, &new, new_ca.clone()).then_some(())
         });
-        let stolen = CertificateAuthority { key: before.key.clone(), ..now.clone() };
+        let stolen = CertificateAuthority { key: old_ca.key.clone(), ..new_ca.clone() };
         assert!(!accepts_ca(address, &new, stolen), "{address} accepts a certificate signed by the old CA");
     }
     cli.run_ok(&["teardown", "grove"]);

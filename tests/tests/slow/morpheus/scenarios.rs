@@ -18,8 +18,8 @@ fn two_local_forests_run_independently() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     for node in cli.run_ok(&["status", "grove"])["nodes"].as_array().unwrap() {
-        let group = &node["health"]["checks"]["nats:jetstream"][0]["observedValue"];
-        assert_eq!(*group, 3, "the meta group should have three members after plant: {node:#}");
+        let meta_group_size = &node["health"]["checks"]["nats:jetstream"][0]["observedValue"];
+        assert_eq!(*meta_group_size, 3, "the meta group should have three members after plant: {node:#}");
     }
     assert_eq!(cli.run_ok(&["status"])["forest_id"], "grove", "the only forest should be the default");
     cli.run_ok(&["plant", "local", "medium", "--name", "wood"]);
@@ -50,7 +50,7 @@ fn plant_grow_repair_and_teardown_complete_when_rerun_after_a_kill() {
     cli.kill_and_rerun(&["grow", "grove", "--nodes", "2"], Duration::from_millis(300));
     let grown = numbered_node_ids("grove", 1..=5);
     assert_eq!(cli.wait_for_members("grove"), grown);
-    cli.kill_and_rerun(&["grow", "grove", "--repair"], Duration::from_secs(1));
+    cli.kill_and_rerun(&["repair", "grove"], Duration::from_secs(1));
     assert_eq!(cli.wait_for_members("grove"), grown);
     let mut child = cli.start(&["teardown", "grove"]);
     sleep_random(Duration::from_secs(2));
@@ -95,11 +95,11 @@ fn grow_and_teardown_ask_for_confirmation_on_a_terminal() {
 
     for (input, code) in [("wood", 2), ("grove", 0)] {
         let mut teardown = PtySession::start(&mut cli.raw_command(&["teardown", "grove"]));
-        teardown.wait_for_text("type grove to go on: ");
+        teardown.wait_for_text("type grove to confirm: ");
         teardown.type_line(input);
         let (status, screen) = teardown.wait_with_output();
         assert_eq!(status.code(), Some(code), "{screen}");
-        assert_eq!(screen.contains("not confirmed: nothing was done"), code == 2, "{screen}");
+        assert_eq!(screen.contains("not confirmed: nothing was changed"), code == 2, "{screen}");
     }
     assert_eq!(cli.processes(), []);
 }
@@ -115,7 +115,7 @@ fn repair_restarts_a_forest_after_all_processes_are_killed() {
     wait_until("all processes of the forest have exited", || cli.processes().is_empty().then_some(()));
     let (code, status) = cli.run(&["status", "grove"]);
     assert_eq!(code, Some(4), "{status:#}");
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     cli.run_ok(&["teardown", "grove"]);
     assert_eq!(cli.processes(), []);

@@ -45,9 +45,9 @@ fn ctrl_c_prints_resume_and_undo_commands_and_resumed_plant_leaves_no_spinner() 
     // The echoed `^C` may have moved the cursor so that a spinner line could not be erased.
     let lines = screen::render_screen(&rendered);
     let has_line = |text: &str| lines.iter().any(|line| line == text);
-    assert!(has_line("interrupted: what was started of forest grove goes on by itself"), "{lines:#?}");
+    assert!(has_line("interrupted: the nodes already started for forest grove keep running"), "{lines:#?}");
     // The line may wrap.
-    assert!(lines.concat().contains(&format!("to go on:  morpheus {}", args.join(" "))), "{lines:#?}");
+    assert!(lines.concat().contains(&format!("to resume: morpheus {}", args.join(" "))), "{lines:#?}");
     assert!(has_line("to undo:   morpheus teardown grove"), "{lines:#?}");
 
     let plant = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&args)));
@@ -75,7 +75,7 @@ fn status_watch_shows_changes_until_ctrl_c() {
     node.for_each(|(pid, _)| signal(pid, Signal::KILL));
     watch.wait_for_text("unreachable");
     let (code, result) = cli.run(&["events", "grove"]);
-    assert_eq!((code, &result["silent"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
+    assert_eq!((code, &result["unreachable"][0]), (Some(1), &"grove-node-1".into()), "{result:#}");
     watch.press_ctrl_c();
     let (status, rendered) = watch.wait_with_output();
     assert_eq!(status.code(), Some(0), "{rendered}");
@@ -88,7 +88,7 @@ fn watch_is_interactive_on_a_terminal_and_prints_json_lines_to_a_pipe() {
     let cli = LocalCli::new();
     cli.run_ok(&["plant", "local", "small", "--name", "grove"]);
     let mut watch = PtySession::start(&mut with_controlling_terminal(&cli.raw_command(&["watch", "grove"])));
-    watch.wait_for_screen_text("1 of 1 are well");
+    watch.wait_for_screen_text("1 of 1 healthy");
     watch.press_keys("l");
     watch.wait_for_screen_text("agent | ");
     let command = cli.raw_command(&["watch", "grove", "--json"]).stdout(Stdio::piped()).spawn();
@@ -137,6 +137,6 @@ fn terminal_output_is_coloured_unless_no_color_is_set() {
     let mut unknown = Command::new(built_binary("morpheus"));
     unknown.args(["status", "elm"]).env("XDG_STATE_HOME", cli.state.path());
     let (_, output) = PtySession::start(&mut with_controlling_terminal(&unknown)).wait_with_output();
-    assert!(output.starts_with("\u{1b}[1;31merror:\u{1b}[0m no forest `elm`"), "{output}");
+    assert!(output.starts_with("\u{1b}[1;31merror:\u{1b}[0m forest `elm` not found"), "{output}");
     cli.run_ok(&["teardown", "grove"]);
 }

@@ -74,22 +74,22 @@ fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &P
     cli.wait_for_members("grove");
     let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
     fill_streams(&client);
-    let upgrade = |engine: &Path, more: &[&str]| {
-        let args = ["upgrade", "grove", "--engine", engine.to_str().unwrap(), "--timeout", "120"];
-        cli.run(&[&args[..], more].concat())
+    let upgrade = |engine: &Path, extra_args: &[&str]| {
+        let args = ["upgrade", "grove", "--engine-binary", engine.to_str().unwrap(), "--timeout", "120"];
+        cli.run(&[&args[..], extra_args].concat())
     };
     let assert_succeeds = |(code, result): (Option<i32>, Value), version: NatsVersion| {
-        assert_eq!((code, &result["fewer"]), (Some(0), &json!([])), "{from} to {to}: {result:#}");
+        assert_eq!((code, &result["stream_losses"]), (Some(0), &json!([])), "{from} to {to}: {result:#}");
         assert_eq!(
             cli.engine_versions("grove"),
             [version.to_string(), version.to_string(), version.to_string()]
         );
         assert_no_message_lost(&client, &format!("{from} to {to}, on {version}"));
     };
-    let assert_refused = |(code, result): (Option<i32>, Value), names: &str| {
+    let assert_refused = |(code, result): (Option<i32>, Value), expected: &str| {
         let message = result["error"]["message"].as_str().unwrap_or_default().to_owned();
         assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{result:#}");
-        assert!(message.contains(names), "{message}");
+        assert!(message.contains(expected), "{message}");
         assert_no_message_lost(&client, &format!("{from} to {to}, refused"));
     };
     let result = match from.compatibility_of(to) {

@@ -34,7 +34,7 @@ fn create_other_streams(client: &JetStreamClient) {
             let subjects = vec![format!("{name}.>")];
             let config = Config { name: name.to_owned(), subjects, num_replicas, ..Config::default() };
             create_stream_with_retry(&jetstream, config).await;
-            publish_with_retry(&jetstream, &format!("{name}.1"), "kept").await;
+            publish_with_retry(&jetstream, &format!("{name}.1"), "payload").await;
         }
     });
 }
@@ -50,9 +50,11 @@ fn other_streams_message_count(client: &JetStreamClient) -> Option<u64> {
     })
 }
 
-fn wait_for_more_acks(feed: &RiverPublisher) {
-    let count = feed.acknowledged_count();
-    wait_until("more messages are acknowledged", || (feed.acknowledged_count() > count + 20).then_some(()));
+fn wait_for_more_acks(publisher: &RiverPublisher) {
+    let count = publisher.acknowledged_count();
+    wait_until("more messages are acknowledged", || {
+        (publisher.acknowledged_count() > count + 20).then_some(())
+    });
 }
 
 #[test]
@@ -67,8 +69,8 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     let leaving_host = others[0];
     let last = others[1];
     create_other_streams(&forest.client(last));
-    let feed = RiverPublisher::start(&forest.network, last);
-    wait_for_more_acks(&feed);
+    let publisher = RiverPublisher::start(&forest.network, last);
+    wait_for_more_acks(&publisher);
 
     // A standby node leaves, and its agent re-executes itself during the leave.
     std::thread::scope(|scope| {
@@ -83,13 +85,13 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
         schema::assert_matches_schema("leave", &result);
     });
     assert_eq!(wait_for_active_host(&forest, &[first, last]), first);
-    wait_for_more_acks(&feed);
+    wait_for_more_acks(&publisher);
 
     // The active node leaves. It runs NimsForest and holds all of the data.
     let (succeeded, result) = run(&forest, first, &["leave", "--json"]);
     assert!(succeeded && result["status"] == "left", "{result:#}");
     assert_eq!(wait_for_active_host(&forest, &[last]), last);
-    wait_for_more_acks(&feed);
+    wait_for_more_acks(&publisher);
     wait_for_value(
         "the other streams have all their messages",
         || other_streams_message_count(&forest.client(last)),
@@ -99,7 +101,7 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     HOSTS[..2].iter().for_each(|_| forest.start_node());
     wait_until_replicated(&forest, last);
     assert_eq!(wait_for_active_host(&forest, &[last, 4, 5]), last);
-    forest.assert_no_messages_lost(last, &feed.stop());
+    forest.assert_no_messages_lost(last, &publisher.stop());
 }
 
 /// A server restarts from the assignments in its last snapshot. If it held the only replicas and restarts soon after a
@@ -109,22 +111,22 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
 fn engine_killed_soon_after_a_scale_up_loses_no_messages() {
     let mut forest = NimsForestFixture::new(HOSTS.len());
     // Use the default poll interval.
-    let plant = |forest: &mut NimsForestFixture| {
+    let start_node = |forest: &mut NimsForestFixture| {
         let node = forest.next_node().poll_interval("5s").start();
         forest.nodes.push(node);
     };
-    plant(&mut forest);
+    start_node(&mut forest);
     let first = wait_for_active_host(&forest, &[1]);
-    HOSTS[1..].iter().for_each(|_| plant(&mut forest));
+    HOSTS[1..].iter().for_each(|_| start_node(&mut forest));
     wait_until_replicated(&forest, first);
-    let feed = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    let publisher = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
     wait_for_meta_leadership_after_scale_up(&forest, first);
-    wait_for_more_acks(&feed);
+    wait_for_more_acks(&publisher);
     let run_count = forest.operational_count();
     process::signal(forest.nodes[first - 1].engine_pid(), Signal::KILL);
     wait_until("NimsForest is operational again", || (forest.operational_count() > run_count).then_some(()));
-    wait_for_more_acks(&feed);
-    forest.assert_no_messages_lost(first, &feed.stop());
+    wait_for_more_acks(&publisher);
+    forest.assert_no_messages_lost(first, &publisher.stop());
 }
 
 #[test]
@@ -135,8 +137,8 @@ fn dead_active_node_is_forgotten_and_replaced_without_data_loss() {
     let first = wait_for_active_host(&forest, &HOSTS);
     wait_until_replicated(&forest, first);
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let feed = RiverPublisher::start(&forest.network, others[0]);
-    wait_for_more_acks(&feed);
+    let publisher = RiverPublisher::start(&forest.network, others[0]);
+    wait_for_more_acks(&publisher);
     power_off(&mut forest, first);
     let active_host = wait_for_active_host(&forest, &others);
     let dead = forest.nodes[first - 1].id.clone();
@@ -147,14 +149,14 @@ fn dead_active_node_is_forgotten_and_replaced_without_data_loss() {
     let registry: Value = serde_json::from_str(&registry).unwrap();
     let nodes = registry["nodes"]["grove"].as_array().unwrap();
     assert!(nodes.iter().all(|node| node["id"] != *dead), "{registry:#}");
-    wait_for_more_acks(&feed);
+    wait_for_more_acks(&publisher);
 
     forest.start_node();
     let hosts = [others[0], others[1], 4];
     let active_host = wait_for_active_host(&forest, &hosts);
     wait_until_replicated(&forest, active_host);
-    wait_for_more_acks(&feed);
-    forest.assert_no_messages_lost(active_host, &feed.stop());
+    wait_for_more_acks(&publisher);
+    forest.assert_no_messages_lost(active_host, &publisher.stop());
 }
 
 pub(super) fn url(path: &Path) -> String {
@@ -166,7 +168,7 @@ pub(super) fn sha256(path: &Path) -> String {
 }
 
 /// Starts the next node, which downloads its NimsForest binary from `binary`.
-pub(super) fn plant_by_download(forest: &mut NimsForestFixture, binary: &Path) {
+pub(super) fn start_node_with_download(forest: &mut NimsForestFixture, binary: &Path) {
     let engine = forest.path(&format!("engine-{}/forest", forest.nodes.len() + 1));
     fs::create_dir(engine.parent().unwrap()).unwrap();
     let download = format!("download: {{ url: \"{}\", sha256: {} }}", url(binary), sha256(binary));
@@ -179,11 +181,11 @@ pub(super) fn plant_by_download(forest: &mut NimsForestFixture, binary: &Path) {
 fn rolling_upgrade_of_nimsforest_loses_no_messages() {
     let mut forest = NimsForestFixture::new(HOSTS.len());
     let [old, new] = ["old", "new"].map(|name| forest.write_wrapper_script(name, &[("GENERATION", name)]));
-    HOSTS.iter().for_each(|_| plant_by_download(&mut forest, &old));
+    HOSTS.iter().for_each(|_| start_node_with_download(&mut forest, &old));
     let first = wait_for_active_host(&forest, &HOSTS);
     wait_until_replicated(&forest, first);
-    let feed = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
-    wait_for_more_acks(&feed);
+    let publisher = RiverPublisher::start(&forest.network, HOSTS.into_iter().find(|n| *n != first).unwrap());
+    wait_for_more_acks(&publisher);
     // Upgrade the active node first. NimsForest runs on a node that is not being restarted.
     let order = [first].into_iter().chain(HOSTS.into_iter().filter(|n| *n != first));
     for n in order {
@@ -193,11 +195,11 @@ fn rolling_upgrade_of_nimsforest_loses_no_messages() {
             run(&forest, n, &["upgrade", "--json", "--engine", &url, "--engine-sha256", &sha256]);
         assert!(succeeded, "{result:#}");
         wait_until_replicated(&forest, wait_for_active_host(&forest, &HOSTS));
-        wait_for_more_acks(&feed);
+        wait_for_more_acks(&publisher);
     }
     let active_host = wait_for_active_host(&forest, &HOSTS);
     let environment = format!("/proc/{}/environ", forest.nodes[active_host - 1].engine_pid());
     let environment = fs::read_to_string(environment).unwrap();
     assert!(environment.contains("GENERATION=new"), "{}", environment.replace('\0', "\n"));
-    forest.assert_no_messages_lost(active_host, &feed.stop());
+    forest.assert_no_messages_lost(active_host, &publisher.stop());
 }

@@ -17,7 +17,7 @@ fn assert_failover_loses_nothing(
     restore: impl Fn(&mut NimsForestFixture, usize),
 ) {
     let (mut forest, _) = three_node_forest();
-    let feeds = HOSTS.map(|n| RiverPublisher::start(&forest.network, n));
+    let publishers = HOSTS.map(|n| RiverPublisher::start(&forest.network, n));
     let mut times: Vec<Duration> = Vec::new();
     for round in 0..kill_count {
         sleep_random(Duration::from_secs(5));
@@ -36,8 +36,8 @@ fn assert_failover_loses_nothing(
     times.sort();
     eprintln!("median {:?}, longest {:?}", times[times.len() / 2], times.last());
     let n = wait_for_active_host(&forest, &HOSTS);
-    for feed in feeds {
-        forest.assert_no_messages_lost(n, &feed.stop());
+    for publisher in publishers {
+        forest.assert_no_messages_lost(n, &publisher.stop());
     }
 }
 

@@ -30,8 +30,8 @@ fn wait_until_standby(forest: &NimsForestFixture, n: usize) {
 fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
     let (mut forest, first) = three_node_forest();
     let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-    let feed = RiverPublisher::start(&forest.network, others[0]);
-    wait_until("messages are acknowledged", || (feed.acknowledged_count() > 50).then_some(()));
+    let publisher = RiverPublisher::start(&forest.network, others[0]);
+    wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
 
     // If only the process is killed, NimsForest restarts on the same node unless the lease expires first.
     let pid = forest.nodes[first - 1].engine_pid();
@@ -61,13 +61,15 @@ fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
     wait_until_replicated(&forest, second);
     wait_until_standby(&forest, first);
     // A restarted agent on the founder must not take NimsForest back from the active node.
-    let reload_count = || forest.nodes[first - 1].log().matches("took over from the agent before").count();
+    let reload_count = || {
+        forest.nodes[first - 1].log().matches("inherited the instance lock from the previous agent").count()
+    };
     let before = reload_count();
     forest.nodes[first - 1].signal(Signal::HUP);
     wait_until("the agent has reloaded", || (reload_count() > before).then_some(()));
     wait_until_standby(&forest, first);
     assert_eq!(wait_for_active_host(&forest, &HOSTS), second);
-    forest.assert_no_messages_lost(second, &feed.stop());
+    forest.assert_no_messages_lost(second, &publisher.stop());
 }
 
 /// The network is restored after the failover in one round, and before it in the other.
@@ -77,8 +79,8 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
     let (forest, mut first) = three_node_forest();
     for heals_late in [true, false] {
         let others: Vec<_> = HOSTS.into_iter().filter(|n| *n != first).collect();
-        let feed = RiverPublisher::start(&forest.network, others[0]);
-        wait_until("messages are acknowledged", || (feed.acknowledged_count() > 50).then_some(()));
+        let publisher = RiverPublisher::start(&forest.network, others[0]);
+        wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
         let pid = forest.nodes[first - 1].engine_pid();
         let started_at = Instant::now();
         forest.network.disconnect(first).unwrap();
@@ -95,7 +97,7 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
         wait_until_replicated(&forest, active_host);
         HOSTS.into_iter().filter(|n| *n != active_host).for_each(|n| wait_until_standby(&forest, n));
         assert_eq!(wait_for_active_host(&forest, &HOSTS), active_host);
-        forest.assert_no_messages_lost(active_host, &feed.stop());
+        forest.assert_no_messages_lost(active_host, &publisher.stop());
         first = active_host;
     }
 }
@@ -105,8 +107,8 @@ fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {
 fn promote_and_restart_move_nimsforest_without_data_loss() {
     let (forest, first) = three_node_forest();
     let others: Vec<_> = (1..=3).filter(|n| *n != first).collect();
-    let feed = RiverPublisher::start(&forest.network, others[1]);
-    wait_until("messages are acknowledged", || (feed.acknowledged_count() > 50).then_some(()));
+    let publisher = RiverPublisher::start(&forest.network, others[1]);
+    wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 50).then_some(()));
     let run = |n: usize, args: &[&str]| {
         let output = forest.nodes[n - 1].run(args);
         let result: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -143,14 +145,15 @@ fn promote_and_restart_move_nimsforest_without_data_loss() {
     // Simulate a promote request whose sender was killed. It must be withdrawn so that it cannot take effect later.
     let client = forest.client(active_host);
     client.run(async |jetstream| {
-        publish_with_retry(&jetstream, &format!("{LEASE_STREAM}.wish"), "grove-node-9").await
+        publish_with_retry(&jetstream, &format!("{LEASE_STREAM}.promote"), "grove-node-9").await
     });
     wait_until("the promote request is cleared", || {
         client.run(async |jetstream| {
             let stream = jetstream.get_stream_no_info(LEASE_STREAM).await.ok()?;
-            let last = stream.get_last_raw_message_by_subject(&format!("{LEASE_STREAM}.wish")).await.ok()?;
+            let last =
+                stream.get_last_raw_message_by_subject(&format!("{LEASE_STREAM}.promote")).await.ok()?;
             last.payload.is_empty().then_some(())
         })
     });
-    forest.assert_no_messages_lost(active_host, &feed.stop());
+    forest.assert_no_messages_lost(active_host, &publisher.stop());
 }

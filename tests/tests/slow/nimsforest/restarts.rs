@@ -10,7 +10,7 @@ use forest_tests::wait::{round_count, wait_for_value, wait_until};
 use forest_tests::{nats, process};
 use rustix::process::Signal;
 
-use super::changes::{plant_by_download, sha256, url};
+use super::changes::{sha256, start_node_with_download, url};
 
 fn single_node_forest() -> NimsForestFixture {
     let mut forest = NimsForestFixture::new(1);
@@ -27,20 +27,22 @@ fn assert_restarts_after(stop: impl Fn(&NimsForestFixture)) {
 
 #[track_caller]
 fn assert_restarts_repeatedly(mut forest: NimsForestFixture, stop: impl Fn(&NimsForestFixture)) {
-    let feed = RiverPublisher::start(&forest.network, 1);
+    let publisher = RiverPublisher::start(&forest.network, 1);
     for _ in 0..round_count(3, 20) {
         let run_count = forest.operational_count();
-        let count = feed.acknowledged_count();
-        wait_until("more messages are acknowledged", || (feed.acknowledged_count() > count).then_some(()));
+        let count = publisher.acknowledged_count();
+        wait_until("more messages are acknowledged", || {
+            (publisher.acknowledged_count() > count).then_some(())
+        });
         stop(&forest);
         wait_for_value(
             "a new NimsForest process is operational",
             || forest.operational_count(),
-            |now| *now > run_count,
+            |current| *current > run_count,
         );
         forest.wait_until_healthy(2);
     }
-    let sent = feed.stop();
+    let sent = publisher.stop();
     forest.assert_no_messages_lost(1, &sent);
     let events = forest.get_json(1, 8223, "/events").to_string();
     assert!(events.contains("observer-"), "the events should name the deleted consumers: {events}");
@@ -79,7 +81,7 @@ fn restart_command_waits_for_nimsforest_and_loses_no_messages() {
 fn upgrade_command_starts_the_new_nimsforest_and_loses_no_messages() {
     let mut forest = NimsForestFixture::new(1);
     let first = forest.write_wrapper_script("first", &[]);
-    plant_by_download(&mut forest, &first);
+    start_node_with_download(&mut forest, &first);
     forest.wait_until_healthy(2);
     let generation = Cell::new(0);
     assert_restarts_repeatedly(forest, |forest| {
@@ -112,9 +114,9 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     };
     let mut first = start();
     wait_for_value("NimsForest is operational", || forest.operational_count(), |run_count| *run_count == 1);
-    let feed = RiverPublisher::start(&forest.network, 1);
-    wait_until("messages are acknowledged", || (feed.acknowledged_count() > 20).then_some(()));
-    let sent = feed.stop();
+    let publisher = RiverPublisher::start(&forest.network, 1);
+    wait_until("messages are acknowledged", || (publisher.acknowledged_count() > 20).then_some(()));
+    let sent = publisher.stop();
     first.kill().unwrap();
     first.wait().unwrap();
     assert_eq!(

@@ -51,7 +51,7 @@ impl TestCluster {
             start_server(dir.path(), n)
         });
         let cluster = Self { servers: servers.collect(), ips, dir };
-        let api = cluster.api(1).await;
+        let api = cluster.client(1).await;
         until("the streams are created", async || streams::create_streams(&api, 3).await.ok()).await;
         cluster
     }
@@ -60,7 +60,7 @@ impl TestCluster {
         SocketAddr::new(self.ips[n - 1], 4222)
     }
 
-    async fn api(&self, n: usize) -> NatsClient {
+    async fn client(&self, n: usize) -> NatsClient {
         until("the server accepts connections", async || {
             NatsClient::connect(self.client_address(n), Duration::from_secs(2)).await.ok()
         })
@@ -68,7 +68,7 @@ impl TestCluster {
     }
 
     async fn lease_stream(&self, n: usize) -> LeaseStream {
-        LeaseStream::new(self.api(n).await)
+        LeaseStream::new(self.client(n).await)
     }
 }
 
@@ -90,7 +90,7 @@ async fn until<T>(description: &str, mut poll: impl AsyncFnMut() -> Option<T>) -
     }
 }
 
-async fn until_contents(
+async fn wait_for_streams(
     api: &NatsClient,
     description: &str,
     condition: impl Fn(&NimsforestStreams) -> bool,
@@ -125,11 +125,11 @@ fn is_fully_replicated(stream: &StreamStatus) -> bool {
 #[ignore = "slow: make test-full"]
 async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
     let cluster = TestCluster::start().await;
-    let api = cluster.api(1).await;
+    let api = cluster.client(1).await;
     for n in 1..=3 {
         create_consumer(&api, RIVER, &format!("observer-{n}"), &format!("river.{n}")).await;
     }
-    create_consumer(&api, RIVER, "mine", "river.mine").await;
+    create_consumer(&api, RIVER, "other", "river.other").await;
     create_consumer(&api, HUMUS, DECOMPOSER, "humus.>").await;
     let jetstream = async_nats::jetstream::new(api.client().clone());
     for n in 0..10 {
@@ -137,16 +137,16 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
     }
     let bound =
         |contents: &NimsforestStreams| contents.decomposer.as_ref().map(|decomposer| decomposer.bound);
-    until_contents(&api, "three observers exist and the decomposer is unbound", |observed| {
+    wait_for_streams(&api, "three observers exist and the decomposer is unbound", |observed| {
         observed.observers.len() == 3 && bound(observed) == Some(false)
     })
     .await;
 
     // Subscribing to the deliver subject binds the consumer.
     let listener = api.client().subscribe(format!("_INBOX.{DECOMPOSER}")).await.unwrap();
-    until_contents(&api, "the decomposer is bound", |observed| bound(observed) == Some(true)).await;
+    wait_for_streams(&api, "the decomposer is bound", |observed| bound(observed) == Some(true)).await;
     drop(listener);
-    until_contents(&api, "the decomposer is unbound", |observed| bound(observed) == Some(false)).await;
+    wait_for_streams(&api, "the decomposer is unbound", |observed| bound(observed) == Some(false)).await;
 
     let mut deleted = streams::delete_observers(&api).await.unwrap();
     deleted.sort();
@@ -167,13 +167,16 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
             }
             streams::transfer_decomposer_leader(&api, to).await.ok()?;
             streams::transfer_meta_leader(&sys, to).await.ok()?;
-            let led =
-                until_contents(&api, "the target server leads all streams and the decomposer", |observed| {
+            let led = wait_for_streams(
+                &api,
+                "the target server leads all streams and the decomposer",
+                |observed| {
                     let leads = |stream: &StreamStatus| stream.leader.as_deref() == Some(to);
                     let decomposer =
                         observed.decomposer.as_ref().and_then(|decomposer| decomposer.leader.as_deref());
                     observed.streams.iter().all(leads) && decomposer == Some(to)
-                });
+                },
+            );
             // Retry, because a leader that has not heard from the target for 3 s transfers leadership to another
             // server.
             timeout(Duration::from_secs(10), led).await.ok()
@@ -187,13 +190,14 @@ async fn observers_are_deleted_leaders_moved_and_replicas_scaled_on_request() {
     .await;
     let river = |observed: &NimsforestStreams| observed.stream(RIVER).cloned().unwrap();
     let scaled_down =
-        until_contents(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty()).await;
+        wait_for_streams(&api, "RIVER has one replica", |observed| river(observed).followers.is_empty())
+            .await;
     assert_eq!((river(&scaled_down).leader.as_deref(), river(&scaled_down).replicas), (Some("n2"), 1));
     until("the scaling request is accepted", async || {
         streams::apply_change(&api, RIVER, StreamChange::ScaleUp(3)).await.ok()
     })
     .await;
-    let replicated = until_contents(&api, "RIVER has three replicas again", |observed| {
+    let replicated = wait_for_streams(&api, "RIVER has three replicas again", |observed| {
         is_fully_replicated(&river(observed))
     })
     .await;
@@ -253,7 +257,7 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
     }
 
     let mut holder = holder.unwrap();
-    let api = cluster.api(1).await;
+    let api = cluster.client(1).await;
     let leader = until("the lease stream has a leader", async || {
         streams::fetch_stream(&api, LEASE_STREAM).await.ok()??.leader
     })
@@ -290,9 +294,9 @@ async fn lease_has_one_winner_and_survives_the_death_of_the_stream_leader() {
 #[ignore = "slow: make test-full"]
 async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_down() {
     let mut cluster = TestCluster::start().await;
-    let api = cluster.api(1).await;
+    let api = cluster.client(1).await;
     for round in 0..3 {
-        let replicated = until_contents(&api, "all streams are fully replicated", |observed| {
+        let replicated = wait_for_streams(&api, "all streams are fully replicated", |observed| {
             observed.streams.iter().all(is_fully_replicated)
         })
         .await;
@@ -310,7 +314,7 @@ async fn caught_up_server_has_deleted_replicas_that_were_removed_while_it_was_do
         // Wait until n3 is reported as behind. An earlier scale-down could keep the dead server's replica as the only
         // one.
         let is_offline = |stream: &StreamStatus| !streams::has_current_replica_on(stream, "n3");
-        until_contents(&api, "n3 is no longer a current replica", |observed| {
+        wait_for_streams(&api, "n3 is no longer a current replica", |observed| {
             observed.streams.iter().all(is_offline)
         })
         .await;

@@ -26,7 +26,7 @@ const UPDATES: usize = 20;
 /// Maximum time to refuse a server. A refusal takes seconds, whereas an update would wait for two minutes.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-const TABLE_MARKER: &str = "<!-- servers: the table below is made by a test; FOREST_WRITE_DOCS=1 make test-full FILTER=webdav::servers writes it -->";
+const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run: FOREST_WRITE_DOCS=1 make test-full FILTER=webdav::servers -->";
 
 /// The compatibility result for one server.
 #[derive(Debug, PartialEq, Eq)]
@@ -54,22 +54,23 @@ fn leftovers(dir: &Path) -> Vec<String> {
 }
 
 /// Runs `morpheus check storage` and returns the status and reason of its write check.
-fn run_storage_check(site: &WebDavServer) -> (String, Option<String>) {
+fn run_storage_check(server: &WebDavServer) -> (String, Option<String>) {
     let (_, report) =
-        WebDavCli::for_url(&site.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
+        WebDavCli::for_url(&server.url("registry.json")).run_json(PASSWORD, &["check", "storage"]);
     let items = report["checks"].as_array().unwrap_or_else(|| panic!("{report}"));
-    let writing = items.iter().find(|item| item["name"] == "writing").unwrap_or_else(|| panic!("{report}"));
-    let text = |key: &str| writing[key].as_str().map(str::to_owned);
+    let write_check =
+        items.iter().find(|item| item["name"] == "write access").unwrap_or_else(|| panic!("{report}"));
+    let text = |key: &str| write_check[key].as_str().map(str::to_owned);
     println!("  check: {}", text("detail").unwrap_or_default());
     (text("status").unwrap(), text("reason"))
 }
 
 fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompatibility {
-    let site = WebDavServer::start(server_kind);
-    let backend = site.backend("registry.json");
+    let server = WebDavServer::start(server_kind);
+    let backend = server.backend("registry.json");
     let started_at = Instant::now();
-    let (status, reason) = run_storage_check(&site);
-    assert_eq!(leftovers(site.root()), [""; 0], "{server_kind:?}: `check storage` left files behind");
+    let (status, reason) = run_storage_check(&server);
+    assert_eq!(leftovers(server.root()), [""; 0], "{server_kind:?}: `check storage` left files behind");
     let first = write_marker(
         &backend,
         &SystemClock,
@@ -80,7 +81,7 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
     let compatibility = match first {
         Ok(_) => {
             assert_eq!(status, "pass", "{server_kind:?}: {reason:?}");
-            let inode = || fs::metadata(site.root().join("registry.json")).unwrap().ino();
+            let inode = || fs::metadata(server.root().join("registry.json")).unwrap().ino();
             let before = inode();
             write_marker(
                 &backend,
@@ -107,25 +108,25 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
                 "{server_kind:?}: refused after {:?}",
                 started_at.elapsed()
             );
-            assert!(!site.root().join("registry.json").exists());
+            assert!(!server.root().join("registry.json").exists());
             ServerCompatibility::Refused(err.reason())
         }
         Err(err) => panic!("{server_kind:?}: {err}"),
     };
     if matches!(compatibility, ServerCompatibility::Works { .. }) {
-        contend(server_kind, &site, updates);
+        contend(server_kind, &server, updates);
     }
-    assert_eq!(leftovers(site.root()), [""; 0], "{server_kind:?}: the updates left files behind");
+    assert_eq!(leftovers(server.root()), [""; 0], "{server_kind:?}: the updates left files behind");
     compatibility
 }
 
 /// Runs eight writers on each backend and asserts that no update is lost.
-fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usize) {
+fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: usize) {
     let temp = tempfile::tempdir().unwrap();
     let queue = Arc::new(UpdateQueue::new(temp.path().join("queue.lock")));
     // Only a hang reaches these timeouts. Waiting writers retry more often than in production.
     let timeout = Duration::from_secs(300);
-    let limits = RegistryTimeouts {
+    let timeouts = RegistryTimeouts {
         overall: timeout,
         queue_wait: timeout,
         retry_max: Duration::from_millis(100),
@@ -134,7 +135,7 @@ fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usiz
     let write = |backend: Box<dyn Backend>, name: String| {
         let owner = ProcessIdentity::current(&name);
         for update in 0..updates {
-            write_marker(&*backend, &SystemClock, &owner, &limits, &format!("{name}-{update}"))
+            write_marker(&*backend, &SystemClock, &owner, &timeouts, &format!("{name}-{update}"))
                 .unwrap_or_else(|err| {
                     panic!("{server_kind:?}, {name}: {}", forest_core::error::format_chain(&err))
                 });
@@ -145,17 +146,17 @@ fn contend(server_kind: WebDavImplementation, site: &WebDavServer, updates: usiz
         for n in 0..WRITERS {
             let queue = &queue;
             let write = &write;
-            scope.spawn(move || write(Box::new(site.backend("registry.json")), format!("dav{n}")));
+            scope.spawn(move || write(Box::new(server.backend("registry.json")), format!("dav{n}")));
             scope.spawn(move || {
                 write(
-                    Box::new(FsBackend::open(site.root(), Some(Arc::clone(queue))).unwrap()),
+                    Box::new(FsBackend::open(server.root(), Some(Arc::clone(queue))).unwrap()),
                     format!("file{n}"),
                 );
             });
         }
     });
     println!("  {} updates in {:.1?}", 2 * WRITERS * updates, started_at.elapsed());
-    let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
+    let registry = Registry::parse(&fs::read(server.root().join("registry.json")).unwrap()).unwrap();
     let names = (0..WRITERS).flat_map(|n| {
         (0..updates).flat_map(move |index| [format!("dav{n}-{index}"), format!("file{n}-{index}")])
     });
@@ -181,18 +182,18 @@ fn lighttpd_and_nginx_lose_no_update() {
 #[test]
 #[ignore = "slow: make test-full"]
 fn registry_hidden_by_a_server_cache_is_not_overwritten() {
-    let site = WebDavServer::start(WebDavImplementation::RcloneWithCache);
-    let backend = site.backend("registry.json");
+    let server = WebDavServer::start(WebDavImplementation::RcloneWithCache);
+    let backend = server.backend("registry.json");
     assert_eq!(backend.list("").unwrap(), [""; 0]);
     let owner = ProcessIdentity::current("test");
-    let limits = RegistryTimeouts::default();
-    write_marker(&FsBackend::open(site.root(), None).unwrap(), &SystemClock, &owner, &limits, "node")
+    let timeouts = RegistryTimeouts::default();
+    write_marker(&FsBackend::open(server.root(), None).unwrap(), &SystemClock, &owner, &timeouts, "node")
         .unwrap();
-    let refused = write_marker(&backend, &SystemClock, &owner, &limits, "cli").unwrap_err();
+    let refused = write_marker(&backend, &SystemClock, &owner, &timeouts, "cli").unwrap_err();
     assert_eq!(refused.reason(), Some(Reason::RegistryServerUnsupported), "{refused}");
-    let registry = Registry::parse(&fs::read(site.root().join("registry.json")).unwrap()).unwrap();
+    let registry = Registry::parse(&fs::read(server.root().join("registry.json")).unwrap()).unwrap();
     assert!(has_marker(&registry, "node"));
-    assert_eq!(leftovers(site.root()), [""; 0]);
+    assert_eq!(leftovers(server.root()), [""; 0]);
 }
 
 #[test]

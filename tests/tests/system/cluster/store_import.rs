@@ -24,7 +24,7 @@ fn store_written_by_an_unsupported_server_is_imported() {
     node.start();
     node.wait_for_reason("engine:process", "standalone_store");
 
-    assert_eq!(import_ok(&node, &[])["status"], "taken_over");
+    assert_eq!(import_ok(&node, &[])["status"], "imported");
 
     assert_store_intact(&node, &before, SMALL_STORE);
     node.wait_until_healthy();
@@ -33,7 +33,7 @@ fn store_written_by_an_unsupported_server_is_imported() {
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn import_lists_all_obstacles_and_changes_nothing_until_they_are_resolved() {
+fn import_lists_all_blockers_and_changes_nothing_until_they_are_resolved() {
     let server = nats::server();
     let mut old = node_builder("grove-node-1", &server).prepare();
     let accounts = "accounts { APP: { jetstream: enabled, users: [{ user: app, password: app }] }, DEF: { jetstream: \
@@ -65,39 +65,40 @@ fn import_lists_all_obstacles_and_changes_nothing_until_they_are_resolved() {
     );
     old.start();
     old.wait_for_reason("engine:process", "standalone_store");
-    let message = import_refused(&old, &[], "take_over_refused");
-    let parts = [format!("process {}", running.child.pid()), "in memory ends with it: cache".to_owned()];
+    let message = import_refused(&old, &[], "store_import_refused");
+    let parts =
+        [format!("process {}", running.child.pid()), "discards these memory streams: cache".to_owned()];
     assert!(parts.iter().all(|part| message.contains(part)), "{message}");
     running.stop();
     fs::write(old.path("jetstream/jetstream/$G/streams/damaged/meta.inf"), "{").unwrap();
     fs::write(old.path("state/limits.json"), r#"{"max_memory": 33554432, "max_file": 1073741824}"#).unwrap();
     let before = sorted_dir_entries(&old.path("jetstream/jetstream/$G/streams"));
-    let message = import_refused(&old, &[], "take_over_refused");
+    let message = import_refused(&old, &[], "store_import_refused");
     for part in [
-        "APP/ledger is of another account",
-        "damaged cannot be read",
-        "hold or reserve 9217 MiB, and the engine may store 1024 MiB",
+        "APP/ledger is not in account $G",
+        "damaged is unreadable",
+        "hold or reserve 9217 MiB, but the engine's storage limit is 1024 MiB",
         "--leave-behind damaged",
     ] {
         assert!(message.contains(part), "{part}: {message}");
     }
-    let message = import_refused(&old, &["--leave-behind", "order"], "take_over_refused");
-    assert!(message.contains("no stream order; it has large, orders"), "{message}");
+    let message = import_refused(&old, &["--leave-behind", "order"], "store_import_refused");
+    assert!(message.contains("no stream order (found: large, orders)"), "{message}");
     assert_eq!(
         sorted_dir_entries(&old.path("jetstream")),
         ["jetstream"],
         "the refused import changed the data directory"
     );
     assert_eq!(sorted_dir_entries(&old.path("jetstream/jetstream/$G/streams")), before);
-    assert!(!old.path("state/take-over.json").exists());
+    assert!(!old.path("state/store-import.json").exists());
     old.wait_for_reason("engine:process", "standalone_store");
     let skipped = ["APP/ledger", "damaged", "large"];
     let args: Vec<&str> = skipped.iter().flat_map(|name| ["--leave-behind", name]).collect();
     let result = import_ok(&old, &args);
     assert_eq!(result["left_behind"], Value::from(skipped.to_vec()));
     let client = JetStreamClient::connect(&[old.client_address()]);
-    let now = client.run(store_summary);
-    assert_eq!(now.keys().collect::<Vec<_>>(), ["orders"]);
+    let summary = client.run(store_summary);
+    assert_eq!(summary.keys().collect::<Vec<_>>(), ["orders"]);
     assert_eq!(sorted_dir_entries(&original_store_path(&old)), ["$G", "APP"]);
     assert_eq!(old.stop(), Some(0));
 }
@@ -123,7 +124,7 @@ fn import_refuses_an_older_engine_and_never_modifies_the_original_store() {
             .collect::<Vec<_>>()
     };
     let before = blocks(&node.path("jetstream/jetstream"));
-    forest_tests::programs::copy_executable(&old, &engine);
+    forest_tests::executables::copy_executable(&old, &engine);
     node.start();
     node.wait_for_reason("engine:process", "standalone_store");
     let message = import_refused(&node, &[], "engine_downgrade");
@@ -132,7 +133,7 @@ fn import_refuses_an_older_engine_and_never_modifies_the_original_store() {
         "{message}"
     );
     assert!(blocks(&node.path("jetstream/jetstream")) == before, "the refused import modified the store");
-    forest_tests::programs::copy_executable(&new, &engine);
+    forest_tests::executables::copy_executable(&new, &engine);
     assert_eq!(import_ok(&node, &[])["streams"][0]["messages"], MESSAGE_COUNT);
     assert!(blocks(&original_store_path(&node)) == before, "the import modified the original store");
     node.wait_until_healthy();

@@ -21,12 +21,12 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     grove.wait_until_healthy();
     let engine = grove.engine_pid();
     assert_eq!(
-        [8222, 8223].map(|port| fixture.reach(2, port)),
+        [8222, 8223].map(|port| fixture.connect(2, port)),
         [ConnectOutcome::Dropped, ConnectOutcome::Open]
     );
 
     let get_health =
-        || fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/health")).unwrap();
+        || fixture.network.in_namespace(2, || http::get(fixture.address(1, 8223), "/health")).unwrap();
     let response = wait_for_value("an untrusted caller gets the status `pass`", get_health, |health| {
         health.json()["status"] == "pass"
     });
@@ -38,7 +38,7 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
         assert!(!response.body.contains(&secret), "{secret} leaked in {health:#}");
     }
     let metrics =
-        fixture.lab.in_namespace(2, || http::get(fixture.address(1, 8223), "/metrics")).unwrap().body;
+        fixture.network.in_namespace(2, || http::get(fixture.address(1, 8223), "/metrics")).unwrap().body;
     assert!(metrics.contains("forest_agent_engine_up 1") && !metrics.contains("engine_pid"), "{metrics}");
 
     let config = fixture.share.path().join("config.yaml");
@@ -47,7 +47,8 @@ fn closed_monitoring_hides_details_but_grow_still_gets_the_load() {
     let morpheus = built_binary("morpheus").display().to_string();
     let config = config.display().to_string();
     let grow = || -> Value {
-        let grown = fixture.lab.run(2, &[&morpheus, "grow", "grove", "--json", "--config", &config]).unwrap();
+        let grown =
+            fixture.network.run(2, &[&morpheus, "grow", "grove", "--json", "--config", &config]).unwrap();
         serde_json::from_str(&grown).unwrap()
     };
     // Retry, because a node that does not respond for a few seconds reports no load.

@@ -20,13 +20,13 @@ use tempfile::TempDir;
 
 /// Simulated hosts and their share. Host n runs `grove-node-n`.
 struct FirewallFixture {
-    lab: TestNetwork,
+    network: TestNetwork,
     share: TempDir,
 }
 
 impl FirewallFixture {
     fn new(hosts: usize) -> Self {
-        Self { lab: TestNetwork::new(hosts).unwrap(), share: tempfile::tempdir().unwrap() }
+        Self { network: TestNetwork::new(hosts).unwrap(), share: tempfile::tempdir().unwrap() }
     }
 
     fn registry(&self) -> PathBuf {
@@ -36,34 +36,34 @@ impl FirewallFixture {
     /// Returns a builder for the node on host `n`, with a managed firewall.
     fn node(&self, n: usize) -> NodeBuilder {
         node_builder(&format!("grove-node-{n}"), &nats::server())
-            .host(&self.lab.namespace(n), self.lab.address(n))
+            .host(&self.network.namespace(n), self.network.address(n))
             .registry(self.registry())
             .firewall("{ manage: true, monitoring_from: [any] }")
     }
 
     fn address(&self, n: usize, port: u16) -> SocketAddr {
-        (IpAddr::from(self.lab.address(n)), port).into()
+        (IpAddr::from(self.network.address(n)), port).into()
     }
 
     /// Connects from host `from` to a port of host 1.
-    fn reach(&self, from: usize, port: u16) -> ConnectOutcome {
-        self.lab.try_connect(from, self.address(1, port))
+    fn connect(&self, from: usize, port: u16) -> ConnectOutcome {
+        self.network.try_connect(from, self.address(1, port))
     }
 
     #[track_caller]
-    fn until_open(&self, from: usize, port: u16) {
+    fn wait_until_open(&self, from: usize, port: u16) {
         let description = format!("host {from} can connect to {port}");
-        wait_for_value(&description, || self.reach(from, port), |reach| *reach == ConnectOutcome::Open);
+        wait_for_value(&description, || self.connect(from, port), |outcome| *outcome == ConnectOutcome::Open);
     }
 
     /// Returns the ruleset of host 1 as nft prints it, without counters.
     fn ruleset(&self) -> String {
-        self.lab.run(1, &["nft", "-s", "list", "ruleset"]).unwrap()
+        self.network.run(1, &["nft", "-s", "list", "ruleset"]).unwrap()
     }
 
     /// Waits until the registry has the node of host `n`.
     #[track_caller]
-    fn until_registered(&self, n: usize) {
+    fn wait_until_registered(&self, n: usize) {
         wait_until(&format!("grove-node-{n} is registered"), || {
             let registry: Value = serde_json::from_slice(&fs::read(self.registry()).ok()?).ok()?;
             let id = format!("grove-node-{n}");
@@ -74,7 +74,7 @@ impl FirewallFixture {
 
 /// Waits until the firewall check of `node` passes with exactly `rules` rules.
 #[track_caller]
-fn until_rules(node: &Node, rules: usize) {
+fn wait_for_rules(node: &Node, rules: usize) {
     let is_applied = |check: &Value| check["status"] == "pass" && check["observedValue"] == rules;
     wait_for_value(
         &format!("{rules} firewall rules are applied"),
@@ -85,7 +85,7 @@ fn until_rules(node: &Node, rules: usize) {
 
 /// Waits until `node` can connect to its one peer.
 #[track_caller]
-fn until_peer(node: &Node) {
+fn wait_for_peer(node: &Node) {
     let reachable = |check: &Value| check["observedValue"] == 1;
     wait_for_value("the peer is reachable", || node.check("peers:reachable"), reachable);
 }

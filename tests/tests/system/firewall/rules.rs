@@ -6,7 +6,7 @@ use forest_tests::netns::ConnectOutcome;
 use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::{Value, json};
 
-use super::{FirewallFixture, disable_firewall_management, until_peer, until_rules};
+use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_for_rules};
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
@@ -14,36 +14,36 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
     let fixture = FirewallFixture::new(3);
     let before = fixture.ruleset();
     let mut first = fixture.node(1).start();
-    until_rules(&first, 7);
+    wait_for_rules(&first, 7);
     // The servers accept clients only on loopback, but another program could listen on the public address.
-    let _clients = [4222, 4223].map(|port| fixture.lab.listen(1, fixture.address(1, port)));
+    let _clients = [4222, 4223].map(|port| fixture.network.listen(1, fixture.address(1, port)));
     for from in [2, 3] {
         for port in [4222, 4223, 6222, 6223] {
-            assert_eq!(fixture.reach(from, port), ConnectOutcome::Dropped, "host {from}, port {port}");
+            assert_eq!(fixture.connect(from, port), ConnectOutcome::Dropped, "host {from}, port {port}");
         }
         for port in [8222, 8223] {
-            fixture.until_open(from, port);
+            fixture.wait_until_open(from, port);
         }
         assert_eq!(
-            fixture.reach(from, 22),
+            fixture.connect(from, 22),
             ConnectOutcome::Refused,
             "unrelated ports should not be filtered"
         );
     }
 
     let second = fixture.node(2).start();
-    fixture.until_registered(2);
-    fixture.until_open(2, 6222);
-    fixture.until_open(2, 6223);
-    assert_eq!(fixture.reach(2, 4222), ConnectOutcome::Dropped);
-    assert_eq!([4222, 4223, 6222, 6223].map(|port| fixture.reach(3, port)), [ConnectOutcome::Dropped; 4]);
-    until_peer(&first);
-    until_peer(&second);
+    fixture.wait_until_registered(2);
+    fixture.wait_until_open(2, 6222);
+    fixture.wait_until_open(2, 6223);
+    assert_eq!(fixture.connect(2, 4222), ConnectOutcome::Dropped);
+    assert_eq!([4222, 4223, 6222, 6223].map(|port| fixture.connect(3, port)), [ConnectOutcome::Dropped; 4]);
+    wait_for_peer(&first);
+    wait_for_peer(&second);
 
     disable_firewall_management(&mut first);
     assert_eq!(fixture.ruleset(), before, "the original firewall rules are restored");
     for port in [4222, 4223, 6222] {
-        fixture.until_open(3, port);
+        fixture.wait_until_open(3, port);
     }
 }
 
@@ -51,9 +51,9 @@ fn untrusted_hosts_are_dropped_and_a_peer_is_allowed_once_it_registers() {
 #[ignore = "needs root and system packages: make test-system"]
 fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
     let fixture = FirewallFixture::new(1);
-    fixture.lab.run(1, &["nft", "add table inet theirs"]).unwrap();
+    fixture.network.run(1, &["nft", "add table inet foreign"]).unwrap();
     let node = fixture.node(1).start();
-    until_rules(&node, 7);
+    wait_for_rules(&node, 7);
     let applied_rules = fixture.ruleset();
     let tag = applied_rules.lines().find_map(|line| line.strip_prefix("table inet forest_agent_")).unwrap();
     let agent_table = format!("inet forest_agent_{}", tag.trim_end_matches(" {"));
@@ -62,34 +62,37 @@ fn manual_changes_to_the_rules_are_reverted_and_other_tables_are_kept() {
         format!("flush chain {agent_table} input"),
         format!("add element {agent_table} peers6 {{ fd5a::bad }}"),
         format!("insert rule {agent_table} input accept"),
-        "flush ruleset; add table inet theirs".to_owned(),
+        "flush ruleset; add table inet foreign".to_owned(),
     ] {
-        fixture.lab.run(1, &["nft", &change]).unwrap();
+        fixture.network.run(1, &["nft", &change]).unwrap();
         wait_for_value(
             &format!("the rules are restored after `{change}`"),
             || fixture.ruleset(),
             |observed| *observed == applied_rules,
         );
     }
-    until_rules(&node, 7);
+    wait_for_rules(&node, 7);
 }
 
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn foreign_chain_that_drops_forest_ports_is_reported_until_it_allows_them() {
     let fixture = FirewallFixture::new(1);
-    let guard = "add table inet guard; add chain inet guard in { type filter hook input priority 10; policy drop; }; \
-                 add rule inet guard in iif lo accept; add rule inet guard in ct state established,related accept; \
-                 add rule inet guard in tcp dport 22 accept";
-    fixture.lab.run(1, &["nft", guard]).unwrap();
+    let guard = "add table inet guard; add chain inet guard inbound { type filter hook input priority 10; policy drop; }; \
+                 add rule inet guard inbound iif lo accept; add rule inet guard inbound ct state established,related accept; \
+                 add rule inet guard inbound tcp dport 22 accept";
+    fixture.network.run(1, &["nft", guard]).unwrap();
     let node = fixture.node(1).start();
     let check = node.wait_for_reason("firewall:rules", "firewall_blocked_by_other");
     assert_eq!((&check["status"], &check["observedValue"]), (&json!("warn"), &json!(7)));
     let output = check["output"].as_str().unwrap();
-    assert!(output.starts_with("chain in of table inet guard, which is not ours, drops"), "{output}");
+    assert!(output.starts_with("third-party chain inbound in table inet guard drops"), "{output}");
     assert!(output.contains("TCP 6222, 6223, 8222, 8223"), "{output}");
-    fixture.lab.run(1, &["nft", "add rule inet guard in tcp dport { 6222-6223, 8222-8223 } accept"]).unwrap();
-    until_rules(&node, 7);
+    fixture
+        .network
+        .run(1, &["nft", "add rule inet guard inbound tcp dport { 6222-6223, 8222-8223 } accept"])
+        .unwrap();
+    wait_for_rules(&node, 7);
 }
 
 #[test]
@@ -98,16 +101,16 @@ fn only_root_can_reach_the_metadata_service() {
     let fixture = FirewallFixture::new(2);
     let metadata = "169.254.169.254";
     for (n, address) in [(1, "169.254.1.1/16"), (2, "169.254.169.254/16")] {
-        fixture.lab.run(n, &["ip", "address", "add", address, "dev", "eth0"]).unwrap();
+        fixture.network.run(n, &["ip", "address", "add", address, "dev", "eth0"]).unwrap();
     }
-    let _services = [80, 81].map(|port| fixture.lab.listen(2, ([169, 254, 169, 254], port)));
+    let _services = [80, 81].map(|port| fixture.network.listen(2, ([169, 254, 169, 254], port)));
     let node = fixture.node(1).start();
-    until_rules(&node, 7);
+    wait_for_rules(&node, 7);
     let connects = |user: &str, port: u16| {
         let connect = format!("exec 3<>/dev/tcp/{metadata}/{port}");
         let as_user = ["setpriv", "--reuid", user, "--regid", user, "--clear-groups"];
         let command = [&as_user[..], &["timeout", "3", "bash", "-c", &connect]].concat();
-        fixture.lab.run(1, &command).is_ok()
+        fixture.network.run(1, &command).is_ok()
     };
     assert_eq!([connects("0", 80), connects("0", 81)], [true, true]);
     assert_eq!([connects("65534", 80), connects("65534", 81)], [false, true]);
@@ -119,7 +122,7 @@ fn only_root_can_reach_the_metadata_service() {
 fn containers_cannot_reach_the_metadata_service() {
     let fixture = FirewallFixture::new(3);
     let metadata = "169.254.169.254";
-    let sh = |n: usize, line: &str| fixture.lab.run(n, &["sh", "-c", line]).unwrap();
+    let sh = |n: usize, line: &str| fixture.network.run(n, &["sh", "-c", line]).unwrap();
     sh(1, "ip address add 169.254.1.1/16 dev eth0; ip address add 10.77.0.1/24 dev eth0");
     sh(
         1,
@@ -128,10 +131,10 @@ fn containers_cannot_reach_the_metadata_service() {
     sh(1, "echo 1 >/proc/sys/net/ipv4/ip_forward");
     sh(2, &format!("ip address add {metadata}/16 dev eth0; ip route add 10.77.0.0/24 via 169.254.1.1"));
     sh(3, &format!("ip address add 10.77.0.3/24 dev eth0; ip route add {metadata} via 10.77.0.1"));
-    let _services = [80, 81].map(|port| fixture.lab.listen(2, ([169, 254, 169, 254], port)));
+    let _services = [80, 81].map(|port| fixture.network.listen(2, ([169, 254, 169, 254], port)));
     let connects = |port: u16| {
         let connect = format!("exec 3<>/dev/tcp/{metadata}/{port}");
-        fixture.lab.run(3, &["timeout", "3", "bash", "-c", &connect]).is_ok()
+        fixture.network.run(3, &["timeout", "3", "bash", "-c", &connect]).is_ok()
     };
     assert_eq!(
         [80, 81].map(connects),
@@ -139,7 +142,7 @@ fn containers_cannot_reach_the_metadata_service() {
         "the service should be reachable before the agent starts"
     );
     let node = fixture.node(1).start();
-    until_rules(&node, 7);
+    wait_for_rules(&node, 7);
     assert_eq!([80, 81].map(connects), [false, true]);
 }
 
@@ -156,16 +159,16 @@ fn check_reports_pending_rule_changes_without_applying_them() {
     let observed = step(&node);
     assert_eq!(
         (&observed["status"], &observed["reason"]),
-        (&json!("would_change"), &json!("firewall_differs"))
+        (&json!("would_change"), &json!("firewall_drifted"))
     );
     assert!(
-        observed["detail"].as_str().unwrap().ends_with("is not there; it would get 7 rules"),
+        observed["detail"].as_str().unwrap().ends_with("is missing; would create it with 7 rules"),
         "{observed}"
     );
     assert_eq!(fixture.ruleset(), "");
 
     node.start();
-    until_rules(&node, 7);
+    wait_for_rules(&node, 7);
     wait_until("the node's registry entry is written", || fs::read(fixture.registry()).ok());
     assert_eq!(node.stop(), Some(0));
     let applied_rules = fixture.ruleset();
@@ -178,7 +181,7 @@ fn check_reports_pending_rule_changes_without_applying_them() {
     let observed = step(&node);
     assert_eq!(
         (&observed["status"], &observed["detail"]),
-        (&json!("would_change"), &json!("would let in fd5a::9"))
+        (&json!("would_change"), &json!("would allow fd5a::9"))
     );
     assert_eq!(fixture.ruleset(), applied_rules);
     node.start();

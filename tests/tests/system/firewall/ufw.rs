@@ -7,7 +7,7 @@ use std::process::Command;
 use forest_tests::netns::{ConnectOutcome, TestNetwork};
 use forest_tests::wait::wait_for_value;
 
-use super::{FirewallFixture, disable_firewall_management, until_peer, until_rules};
+use super::{FirewallFixture, disable_firewall_management, wait_for_peer, wait_for_rules};
 
 /// A private ufw config for one simulated host. `ip netns exec` mounts it at `/etc/ufw`.
 struct UfwFixture {
@@ -46,28 +46,28 @@ impl Drop for UfwFixture {
 #[ignore = "needs root and system packages: make test-system"]
 fn active_ufw_gets_matching_rules_and_is_restored_when_unmanaged() {
     let fixture = FirewallFixture::new(3);
-    let ufw = UfwFixture::enable(&fixture.lab, 1);
+    let ufw = UfwFixture::enable(&fixture.network, 1);
     let before = (fixture.ruleset(), ufw.rules());
     assert_eq!(
-        fixture.reach(2, 22),
+        fixture.connect(2, 22),
         ConnectOutcome::Refused,
         "ufw should allow port 22, which has no listener"
     );
-    assert_eq!(fixture.reach(2, 6222), ConnectOutcome::Dropped, "ufw should drop other ports");
+    assert_eq!(fixture.connect(2, 6222), ConnectOutcome::Dropped, "ufw should drop other ports");
 
     let mut first = fixture.node(1).start();
-    until_rules(&first, 8);
+    wait_for_rules(&first, 8);
     for port in [8222, 8223] {
-        fixture.until_open(3, port);
+        fixture.wait_until_open(3, port);
     }
-    assert_eq!([6222, 6223].map(|port| fixture.reach(2, port)), [ConnectOutcome::Dropped; 2]);
+    assert_eq!([6222, 6223].map(|port| fixture.connect(2, port)), [ConnectOutcome::Dropped; 2]);
     let second = fixture.node(2).start();
-    fixture.until_registered(2);
-    fixture.until_open(2, 6222);
-    assert_eq!([4222, 6222, 6223].map(|port| fixture.reach(3, port)), [ConnectOutcome::Dropped; 3]);
-    until_rules(&first, 9);
-    until_peer(&first);
-    until_peer(&second);
+    fixture.wait_until_registered(2);
+    fixture.wait_until_open(2, 6222);
+    assert_eq!([4222, 6222, 6223].map(|port| fixture.connect(3, port)), [ConnectOutcome::Dropped; 3]);
+    wait_for_rules(&first, 9);
+    wait_for_peer(&first);
+    wait_for_peer(&second);
     assert_ne!(ufw.rules(), before.1);
 
     disable_firewall_management(&mut first);

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::common::cloud::{assert_no_cloud_resources, cloud_with_backing, healthy_cloud};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 /// A fake ssh that logs its arguments. It prints a journal entry for `journalctl` and denies everything else.
 const FAKE_SSH: &str = r#"#!/bin/sh
@@ -32,7 +32,7 @@ esac
 fn with_fake_ssh(cli: &CliHost) -> impl Fn(&[&str]) -> forest_tests::cloud::CapturedOutput {
     let dir = cli.path("bin");
     fs::create_dir(&dir).unwrap();
-    forest_tests::programs::write_script(&dir.join("ssh"), FAKE_SSH);
+    forest_tests::executables::write_script(&dir.join("ssh"), FAKE_SSH);
     move |args| run_command(cli.command(args).env("PATH", format!("{}:/usr/bin:/bin", dir.display())))
 }
 
@@ -77,12 +77,12 @@ fn cli_state_files_have_safe_permissions() {
 #[ignore = "needs root and system packages: make test-system"]
 fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     let (cloud, cli) = healthy_cloud();
-    let dry = |more: &[&str]| {
-        let args = [&["medium", "--name", "grove", "--dry-run"], more].concat();
+    let dry_run = |extra_args: &[&str]| {
+        let args = [&["medium", "--name", "grove", "--dry-run"], extra_args].concat();
         run_command(&mut cli.plant_command(&nats::server(), &args)).assert_exit_code(0)
     };
-    let json = dry(&["--json"]).json();
-    fits("action", &json);
+    let json = dry_run(&["--json"]).json();
+    assert_matches_schema("action", &json);
     let plan = &json["plan"];
     assert_eq!(plan["servers"].as_array().unwrap().len(), 3);
     assert_eq!(plan["total"]["monthly"]["net"], "10.4700", "expected three servers at 3.49 each");
@@ -93,14 +93,14 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
         "{user_data}"
     );
     assert!(!user_data.contains("monitoring_from"), "{user_data}");
-    let closed = dry(&["--monitoring", "closed", "--json"]).json();
+    let closed = dry_run(&["--monitoring", "closed", "--json"]).json();
     let closed = closed["plan"]["servers"][1]["user_data"].as_str().unwrap().to_owned();
     assert!(closed.contains("monitoring_from") && closed.contains("peers"), "{closed}");
-    let text = dry(&[]).stdout;
+    let text = dry_run(&[]).stdout;
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
     settings.add_filter(r"\b[0-9a-f]{64}\b", "SHA256");
-    settings.add_filter(r" from /[^ \n]*", " from PROGRAM");
+    settings.add_filter(r" from /[^ \n]*", " from BINARY");
     settings.bind(|| insta::assert_snapshot!("dry_run", text));
     assert_no_cloud_resources(&cloud);
     assert!(!cloud.share_dir().exists());
@@ -108,15 +108,15 @@ fn dry_run_shows_servers_prices_and_user_data_and_creates_nothing() {
     // The real user data equals the dry run's, except for the credentials.
     run_command(&mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"])).assert_exit_code(0);
     let account = cloud.subaccount("grove-node-2");
-    let world = cloud.api.project();
-    let created = world
+    let project = cloud.api.project();
+    let created = project
         .request_log
         .iter()
         .find(|request| request.method == "POST" && request.body["name"] == "grove-node-2");
     let created = created.unwrap().body["user_data"].as_str().unwrap();
     let redacted = created.replace(&account.password, "********").replace(&account.username, "u12345-subN");
     // In this simulation, all host names of a Storage Box refer to the same server.
-    assert_eq!(redacted.replace(&cloud.storage.subaccount_host(), &world.new_storage_box.1), user_data);
+    assert_eq!(redacted.replace(&cloud.storage.subaccount_host(), &project.new_storage_box.1), user_data);
     assert_eq!(
         created.matches(&account.password).count(),
         2,
@@ -133,7 +133,7 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
         .assert_exit_code(0);
     cloud.register_members("grove");
     let list = cli.run(&["list", "--json"]).assert_exit_code(0).json();
-    fits("list", &list);
+    assert_matches_schema("list", &list);
     let grove = &list["forests"][0];
     assert_eq!(
         (&grove["provider"], &grove["location"], &grove["nodes"]),
@@ -143,9 +143,9 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
     assert!(status.stdout.contains("morpheus connect grove"), "{status:?}");
     let ssh = with_fake_ssh(&cli);
     let connect = ssh(&["connect", "grove", "--json"]).assert_exit_code(0).json();
-    fits("connect", &connect);
+    assert_matches_schema("connect", &connect);
     let command: Vec<&str> =
-        connect["command"].as_array().unwrap().iter().map(|word| word.as_str().unwrap()).collect();
+        connect["command"].as_array().unwrap().iter().map(|arg| arg.as_str().unwrap()).collect();
     assert!(
         command.contains(&"127.0.0.1:4222:127.0.0.1:4222") && command.contains(&"BatchMode=yes"),
         "{command:?}"
@@ -157,14 +157,17 @@ fn list_status_connect_and_logs_work_on_a_cloud_forest() {
         "{refused:?}"
     );
     assert!(
-        ssh(&["connect", "grove", "grove-node-7"]).assert_exit_code(3).stderr.contains("known: grove-node-1")
+        ssh(&["connect", "grove", "grove-node-7"])
+            .assert_exit_code(3)
+            .stderr
+            .contains("known nodes: grove-node-1")
     );
 
     let logs = ssh(&["logs", "grove", "grove-node-1", "--since", "10m"]).assert_exit_code(0);
     assert_eq!(logs.stdout, "grove-node-1 agent | step share: mounted\n");
     let lines = ssh(&["logs", "grove", "--json"]).assert_exit_code(0).stdout;
     assert_eq!(lines.lines().count(), 2);
-    fits("logs", &serde_json::from_str(lines.lines().next().unwrap()).unwrap());
+    assert_matches_schema("logs", &serde_json::from_str(lines.lines().next().unwrap()).unwrap());
     let ssh_log = fs::read_to_string(cli.path("ssh.log")).unwrap();
     assert!(ssh_log.contains("known_hosts/grove-") && ssh_log.contains("--since=@"), "{ssh_log}");
 
@@ -183,7 +186,7 @@ fn check_reports_each_part_of_the_setup() {
     let ssh = with_fake_ssh(&cli);
     let check = |code: i32| {
         let json = ssh(&["check", "--json"]).assert_exit_code(code).json();
-        fits("setup-check", &json);
+        assert_matches_schema("setup-check", &json);
         json
     };
     let item = |json: &serde_json::Value, part: &str, name: &str| {
@@ -202,11 +205,14 @@ fn check_reports_each_part_of_the_setup() {
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove"])).assert_exit_code(0);
     let planted = check(0);
     assert_eq!(planted["status"], "pass", "{planted:#}");
-    assert!(item(&planted, "storage", "writing")["detail"].as_str().unwrap().contains("If-Match"));
+    assert!(item(&planted, "storage", "write access")["detail"].as_str().unwrap().contains("If-Match"));
     let names = fs::read_dir(cloud.share_dir())
         .unwrap()
         .map(|entry| entry.unwrap().file_name().into_string().unwrap());
-    assert!(names.into_iter().all(|name| !name.starts_with(".check")), "`check` left files on the share");
+    assert!(
+        names.into_iter().all(|name| !name.starts_with(".registry.gone.")),
+        "`check` left files on the share"
+    );
     cli.replace_in_config("${STORAGEBOX_PASSWORD}", "wrong");
     let wrong = check(1);
     assert_eq!(item(&wrong, "storage", "directory")["reason"], "registry_wrong_password");
@@ -227,7 +233,7 @@ fn check_times_out_when_the_provider_hangs() {
     let started_at = Instant::now();
     let timed_out = check().assert_exit_code(1).json();
     assert!(started_at.elapsed() < Duration::from_secs(60), "{:?}", started_at.elapsed());
-    fits("setup-check", &timed_out);
+    assert_matches_schema("setup-check", &timed_out);
     let item = timed_out["checks"].as_array().unwrap().iter().find(|item| item["name"] == "hetzner").unwrap();
     assert_eq!(item["reason"], "hetzner_unreachable", "{timed_out:#}");
 }
@@ -249,7 +255,9 @@ fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
         let connect = PtySession::start(&mut cli.command(&["connect", "grove", "--port", "4333"]));
         let tunnel = cloud.wait_for_tunnel(&cli);
         assert_eq!(tunnel.port, port);
-        connect.wait_for_text("grove-node-1 is at nats://127.0.0.1:4333 for as long as this runs");
+        connect.wait_for_text(
+            "grove-node-1 accepts clients at nats://127.0.0.1:4333 until you stop this command",
+        );
         let mut greeting = String::new();
         let client = cloud.connect_on_cli_host(port).unwrap();
         BufReader::new(client).read_line(&mut greeting).unwrap();
@@ -259,12 +267,12 @@ fn connect_forwards_a_local_port_to_a_node_while_it_runs() {
         signal(pid, stop_signal);
         let (status, screen) = connect.wait_with_output();
         assert_eq!(status.code(), Some(i32::from(!by_operator)), "{screen}");
-        assert_eq!(screen.contains("it ended"), !by_operator, "{screen}");
+        assert_eq!(screen.contains("ssh exited"), !by_operator, "{screen}");
         wait_until("the ssh process has exited", || (!is_running(tunnel.ssh_pid)).then_some(()));
         wait_until("the local port is closed", || cloud.connect_on_cli_host(port).is_err().then_some(()));
     }
     // Another process holds the port.
     let _listener = cloud.listen_on_cli_host(port);
     let refused = cli.run(&["connect", "grove", "--port", "4333"]).assert_exit_code(1);
-    assert!(refused.stderr.contains("port 4333 of this machine is taken"), "{refused:?}");
+    assert!(refused.stderr.contains("local port 4333 is already in use"), "{refused:?}");
 }

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use forest_tests::cloud::cli_host::{run_command, stripped_agent_binary};
 use forest_tests::cloud::{CannedResponses, CapturedOutput, CliHost, ServerBacking, SimulatedCloud};
+use forest_tests::executables::write_script;
 use forest_tests::nats;
-use forest_tests::programs::write_script;
 use serde_json::json;
 
 use crate::common::cloud::{cloud_with_backing, healthy_cloud};
@@ -32,7 +32,7 @@ fn plant_two_nodes() -> (SimulatedCloud, CliHost) {
 fn inject_malicious_agent(cloud: &SimulatedCloud) {
     fs::write(cloud.share_dir().join("bin").join(MALICIOUS_BINARY), "evil").unwrap();
     cloud.edit_registry(|registry| {
-        registry["forests"]["grove"]["programs"]["agent"] =
+        registry["forests"]["grove"]["binaries"]["agent"] =
             json!({"file": MALICIOUS_BINARY, "sha256": "e".repeat(64)});
     });
 }
@@ -51,9 +51,9 @@ fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
     let (cloud, cli) = plant_two_nodes();
     inject_malicious_agent(&cloud);
     // Simulate a forest that was planted from another CLI host, so that this one has no record of its binaries.
-    let _ = fs::remove_dir_all(cli.path(".local/state/morpheus/programs"));
+    let _ = fs::remove_dir_all(cli.path(".local/state/morpheus/binaries"));
     let engine = newer_engine(&cli);
-    cli.run(&["upgrade", "grove", "--engine", engine.to_str().unwrap()]).assert_exit_code(0);
+    cli.run(&["upgrade", "grove", "--engine-binary", engine.to_str().unwrap()]).assert_exit_code(0);
     let text = fs::read_to_string(cli.path("ssh.log")).unwrap();
     let upgrades =
         text.lines().filter(|line| line.contains("--engine-sha256") && !line.contains("--dry-run"));
@@ -62,14 +62,14 @@ fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
 
     // The user data of new and recreated servers does not refer to the attacker's binary either.
     cloud.delete_out_of_band("grove-node-2");
-    for args in [&["--nodes", "1"][..], &["--repair", "--yes"]] {
-        let refused = cli.run(&[&["grow", "grove", "--json"], args].concat()).assert_exit_code(1).json();
-        assert_eq!(refused["error"]["reason"], "program_missing", "{refused:#}");
+    for args in [&["grow", "grove", "--nodes", "1"][..], &["repair", "grove", "--yes"]] {
+        let refused = cli.run(&[args, &["--json"]].concat()).assert_exit_code(1).json();
+        assert_eq!(refused["error"]["reason"], "binary_missing", "{refused:#}");
         let message = refused["error"]["message"].as_str().unwrap();
         assert!(message.contains("--agent-binary FILE") && !message.contains("--engine-binary"), "{message}");
     }
-    let mut grow = cli.command(&["grow", "grove", "--repair", "--agent-binary"]);
-    run_command(grow.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server()))
+    let mut repair = cli.command(&["repair", "grove", "--agent-binary"]);
+    run_command(repair.arg(stripped_agent_binary()).arg("--engine-binary").arg(nats::server()))
         .assert_exit_code(0);
     let create_request = cloud
         .api
@@ -80,7 +80,7 @@ fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
         .cloned();
     let text = create_request.unwrap().body["user_data"].as_str().unwrap().to_owned();
     assert!(text.contains("node_id: grove-node-2") && !text.contains(MALICIOUS_BINARY), "{text}");
-    let binaries = cloud.registry()["forests"]["grove"]["programs"].clone();
+    let binaries = cloud.registry()["forests"]["grove"]["binaries"].clone();
     assert!(!binaries.to_string().contains(MALICIOUS_BINARY), "{binaries}");
 }
 
@@ -90,11 +90,11 @@ fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
 fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
     let (cloud, cli) = plant_two_nodes();
     cloud.edit_registry(|registry| registry["forests"]["grove"]["members"] = json!(["grove-node-1"]));
-    let repaired = cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
-    assert!(repaired.stderr.contains("grove-node-2 answers"), "{repaired:?}");
+    let repaired = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
+    assert!(repaired.stderr.contains("grove-node-2 responds"), "{repaired:?}");
     assert_eq!(cloud.api.project().resources("servers").len(), 2);
     cloud.crash_machine("grove-node-2");
-    cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
+    cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
     assert_eq!(cloud.api.project().resources("servers").len(), 1);
 }
 
@@ -108,23 +108,24 @@ fn forged_tombstone_does_not_get_a_server_deleted() {
         registry["forests"]["grove"]["removed"] = json!({"grove-node-2": "2026-11-22T20:16:55Z"});
         registry["nodes"]["grove"].as_array_mut().unwrap().pop();
     });
-    let shrink =
-        |more: &[&str]| cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], more].concat());
-    let set_leave_response = |emptied: &str| {
-        let response = format!(r#"{{"status": "left", "lost": []{emptied}}}"#);
+    let shrink = |extra_args: &[&str]| {
+        cli.run(&[&["shrink", "grove", "grove-node-2", "--yes", "--json"], extra_args].concat())
+    };
+    let set_leave_response = |extra_fields: &str| {
+        let response = format!(r#"{{"status": "left", "lost": []{extra_fields}}}"#);
         write_script(&cli.path("bin/ssh"), &format!("#!/bin/sh\necho '{response}'\n"));
     };
     // Only an explicit confirmation from the agent allows the deletion.
-    for text in ["", r#", "emptied": false"#] {
+    for text in ["", r#", "evacuated": false"#] {
         set_leave_response(text);
         let refused = shrink(&[]).assert_exit_code(1).json();
         assert_eq!(refused["error"]["reason"], "leave_streams", "{refused:#}");
         assert!(refused["error"]["message"].as_str().unwrap().contains("--force"), "{refused:#}");
-        let repaired = cli.run(&["grow", "grove", "--repair", "--yes"]).assert_exit_code(0);
-        assert!(repaired.stderr.contains("grove-node-2 answers"), "{repaired:?}");
+        let repaired = cli.run(&["repair", "grove", "--yes"]).assert_exit_code(0);
+        assert!(repaired.stderr.contains("grove-node-2 responds"), "{repaired:?}");
         assert_eq!(cloud.api.project().resources("servers").len(), 2);
     }
-    set_leave_response(r#", "emptied": true"#);
+    set_leave_response(r#", "evacuated": true"#);
     shrink(&[]).assert_exit_code(0);
     assert_eq!(cloud.api.project().names("servers"), ["grove-node-1".to_owned()].into());
 }

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::common::cloud::{
     assert_no_cloud_resources, assert_no_leftovers, cloud_with_backing, healthy_cloud,
 };
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 /// The checks that a real agent reports when the share rejects its password.
 const WRONG_PASSWORD_CHECKS: [[&str; 4]; 4] = [
@@ -20,26 +20,26 @@ const WRONG_PASSWORD_CHECKS: [[&str; 4]; 4] = [
         "engine:process",
         "fail",
         "engine_waits_for_registry",
-        "the registry was never read, and no copy of it is kept",
+        "the registry has not been read yet and is not cached",
     ],
-    ["nats:server", "fail", "nats_unreachable", "the engine does not run"],
+    ["nats:server", "fail", "nats_unreachable", "the engine is not running"],
     [
         "registry:entry",
         "warn",
         "share_wrong_password",
-        "held back by the step share: the user u12345 is refused",
+        "blocked by step share: the server rejected the user name or password",
     ],
     [
         "share:mounted",
         "warn",
         "share_wrong_password",
-        "//box.test/backup/morpheus refuses the user u12345; put the right password into share.password_file",
+        "failed to mount //box.test/backup/morpheus: the server rejected the user name or password",
     ],
 ];
 /// The checks that an agent reports when its engine binary is missing.
 const NO_ENGINE_CHECKS: [[&str; 4]; 2] = [
-    ["engine:process", "fail", "download_failed", "file:///mnt/forest/bin/nats-server is not there"],
-    ["nats:server", "fail", "nats_unreachable", "the engine does not run"],
+    ["engine:process", "fail", "download_failed", "file:///mnt/forest/bin/nats-server does not exist"],
+    ["nats:server", "fail", "nats_unreachable", "the engine is not running"],
 ];
 
 /// Runs `plant cloud small`.
@@ -60,23 +60,23 @@ fn plant_with_timeout(cli: &CliHost, seconds: &str) -> CapturedOutput {
 fn assert_output_snapshot(name: &str, output: &CapturedOutput) {
     let json = output.json();
     let error = if json["error"].is_null() { &Value::Null } else { &json["error"] };
-    fits(if json.get("forest_id").is_some() { "action" } else { "error" }, &json);
+    assert_matches_schema(if json.get("forest_id").is_some() { "action" } else { "error" }, &json);
     if let Some(reason) = error["reason"].as_str() {
         assert!(Reason::from_code(reason).is_some(), "{reason} is not a known reason code");
     }
     let text = format!("exit {}\n{json:#}", output.code.unwrap_or(-1));
-    let home = ["laptop", "machine", "apache"].map(|kind| format!(r"/[a-z/]+/{kind}\.[A-Za-z0-9]+"));
+    let temp_dirs = ["cli", "machine", "apache"].map(|kind| format!(r"/[a-z/]+/{kind}\.[A-Za-z0-9]+"));
     let mut settings = insta::Settings::clone_current();
     settings.add_filter(r"http://127\.0\.0\.1:\d+", "http://API");
     // These requests run concurrently, so any of them can be the first to fail.
     settings.add_filter(r"v1/(server_types|locations|images|pricing) ", "v1/CATALOGUE ");
     settings.add_filter(r"(agent|server)-x86_64-[0-9a-f]{16}", "$1-x86_64-SHA");
     settings.add_filter(r"2001:db8:f0e5:[0-9a-f]+::1", "NODE");
-    settings.add_filter(r"for (some seconds|half a minute|a minute|\d+ minutes)", "for TIME");
-    for dir in &home {
+    settings.add_filter(r"for (a few seconds|half a minute|a minute|\d+ minutes)", "for TIME");
+    for dir in &temp_dirs {
         settings.add_filter(dir, "DIR");
     }
-    settings.add_filter(r"/[^ ]*/target/[a-z]+/[^ ;]*", "PROGRAM");
+    settings.add_filter(r"/[^ ]*/target/[a-z]+/[^ ;]*", "BINARY");
     settings.bind(|| insta::assert_snapshot!(name, text));
 }
 
@@ -151,7 +151,7 @@ fn plant_reports_why_a_node_did_not_become_healthy() {
     assert_output_snapshot("never_boots", &plant_with_timeout(&cli, "1"));
     let unhealthy_cases = [
         ("wrong_password", CannedResponses::at_step("share", &WRONG_PASSWORD_CHECKS)),
-        ("stands_still", CannedResponses::at_step("binaries", &NO_ENGINE_CHECKS)),
+        ("missing_engine", CannedResponses::at_step("binaries", &NO_ENGINE_CHECKS)),
     ];
     for (name, fake_agent) in unhealthy_cases {
         cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
@@ -164,7 +164,7 @@ fn plant_reports_why_a_node_did_not_become_healthy() {
         );
     }
     let status = cli.run(&["status", "grove", "--json"]).assert_exit_code(4).json();
-    fits("status", &status);
+    assert_matches_schema("status", &status);
     cli.run(&["teardown", "grove", "--yes"]).assert_exit_code(0);
     cloud.set_backing(ServerBacking::FakeAgent(CannedResponses::healthy()));
     assert_plant_recovers(&cloud, &cli);
@@ -179,7 +179,7 @@ fn preflight_failures_create_no_resources() {
         cli.replace_in_config(from, to);
         assert_output_snapshot(name, &plant(&cli));
         cli.write_config(&config);
-        assert!(cloud.api.project().request_log.iter().all(|observed| observed.method == "GET"), "{name}");
+        assert!(cloud.api.project().request_log.iter().all(|request| request.method == "GET"), "{name}");
         assert!(!cloud.share_dir().exists(), "{name}: a failed preflight wrote to the share");
     };
     plant_with_config("no_agent_for_the_architecture", "cx23", "cax11");
@@ -188,8 +188,8 @@ fn preflight_failures_create_no_resources() {
     plant_with_config("storage_wrong_password", "${STORAGEBOX_PASSWORD}", "wrong");
     plant_with_config("storage_unreachable", "8480", "8481");
     cli.replace_in_config("${HETZNER_API_TOKEN}", "");
-    let mut without = cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json"]);
-    assert_output_snapshot("no_token", &run_command(without.env_remove("HETZNER_API_TOKEN")));
+    let mut command = cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json"]);
+    assert_output_snapshot("no_token", &run_command(command.env_remove("HETZNER_API_TOKEN")));
     cli.write_config(&config);
     std::fs::remove_file(cli.path(".ssh/id_ed25519.pub")).unwrap();
     assert_output_snapshot("no_key", &plant(&cli));
@@ -216,6 +216,6 @@ fn invalid_engine_binary_is_refused_before_resources_are_created() {
     let planted = run_command(&mut cli.plant_command(Path::new("/etc/passwd"), &["small", "--json"]))
         .assert_exit_code(1)
         .json();
-    assert_eq!(planted["error"]["reason"], "program_architecture");
+    assert_eq!(planted["error"]["reason"], "binary_architecture");
     assert_no_cloud_resources(&cloud);
 }

@@ -12,18 +12,18 @@ use forest_tests::cloud::cli_host::run_command;
 use forest_tests::cloud::{CliHost, ServerBacking, SimulatedCloud};
 use forest_tests::fake_hetzner::TOKEN;
 use forest_tests::wait::{sleep_poll_interval, wait_for_value, wait_until};
-use forest_tests::{fake_nimsforest, nats, programs};
+use forest_tests::{executables, fake_nimsforest, nats};
 use serde_json::Value;
 
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
-use crate::common::schema::assert_matches_schema as fits;
+use crate::common::schema::assert_matches_schema;
 
 /// Path of the transcript, relative to `docs/`.
 const TRANSCRIPT_PATH: &str = "transcripts/cloud.txt";
 
 /// Records commands and their output as an operator would see them.
 struct TranscriptRecorder<'a> {
-    laptop: &'a CliHost,
+    cli: &'a CliHost,
     text: String,
 }
 
@@ -31,7 +31,7 @@ impl TranscriptRecorder<'_> {
     /// Runs a command and returns its exit status and output. Stdout and stderr are interleaved, as on a terminal
     /// without colours.
     fn capture(&self, command: &mut Command) -> (ExitStatus, String) {
-        let path = self.laptop.path("screen");
+        let path = self.cli.path("screen");
         let screen = fs::File::create(&path).unwrap();
         command.stdout(Stdio::from(screen.try_clone().unwrap())).stderr(Stdio::from(screen));
         let status = command.status().unwrap();
@@ -68,7 +68,7 @@ impl TranscriptRecorder<'_> {
 
     fn command(&self, command_line: &str) -> Command {
         let args: Vec<&str> = command_line.split(' ').skip(1).collect();
-        self.laptop.command(&args)
+        self.cli.command(&args)
     }
 }
 
@@ -85,17 +85,17 @@ impl Drop for SetOnDrop<'_> {
 #[ignore = "needs root and system packages: make test-system"]
 fn a_forest_is_planted_grown_and_torn_down() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    let mut session = TranscriptRecorder { laptop: &cli, text: String::new() };
-    let ended = AtomicBool::new(false);
+    let mut session = TranscriptRecorder { cli: &cli, text: String::new() };
+    let finished = AtomicBool::new(false);
     let leaked = AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            while !ended.load(Ordering::SeqCst) {
+            while !finished.load(Ordering::SeqCst) {
                 leaked.fetch_or(is_secret_in_any_argv(), Ordering::SeqCst);
                 sleep_poll_interval();
             }
         });
-        let _stop_guard = SetOnDrop(&ended);
+        let _stop_guard = SetOnDrop(&finished);
         let plant = "morpheus plant cloud medium --name grove";
         session.run(plant, &mut cli.plant_command(&nats::server(), &["medium", "--name", "grove"]));
         session.retry_line("morpheus status grove");
@@ -113,10 +113,10 @@ fn a_forest_is_planted_grown_and_torn_down() {
             nodes.iter().all(|node| node["health"]["checks"]["nats:jetstream"][0]["observedValue"] == 5)
         },
     );
-    fits("status", &status);
+    assert_matches_schema("status", &status);
     assert_eq!(reported_node_ids(&status), [1, 2, 3, 4, 5].map(|n| format!("grove-node-{n}")));
     let grow = cli.run(&["grow", "grove", "--json"]).assert_exit_code(0).json();
-    fits("grow", &grow);
+    assert_matches_schema("grow", &grow);
     assert_secrets_do_not_leak(&cloud, &cli);
 
     session.run_line("morpheus teardown grove --yes");
@@ -131,11 +131,11 @@ fn a_forest_is_planted_grown_and_torn_down() {
 #[ignore = "needs root and system packages: make test-system"]
 fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    let path = cli.path("programs");
+    let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
-    programs::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
-    let plant = |more: &[&str]| {
-        let arguments = [&["--name", "grove", "--json"], more].concat();
+    executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
+    let plant = |extra_args: &[&str]| {
+        let arguments = [&["--name", "grove", "--json"], extra_args].concat();
         let mut plant =
             cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &arguments);
         run_command(plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()))).assert_exit_code(0).json()
@@ -143,7 +143,7 @@ fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
     let notes = |size| plant(&[size, "--dry-run"])["plan"]["notes"].to_string();
     let medium_notes = notes("medium");
     assert!(
-        medium_notes.contains("one of the 3 nodes") && medium_notes.contains("in clear"),
+        medium_notes.contains("one of the 3 nodes") && medium_notes.contains("unencrypted"),
         "{medium_notes}"
     );
     assert_eq!(notes("small"), "[]");
@@ -164,14 +164,24 @@ fn nimsforest_forest_also_gets_a_nats_server_for_its_witness() {
 #[ignore = "needs root and system packages: make test-system"]
 fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
     let (cloud, cli) = cloud_with_backing(ServerBacking::Machine);
-    let path = cli.path("programs");
+    let path = cli.path("binaries");
     fs::create_dir(&path).unwrap();
-    programs::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
-    let args =
-        ["medium", "--name", "grove", "--env", "STAND_IN_NATS_SERVER", "--env", "STAND_IN_TIMEOUT", "--json"];
+    executables::copy_executable(&nats::oldest_supported(), &path.join("nats-server"));
+    let args = [
+        "medium",
+        "--name",
+        "grove",
+        "--env",
+        "FAKE_NIMSFOREST_NATS_SERVER",
+        "--env",
+        "FAKE_NIMSFOREST_TIMEOUT",
+        "--json",
+    ];
     let mut plant = cli.plant_command_with_option("--forest-binary", &fake_nimsforest::binary(), &args);
     plant.env("PATH", format!("{}:/usr/bin:/bin", path.display()));
-    plant.env("STAND_IN_NATS_SERVER", nats::oldest_supported()).env("STAND_IN_TIMEOUT", "100000");
+    plant
+        .env("FAKE_NIMSFOREST_NATS_SERVER", nats::oldest_supported())
+        .env("FAKE_NIMSFOREST_TIMEOUT", "100000");
     run_command(&mut plant).assert_exit_code(0);
     cloud.grant_ssh_access(&cli);
     let role = |role: &str| {
@@ -190,7 +200,7 @@ fn morpheus_promote_moves_nimsforest_to_a_standby_node() {
         wait_for_value("promote succeeds", request, |output| output.code == Some(0)).json()
     };
     let result = promote();
-    fits("action", &result);
+    assert_matches_schema("action", &result);
     assert!(result["seconds"].is_number(), "{result}");
     // The first node that reports the active role must already be the promoted one.
     assert_eq!(

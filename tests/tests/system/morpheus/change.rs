@@ -37,7 +37,7 @@ fn shrink_loses_no_messages_even_if_it_is_killed_and_rerun() {
     crate::common::cli_host::kill_matching(&cli, "/grove-node-2/");
     let (code, result) = cli.run(&["shrink", "grove", "grove-node-2"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"agent_unreachable".into()), "{result:#}");
-    cli.run_ok(&["grow", "grove", "--repair"]);
+    cli.run_ok(&["repair", "grove"]);
     cli.run_ok(&["shrink", "grove", "grove-node-2"]);
     cli.wait_until_healthy("grove", 1);
     assert_none_lost(&client, &published.acknowledged);
@@ -63,10 +63,11 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
     // With a binary that cannot start, the first node keeps its current server and the others are not touched.
     let result = cli.upgrade_to_broken_engine("grove-node-1", "5");
     assert_eq!(result["nodes"].as_array().unwrap().len(), 1, "{result:#}");
-    cli.run_ok(&["upgrade", "grove", "--engine", old.to_str().unwrap()]);
+    cli.run_ok(&["upgrade", "grove", "--engine-binary", old.to_str().unwrap()]);
     assert_eq!(cli.engine_versions("grove"), before);
 
-    let result = cli.run_ok(&["upgrade", "grove", "--engine", new.to_str().unwrap(), "--timeout", "120"]);
+    let result =
+        cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
     assert_eq!(result["nodes"].as_array().unwrap().len(), 3, "{result:#}");
     assert_eq!(cli.wait_for_members("grove"), numbered_node_ids("grove", 1..=3));
     let after = cli.engine_versions("grove");
@@ -74,20 +75,20 @@ fn rolling_upgrade_under_load_has_at_most_one_server_down() {
         after.iter().all(|version| *version == after[0] && *version != before[0]),
         "{before:?} {after:?}"
     );
-    let engines = |cli: &LocalCli| {
+    let engine_pids = |cli: &LocalCli| {
         let status = cli.run(&["status", "grove"]).1;
         let nodes = status["nodes"].as_array().unwrap().clone();
         nodes.iter().map(|node| node["health"]["engine"]["pid"].clone()).collect::<Vec<_>>()
     };
-    let pids = engines(&cli);
+    let pids = engine_pids(&cli);
     let agent = cli.state.path().join("another-agent");
     // Append a byte to change the digest.
     let bytes = [std::fs::read(forest_tests::node::agent_binary()).unwrap(), vec![0]].concat();
     let content = agent.with_extension("content");
     std::fs::write(&content, &bytes).unwrap();
-    forest_tests::programs::copy_executable(&content, &agent);
-    cli.run_ok(&["upgrade", "grove", "--agent", agent.to_str().unwrap()]);
-    assert_eq!(engines(&cli), pids, "upgrading the agent restarted an engine");
+    forest_tests::executables::copy_executable(&content, &agent);
+    cli.run_ok(&["upgrade", "grove", "--agent-binary", agent.to_str().unwrap()]);
+    assert_eq!(engine_pids(&cli), pids, "upgrading the agent restarted an engine");
     let runs_new_agent = |(pid, _): &(u32, String)| {
         std::fs::metadata(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe.len() == bytes.len() as u64)
     };
@@ -116,7 +117,8 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     cli.run_ok(&["plant", "local", "medium", "--name", "grove"]);
     let client = JetStreamClient::connect(&cli.addresses("grove", 4222));
     create_orders_stream(&client);
-    let result = cli.run_ok(&["upgrade", "grove", "--engine", new.to_str().unwrap(), "--timeout", "120"]);
+    let result =
+        cli.run_ok(&["upgrade", "grove", "--engine-binary", new.to_str().unwrap(), "--timeout", "120"]);
     schema::assert_matches_schema("action", &result);
     let engines = result["engines"].as_array().unwrap();
     assert!(
@@ -124,11 +126,11 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
             && engine["after"] == nats::NEWEST_VERSION),
         "{result:#}"
     );
-    assert_eq!((engines.len(), result["fewer"].as_array().unwrap().len()), (3, 0), "{result:#}");
+    assert_eq!((engines.len(), result["stream_losses"].as_array().unwrap().len()), (3, 0), "{result:#}");
     client.run(|js| async move { js.delete_stream("orders").await.unwrap() });
     create_compressed_orders(&client, 3);
     let before = cli.processes();
-    let (code, result) = cli.run(&["upgrade", "grove", "--engine", old.to_str().unwrap()]);
+    let (code, result) = cli.run(&["upgrade", "grove", "--engine-binary", old.to_str().unwrap()]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_downgrade".into()), "{result:#}");
     let message = result["error"]["message"].as_str().unwrap();
     assert!(
@@ -138,7 +140,7 @@ fn engine_upgrade_loses_nothing_and_downgrade_is_refused_without_changes() {
     let unsupported = cli.state.path().join("unsupported-server");
     nats::write_unsupported(&unsupported);
     let (code, result) =
-        cli.run(&["upgrade", "grove", "--engine", unsupported.to_str().unwrap(), "--downgrade"]);
+        cli.run(&["upgrade", "grove", "--engine-binary", unsupported.to_str().unwrap(), "--downgrade"]);
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"engine_unsupported".into()), "{result:#}");
     assert_explains_unsupported(&result["error"]["message"]);
     assert_eq!(cli.processes(), before, "a refused upgrade restarted processes");
@@ -158,7 +160,7 @@ fn upgrade_changes_nothing_if_the_new_agent_cannot_read_the_state() {
     let incompatible = cli.state.path().join("incompatible-agent");
     crate::common::incompatible::write_incompatible_agent(&incompatible);
 
-    let (code, result) = cli.run(&["upgrade", "grove", "--agent", incompatible.to_str().unwrap()]);
+    let (code, result) = cli.run(&["upgrade", "grove", "--agent-binary", incompatible.to_str().unwrap()]);
 
     assert_eq!((code, &result["error"]["reason"]), (Some(1), &"state_format".into()), "{result:#}");
     assert_eq!(installed_agent(), before);

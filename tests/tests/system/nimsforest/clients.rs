@@ -97,8 +97,11 @@ fn restart_command_fails_if_nimsforest_does_not_come_back() {
         let (mut grove, ports) = start_nimsforest_node("server_only");
         grove.wait_until_healthy();
         let [monitor, cluster] = [&ports[0], &ports[1]].map(|port| port.number.to_string());
-        let variables =
-            [("STAND_IN_MONITOR", &*monitor), ("STAND_IN_CLUSTER", &*cluster), ("STAND_IN_FAULT", "exit:7")];
+        let variables = [
+            ("FAKE_NIMSFOREST_MONITOR", &*monitor),
+            ("FAKE_NIMSFOREST_CLUSTER", &*cluster),
+            ("FAKE_NIMSFOREST_FAULT", "exit:7"),
+        ];
         write_wrapper_script(&grove.path("forest"), &variables);
         let restart = || {
             let restarted = grove.run(&["restart", "--wait", "20s", "--json"]);
@@ -108,7 +111,7 @@ fn restart_command_fails_if_nimsforest_does_not_come_back() {
         };
         // Retry, because under load NimsForest may not have started yet, so there is no exit code to report.
         let error = wait_for_value("restart reports NimsForest's exit code", restart, |error| {
-            error["message"].as_str().is_some_and(|message| message.contains("exit code 7"))
+            error["message"].as_str().is_some_and(|message| message.contains("exited with code 7"))
         });
         assert_eq!(error["reason"], "not_healthy");
         assert_eq!(grove.stop(), Some(0));

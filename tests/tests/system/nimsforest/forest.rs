@@ -8,7 +8,7 @@ use forest_tests::client::{JetStreamClient, create_stream_with_retry, publish_wi
 use forest_tests::nimsforest::NimsForestFixture;
 use forest_tests::node::Node;
 use forest_tests::wait::{wait_for_value, wait_until};
-use forest_tests::{process, programs};
+use forest_tests::{executables, process};
 use rustix::process::Signal;
 use serde_json::Value;
 
@@ -18,8 +18,8 @@ fn engine_pids(forest: &NimsForestFixture) -> Vec<u32> {
 
 /// Returns the pid of the first node's process whose command line contains `part`.
 fn find_process(forest: &NimsForestFixture, part: &str) -> Option<u32> {
-    let observed = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
-    observed.map(|(pid, _)| pid)
+    let process = forest.nodes[0].processes().into_iter().find(|(_, line)| line.contains(part));
+    process.map(|(pid, _)| pid)
 }
 
 /// Returns the forest's cluster record as JSON, or null if it cannot be read yet.
@@ -50,7 +50,7 @@ fn create_stream(client: &JetStreamClient, name: &str) {
         let subjects = vec![format!("{name}.>")];
         let config = Config { name: name.to_owned(), subjects, num_replicas: 2, ..Config::default() };
         create_stream_with_retry(&jetstream, config).await;
-        publish_with_retry(&jetstream, &format!("{name}.1"), "kept").await;
+        publish_with_retry(&jetstream, &format!("{name}.1"), "payload").await;
     });
 }
 
@@ -85,7 +85,7 @@ fn assert_reports_all_nodes(forest: &NimsForestFixture, n: usize) {
         |all| all["status"] == "pass",
     );
     crate::common::schema::assert_matches_schema("forest", &report);
-    assert_eq!(report["silent"].as_array().map(Vec::len), Some(0), "{report:#}");
+    assert_eq!(report["unreachable"].as_array().map(Vec::len), Some(0), "{report:#}");
     assert_eq!(report["nodes"].as_array().map(Vec::len), Some(forest.nodes.len()), "{report:#}");
 }
 
@@ -97,7 +97,7 @@ fn make_witness_breakable(forest: &mut NimsForestFixture, broken: &Path) {
         broken.display(),
         forest.server.display()
     );
-    programs::write_script(&server, &text);
+    executables::write_script(&server, &text);
     forest.server = server;
 }
 
@@ -105,7 +105,7 @@ fn make_witness_breakable(forest: &mut NimsForestFixture, broken: &Path) {
 #[ignore = "needs root and system packages: make test-system"]
 fn nodes_join_a_single_node_without_restarting_any_engine() {
     // Only one instance of the application can run, and here every node runs NimsForest, so start only its server.
-    let mut forest = NimsForestFixture::with_env(3, &[("STAND_IN_FAULT", "server_only")]);
+    let mut forest = NimsForestFixture::with_env(3, &[("FAKE_NIMSFOREST_FAULT", "server_only")]);
     let broken = forest.path("broken");
     make_witness_breakable(&mut forest, &broken);
     forest.start_node();
@@ -115,14 +115,14 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     let witness = find_process(&forest, "witness.conf");
     let client = forest.client(1);
     // NimsForest's server places the second replica on the witness, because there is no other server yet.
-    create_stream(&client, "LONE");
-    wait_until_off_witness(&client, "LONE", 1);
+    create_stream(&client, "SINGLE");
+    wait_until_off_witness(&client, "SINGLE", 1);
     let events = wait_for_value(
         "the events report stream_on_witness",
         || forest.get_json(1, 8223, "/events").to_string(),
         |events| events.contains("stream_on_witness"),
     );
-    assert!(events.contains("LONE"), "{events}");
+    assert!(events.contains("SINGLE"), "{events}");
 
     forest.start_node();
     forest.wait_until_healthy(3);
@@ -164,14 +164,14 @@ fn nodes_join_a_single_node_without_restarting_any_engine() {
     forest.wait_until_healthy(3);
     assert_eq!(engine_pids(&forest)[..2], engines[..]);
     let log = forest.nodes[0].log();
-    assert!(log.contains("by a companion"), "{log}");
+    assert!(log.contains("through a temporary admin server"), "{log}");
     wait_until("the admin server has stopped", || {
-        find_process(&forest, "companion.conf").is_none().then_some(())
+        find_process(&forest, "admin-server.conf").is_none().then_some(())
     });
     assert_eq!(find_process(&forest, "witness.conf"), None);
     let size = || forest.get_json(1, 8222, "/jsz")["meta_cluster"]["cluster_size"].clone();
     wait_for_value("the first server reports a meta group of three", size, |size| *size == 3);
-    let messages = || replicas(&client, "LONE").map(|(_, messages)| messages);
+    let messages = || replicas(&client, "SINGLE").map(|(_, messages)| messages);
     wait_for_value("the stream still has its message", messages, |messages| *messages == Some(1));
     stop(forest);
 }

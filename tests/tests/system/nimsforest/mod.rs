@@ -28,8 +28,11 @@ fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
     // NimsForest's monitoring port listens on all addresses, so each test needs its own ports.
     let ports = [ports::reserve_port(), ports::reserve_port()];
     let [monitor, cluster] = [&ports[0], &ports[1]].map(|port| port.number.to_string());
-    let variables =
-        [("STAND_IN_MONITOR", &*monitor), ("STAND_IN_CLUSTER", &*cluster), ("STAND_IN_FAULT", fault)];
+    let variables = [
+        ("FAKE_NIMSFOREST_MONITOR", &*monitor),
+        ("FAKE_NIMSFOREST_CLUSTER", &*cluster),
+        ("FAKE_NIMSFOREST_FAULT", fault),
+    ];
     write_wrapper_script(&engine, &variables);
     let config = fs::read_to_string(grove.path("agent.yaml")).unwrap();
     let config = config.replace("/replaced/below", &engine.display().to_string());
@@ -68,9 +71,11 @@ fn nimsforest_runs_and_is_probed_at_its_random_port() {
     let mut forest = single_node_forest();
     // The node is clustered from the start, with the witness as the second member.
     forest.wait_until_healthy(2);
-    let feed = RiverPublisher::start(&forest.network, 1);
-    wait_until("a hundred messages are acknowledged", || (feed.acknowledged_count() >= 100).then_some(()));
-    forest.assert_no_messages_lost(1, &feed.stop());
+    let publisher = RiverPublisher::start(&forest.network, 1);
+    wait_until("a hundred messages are acknowledged", || {
+        (publisher.acknowledged_count() >= 100).then_some(())
+    });
+    forest.assert_no_messages_lost(1, &publisher.stop());
     let grove = &mut forest.nodes[0];
     assert_eq!(grove.health()["engine"]["kind"], "nimsforest");
     let view = fs::read_to_string(grove.path("run/registry.json")).unwrap();
@@ -104,7 +109,7 @@ fn repeated_failures_are_reported_with_their_cause_until_nimsforest_recovers() {
         "the check should fail while only the standby server runs: {check:#}"
     );
     assert_eq!(check["reason"], "engine_exited");
-    assert!(check["output"].as_str().unwrap().contains("exit code 7"), "{check:#}");
+    assert!(check["output"].as_str().unwrap().contains("exited with code 7"), "{check:#}");
     grove.wait_until_healthy();
     assert_eq!(fs::read_to_string(&data_file).unwrap(), "data");
     assert_eq!(grove.stop(), Some(0));

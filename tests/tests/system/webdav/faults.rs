@@ -26,13 +26,13 @@ impl PausingHttp {
     fn new(
         inner: impl HttpTransport + 'static,
         pause_at: usize,
-        meanwhile: impl Fn() + Send + Sync + 'static,
+        during_pause: impl Fn() + Send + Sync + 'static,
     ) -> Self {
         Self {
             inner: Box::new(inner),
             pause_at,
             calls: AtomicUsize::new(0),
-            during_pause: Box::new(meanwhile),
+            during_pause: Box::new(during_pause),
         }
     }
 }
@@ -64,28 +64,28 @@ fn suspended_writer_does_not_overwrite_a_later_update() {
 fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at: usize) -> bool {
     let fixture = Arc::new(WebDavFixture::new(apache, client));
     let clock = Arc::new(VirtualClock::new(Timestamp::now()));
-    let limits = RegistryTimeouts::default();
+    let timeouts = RegistryTimeouts::default();
     // The suspension and the other writer's wait exceed the default update timeout.
-    let limits = RegistryTimeouts { overall: limits.stale_after * 10, ..limits };
-    write_marker(&*fixture.backend(), &*clock, &remote_owner("first"), &limits, "first").unwrap();
+    let timeouts = RegistryTimeouts { overall: timeouts.stale_after * 10, ..timeouts };
+    write_marker(&*fixture.backend(), &*clock, &remote_owner("first"), &timeouts, "first").unwrap();
     // Backdate the file, so that the updates below change its modification time as they would a minute apart.
     let file = std::fs::File::open(fixture.dir().join("registry.json")).unwrap();
     file.set_modified(SystemTime::now() - Duration::from_secs(3600)).unwrap();
 
-    let fs = fixture.dir();
+    let dir = fixture.dir();
     let virtual_clock = Arc::clone(&clock);
-    let other_limits = limits.clone();
-    let meanwhile = move || {
-        virtual_clock.advance(other_limits.stale_after);
-        let backend = forest_core::registry::FsBackend::open(&fs, None).unwrap();
-        write_marker(&backend, &*virtual_clock, &remote_owner("other"), &other_limits, "other").unwrap();
+    let other_timeouts = timeouts.clone();
+    let during_pause = move || {
+        virtual_clock.advance(other_timeouts.stale_after);
+        let backend = forest_core::registry::FsBackend::open(&dir, None).unwrap();
+        write_marker(&backend, &*virtual_clock, &remote_owner("other"), &other_timeouts, "other").unwrap();
     };
-    let http = Arc::new(PausingHttp::new(Arc::clone(client), pause_at, meanwhile));
+    let http = Arc::new(PausingHttp::new(Arc::clone(client), pause_at, during_pause));
     write_marker(
         &*fixture.backend_with_transport(Arc::clone(&http)),
         &*clock,
         &remote_owner("paused"),
-        &limits,
+        &timeouts,
         "second",
     )
     .unwrap_or_else(|err| panic!("paused before request {pause_at}: {err}"));
@@ -164,11 +164,11 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
         },
     ));
     let clock = VirtualClock::new(Timestamp::now());
-    let limits = RegistryTimeouts::default();
+    let timeouts = RegistryTimeouts::default();
     let started_at = clock.boottime();
-    write_marker(&*backend, &clock, &remote_owner("cli"), &limits, "cli").unwrap();
+    write_marker(&*backend, &clock, &remote_owner("cli"), &timeouts, "cli").unwrap();
     assert!(
-        clock.boottime() - started_at >= limits.stale_after,
+        clock.boottime() - started_at >= timeouts.stale_after,
         "the writer did not wait for the lease holder"
     );
     assert_eq!(fixture.leftovers(), [""; 0]);
@@ -177,7 +177,7 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
 /// nginx behaves like this for an empty PUT without a `Content-Length`.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
-fn server_that_always_fails_a_request_is_reported_as_unfit() {
+fn server_that_always_fails_a_request_is_reported_as_unsupported() {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
     let fixture = WebDavFixture::new(&apache, &client);

@@ -203,15 +203,16 @@ fn denied_directory_creation_is_reported_with_the_path() {
 fn wrong_password_is_reported_without_revealing_it() {
     let (apache, _) = start();
     let location = apache.location("registry.json");
-    let login = WebDavCredentials { username: USER.to_owned(), password: format!("{PASSWORD}-2").into() };
-    let client = WebDavClient::new(&location, login).unwrap();
+    let credentials =
+        WebDavCredentials { username: USER.to_owned(), password: format!("{PASSWORD}-2").into() };
+    let client = WebDavClient::new(&location, credentials).unwrap();
     assert!(!format!("{client:?}").contains(PASSWORD));
     let err = WebDavBackend::new(location, Box::new(client)).read("registry.json").unwrap_err();
     assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unauthorized, Reason::RegistryWrongPassword));
     let url = apache.url("registry.json");
     let expected = format!(
-        "cannot read {url}: the server answers 401: user name or password is wrong: check registry.username and \
-         registry.password"
+        "cannot read {url}: the server returned HTTP 401: wrong user name or password; check \
+         registry.username and registry.password"
     );
     assert_eq!(error_text(&err), expected);
 }
@@ -229,7 +230,7 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
     );
     let err = apache.backend("registry.json").list("").unwrap_err();
     assert_eq!((err.kind, err.reason()), (BackendErrorKind::Unreachable, Reason::RegistryUnreachable));
-    assert!(error_text(&err).contains("no connection"), "{}", error_text(&err));
+    assert!(error_text(&err).contains("failed to connect"), "{}", error_text(&err));
     apache.spawn();
     backend.list("").unwrap();
     let location = WebDavLocation::parse("https://no-such-host.invalid/registry.json").unwrap();
@@ -240,7 +241,7 @@ fn unreachable_server_is_distinguished_from_a_lost_connection() {
     .unwrap();
     let err = WebDavBackend::new(location, Box::new(client)).list("").unwrap_err();
     assert_eq!(err.kind, BackendErrorKind::Unreachable);
-    assert!(error_text(&err).contains("the host name is not resolved"), "{}", error_text(&err));
+    assert!(error_text(&err).contains("failed to resolve the host name"), "{}", error_text(&err));
 }
 
 #[test]
@@ -250,7 +251,7 @@ fn an_unknown_certificate_is_refused_before_the_password_is_sent() {
     let err = apache.backend("registry.json").list("").unwrap_err();
     assert_eq!(err.kind, BackendErrorKind::Unreachable);
     let message = error_text(&err);
-    assert!(message.contains("TLS failed") && message.contains("SSL_CERT_FILE"), "{message}");
+    assert!(message.contains("TLS handshake failed") && message.contains("SSL_CERT_FILE"), "{message}");
 }
 
 /// A forest's secrets are a document like the registry, stored in a subdirectory.
@@ -264,17 +265,17 @@ fn secrets_document_is_updated_like_the_registry() {
         UpdateOptions { files: cluster_record::document_paths(&forest), create_missing: true, intent: None };
     let founder = "grove-node-1".parse().unwrap();
     let owner = ProcessIdentity::current("test");
-    let limits = RegistryTimeouts::default();
+    let timeouts = RegistryTimeouts::default();
     for _ in 0..2 {
-        update(&backend, &SystemClock, &owner, &limits, &options, |secrets: &ClusterDocument| {
-            Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "mark", Timestamp::now()))
+        update(&backend, &SystemClock, &owner, &timeouts, &options, |secrets: &ClusterDocument| {
+            Ok::<_, std::convert::Infallible>(secrets.bootstrap(&founder, "bootstrap-id", Timestamp::now()))
         })
         .unwrap();
     }
-    let snapshot = read::<ClusterDocument>(&backend, &SystemClock, &limits, &options.files).unwrap();
+    let snapshot = read::<ClusterDocument>(&backend, &SystemClock, &timeouts, &options.files).unwrap();
     assert_eq!(snapshot.doc.record().unwrap().founder, "grove-node-1");
-    let names = fs::read_dir(apache.root().join("secrets")).unwrap().count();
-    assert_eq!(names, 2, "expected the document and its last good copy");
-    assert!(read::<Registry>(&backend, &SystemClock, &limits, &DocumentPaths::default()).is_err());
+    let file_count = fs::read_dir(apache.root().join("secrets")).unwrap().count();
+    assert_eq!(file_count, 2, "expected the document and its last good copy");
+    assert!(read::<Registry>(&backend, &SystemClock, &timeouts, &DocumentPaths::default()).is_err());
     assert!(Registry::parse(b"{}").is_ok());
 }

@@ -23,7 +23,7 @@ const KILL_COUNT: usize = 6;
 const PAUSE_COUNT: usize = 3;
 
 /// Returns timeouts under which a lease goes stale after a few seconds, to keep the test short.
-fn limits() -> RegistryTimeouts {
+fn short_timeouts() -> RegistryTimeouts {
     RegistryTimeouts {
         lease_hold: Duration::from_secs(1),
         stale_after: Duration::from_secs(3),
@@ -66,12 +66,12 @@ fn acknowledged_updates_survive_killed_and_paused_writers() {
                 // Other writers make progress, which proves that any lease of the paused writer was broken.
                 let backend = fixture.other_backend();
                 for n in 0..3 {
-                    let name = format!("meanwhile-{}-{n}", names.len());
+                    let name = format!("during-pause-{}-{n}", names.len());
                     write_marker(
                         &*backend,
                         &SystemClock,
                         &ProcessIdentity::current("other"),
-                        &limits(),
+                        &short_timeouts(),
                         &name,
                     )
                     .unwrap();
@@ -147,17 +147,17 @@ impl Drop for WriterProcess {
 fn run_writer(url: &str) -> ! {
     morpheus::install_tls();
     let location = WebDavLocation::parse(url).unwrap();
-    let login = WebDavCredentials {
+    let credentials = WebDavCredentials {
         username: forest_tests::apache::USER.to_owned(),
         password: forest_tests::apache::PASSWORD.into(),
     };
-    let client = WebDavClient::new(&location, login).unwrap();
+    let client = WebDavClient::new(&location, credentials).unwrap();
     let backend = WebDavBackend::new(location, Box::new(client));
     let owner = ProcessIdentity::current("writer");
     let mut output = std::io::stdout();
     for number in 0.. {
         let name = format!("p{}-{}-{number}", owner.pid, owner.pid_start);
-        write_marker(&backend, &SystemClock, &owner, &limits(), &name).unwrap();
+        write_marker(&backend, &SystemClock, &owner, &short_timeouts(), &name).unwrap();
         // This fails and ends the process once the parent has closed the pipe.
         writeln!(output, "ack {name} end").unwrap();
     }

@@ -16,13 +16,13 @@ pub(crate) fn run() -> anyhow::Result<()> {
     println!(
         "== /health with {CONNECTIONS} stalled connections (half sent a partial request), {REQUESTS} requests"
     );
-    let mut grove = node_builder("grove-node-1", &nats::server()).start();
-    grove.wait_until_healthy();
-    let mut baseline_latencies = measure_latencies(&grove)?;
-    let memory_before = process::resident_memory(grove.agent_pid());
-    let flood = ConnectionFlood::start(grove.health_address(), CONNECTIONS);
-    let mut flood_latencies = measure_latencies(&grove)?;
-    let memory_during = process::resident_memory(grove.agent_pid());
+    let mut node = node_builder("grove-node-1", &nats::server()).start();
+    node.wait_until_healthy();
+    let mut baseline_latencies = measure_latencies(&node)?;
+    let memory_before = process::resident_memory(node.agent_pid());
+    let flood = ConnectionFlood::start(node.health_address(), CONNECTIONS);
+    let mut flood_latencies = measure_latencies(&node)?;
+    let memory_during = process::resident_memory(node.agent_pid());
     drop(flood);
     print_latency_row("during the flood", &mut flood_latencies);
     print_latency_row("without other connections", &mut baseline_latencies);
@@ -31,7 +31,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         memory_during >> 20,
         memory_before >> 20
     );
-    grove.stop();
+    node.stop();
     Ok(())
 }
 

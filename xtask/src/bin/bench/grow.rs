@@ -20,7 +20,7 @@ const UNREACHABLE_NODES: u8 = 20;
 const SLOW_NODES: u8 = 10;
 /// The response time of a slow node, which is below the request timeout.
 const SLOW_RESPONSE_DELAY: Duration = Duration::from_millis(1500);
-/// The request timeout, printed for comparison.
+/// morpheus's request timeout. It is only printed here, for comparison.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of measurement pairs. It is small because a sequential pass takes about a minute.
 const PAIRS: usize = 3;

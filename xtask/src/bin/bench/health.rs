@@ -24,12 +24,12 @@ pub(crate) fn run() -> anyhow::Result<()> {
     let backing = tempfile::tempdir()?;
     let mountpoint = tempfile::tempdir()?;
     let hang_fs = HangFs::mount(backing.path(), mountpoint.path())?;
-    let mut grove = node_builder("grove-node-1", &nats::server())
+    let mut node = node_builder("grove-node-1", &nats::server())
         .registry(mountpoint.path().join("registry.json"))
         .start();
-    grove.wait_until_healthy();
-    let agent = (grove.health_address(), "/health");
-    let server = (SocketAddr::new(grove.ip.into(), 8222), "/healthz?js-enabled-only=true");
+    node.wait_until_healthy();
+    let agent = (node.health_address(), "/health");
+    let server = (SocketAddr::new(node.ip.into(), 8222), "/healthz?js-enabled-only=true");
     let mut agent_samples = LatencySamples::default();
     let mut server_samples = LatencySamples::default();
     let mut hung_share_samples = LatencySamples::default();
@@ -38,7 +38,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         server_samples.measure_round(server)?;
     }
     hang_fs.hang();
-    grove.wait_for_reason("registry:entry", "registry_hung");
+    node.wait_for_reason("registry:entry", "registry_hung");
     for _ in 0..ROUNDS {
         hung_share_samples.measure_round(agent)?;
     }
@@ -46,7 +46,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     agent_samples.print("forest-agent: /health");
     hung_share_samples.print("/health while the share hangs");
     server_samples.print("nats-server: /healthz");
-    grove.stop();
+    node.stop();
     Ok(())
 }
 

@@ -16,9 +16,10 @@ use forest_tests::{http, nats, process};
 use crate::build::builds_to_compare;
 use crate::plant::ChildProcesses;
 
-/// Warm-up time for startup activity to finish. The next constant is the length of the measurement.
+/// Warm-up time for startup activity to finish.
 const WARM_UP_DELAY: Duration = Duration::from_secs(60);
-const MEASUREMENT_INTERVAL: Duration = Duration::from_secs(60);
+/// The length of the measurement.
+const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
 /// The exporter's scrape interval, in seconds.
 const SCRAPE_INTERVAL_SECS: u64 = 15;
 
@@ -45,7 +46,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
     std::thread::scope(|scope| {
         let measurements: Vec<_> =
             subjects.iter().map(|(name, pids)| (name, scope.spawn(|| measure_idle_usage(pids)))).collect();
-        for _ in 0..MEASUREMENT_INTERVAL.as_secs() / SCRAPE_INTERVAL_SECS {
+        for _ in 0..MEASUREMENT_DURATION.as_secs() / SCRAPE_INTERVAL_SECS {
             http::get(metrics, "/metrics")?;
             sleep_for(Duration::from_secs(SCRAPE_INTERVAL_SECS));
         }
@@ -78,7 +79,7 @@ fn spawn_quietly(command: &mut Command) -> anyhow::Result<Child> {
 fn measure_idle_usage(pids: &[u32]) -> anyhow::Result<String> {
     let before: Vec<_> = pids.iter().map(|pid| cpu_ticks(*pid)).collect::<Result<_, _>>()?;
     let mut threads = Vec::new();
-    for _ in 0..MEASUREMENT_INTERVAL.as_secs() {
+    for _ in 0..MEASUREMENT_DURATION.as_secs() {
         sleep_for(Duration::from_secs(1));
         threads.push(median(pids.iter().map(|pid| process::thread_count(*pid) as u64).collect()));
     }
@@ -89,7 +90,7 @@ fn measure_idle_usage(pids: &[u32]) -> anyhow::Result<String> {
     let binary_metadata = pids.first().map(|pid| fs::metadata(format!("/proc/{pid}/exe")));
     // A tick is a hundredth of a second.
     #[expect(clippy::cast_precision_loss, reason = "the count is far below 2^52")]
-    let cpu = ticks as f64 / MEASUREMENT_INTERVAL.as_secs_f64();
+    let cpu = ticks as f64 / MEASUREMENT_DURATION.as_secs_f64();
     Ok(format!(
         "{:.1} MB of memory, {} to {} threads, {cpu:.2} % of a core, {:.1} MB binary",
         megabytes(memory),

@@ -162,8 +162,8 @@ fn kill_and_time_recovery<S: SupervisedServer>(
         .clone()
         .and_then(|cluster_info| cluster_info.leader)
         .context("the stream has no leader")?;
-    let cluster_info = http::get(SocketAddr::new(servers[0].ip(), 8222), "/jsz")?.json();
-    let meta_leader = cluster_info["meta_cluster"]["leader"].as_str().unwrap_or_default();
+    let jsz = http::get(SocketAddr::new(servers[0].ip(), 8222), "/jsz")?.json();
+    let meta_leader = jsz["meta_cluster"]["leader"].as_str().unwrap_or_default();
     let is_target =
         |n| if kill_leader { leader.ends_with(n) } else { !leader.ends_with(n) && !meta_leader.ends_with(n) };
     let (_, victim) =

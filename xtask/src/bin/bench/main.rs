@@ -81,13 +81,13 @@ fn bench_startup() -> anyhow::Result<()> {
     let mut baseline_times = Vec::new();
     for _ in 0..PAIRS {
         let started_at = Instant::now();
-        let mut grove = node_builder("grove-node-1", &server).start();
-        wait_until("the agent is ready", || grove.get("/readyz").filter(|response| response.code == 200));
+        let mut node = node_builder("grove-node-1", &server).start();
+        wait_until("the agent is ready", || node.get("/readyz").filter(|response| response.code == 200));
         times.push(started_at.elapsed());
-        let ip = grove.ip;
-        grove.stop();
+        let ip = node.ip;
+        node.stop();
 
-        let store = grove.path("bare");
+        let store = node.path("bare");
         let started_at = Instant::now();
         let mut child = Command::new(&server)
             .args(["-a", &ip.to_string(), "-p", "4222", "-m", "8222", "-js", "-sd"])

@@ -30,7 +30,7 @@ bootcmd:
   - |
     printf %s PASSWORD >/run/needle
     setsid sh -c 'while sleep 0.02; do for f in $(grep -laFf /run/needle /proc/[0-9]*/cmdline); do
-      tr \\0 \  <$f; echo; done; done' >/run/seen 2>/dev/null </dev/null &
+      tr \\0 \  <$f; echo; done; done' >/run/cmdline-matches 2>/dev/null </dev/null &
 ";
 
 #[derive(Debug, Clone, Copy)]
@@ -139,13 +139,13 @@ fn check_password_exposure(guest: &GuestVm, with_agent: bool) -> anyhow::Result<
         "node-info.json lacks the forest ID"
     );
     let files = guest.sh_with_stdin(
-        "cat >/root/needle; find / /run -xdev -type f ! -path /root/needle ! -path /run/needle ! -path /run/seen -print0 | \
+        "cat >/root/needle; find / /run -xdev -type f ! -path /root/needle ! -path /run/needle ! -path /run/cmdline-matches -print0 | \
          xargs -0 grep -lFf /root/needle 2>/dev/null | xargs -r stat -c '%a %n'; true",
         PASSWORD,
     )?;
     let readable_files: Vec<_> =
         files.lines().filter(|line| !line.split(' ').next().unwrap_or_default().ends_with("00")).collect();
-    let argv = guest.sh("sort -u /run/seen | grep -v '^sh -c printf' || true")?;
+    let argv = guest.sh("sort -u /run/cmdline-matches | grep -v '^sh -c printf' || true")?;
     print_observation(
         &format!("{name}: files with the password that non-root users can read"),
         if readable_files.is_empty() { "none".into() } else { readable_files.join("; ") },

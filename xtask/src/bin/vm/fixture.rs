@@ -10,8 +10,8 @@ use anyhow::{Context, ensure};
 use forest_cloud_init::{AgentDownload, EngineSource, ShareAccess, UserData};
 use forest_core::binary::{DownloadSource, EngineKind, Sha256};
 use forest_core::secret::Secret;
+use forest_tests::executables::built_binary;
 use forest_tests::nats;
-use forest_tests::programs::built_binary;
 use serde_json::{Value, json};
 
 /// The forest id in every scenario.
@@ -150,8 +150,8 @@ fn strip(from: &Path, to: &Path) -> anyhow::Result<()> {
 }
 
 /// Prints one observation.
-pub(super) fn print_observation(what: &str, value: impl std::fmt::Display) {
-    println!("    {what}: {value}");
+pub(super) fn print_observation(label: &str, value: impl std::fmt::Display) {
+    println!("    {label}: {value}");
 }
 
 /// Returns the environment variable `name` as a number, if it is one.

@@ -51,7 +51,7 @@ fn check_unit(guest: &GuestVm) -> anyhow::Result<()> {
     )?;
     print_observation("unit", output.replace('\n', " "));
     for line in ["Type=notify", "ActiveState=active", "SubState=running", "NRestarts=0", "WatchdogUSec=30s"] {
-        ensure!(output.lines().any(|output| output == line), "{line} is missing: {output}");
+        ensure!(output.lines().any(|actual| actual == line), "{line} is missing: {output}");
     }
     ensure!(output.contains("StatusText=ready"), "{output}");
     ensure!(guest.sh("systemctl is-enabled forest-agent")? == "enabled");

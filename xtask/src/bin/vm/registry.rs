@@ -74,8 +74,8 @@ fn register_concurrently(fixture: &VmFixture, guests: &[GuestVm]) -> anyhow::Res
                 "share-client register /etc/morpheus/agent.yaml {mode}-{half} {NODES_PER_VM} {mode}"
             ))
         };
-        for machine in [register(&guests[0], "a")?, register(&guests[1], "b")?] {
-            let output = machine.wait_with_output()?;
+        for child in [register(&guests[0], "a")?, register(&guests[1], "b")?] {
+            let output = child.wait_with_output()?;
             ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         }
         let text = std::fs::read(fixture.lab.storage.forest_dir().join("registry.json"))?;
@@ -217,8 +217,8 @@ fn lease_holder(lease: &std::path::Path) -> Option<String> {
         .ok()?
         .flatten()
         .find(|entry| !entry.file_name().to_string_lossy().contains('.'))?;
-    let owner: Value = serde_json::from_slice(&std::fs::read(file.path()).ok()?).ok()?;
-    Some(owner["owner"].as_str()?.to_owned())
+    let holder: Value = serde_json::from_slice(&std::fs::read(file.path()).ok()?).ok()?;
+    Some(holder["owner"].as_str()?.to_owned())
 }
 
 /// Checks that the registry contains every acknowledged update.
@@ -369,22 +369,22 @@ impl RegistryReaders {
         for (name, mut child) in self.vm_readers {
             drop(child.stdin.take());
             let output = child.wait_with_output()?;
-            let readings: ReadStats = serde_json::from_slice(&output.stdout).with_context(|| {
+            let stats: ReadStats = serde_json::from_slice(&output.stdout).with_context(|| {
                 format!(
                     "the reader on {name} printed invalid JSON: {}",
                     String::from_utf8_lossy(&output.stderr)
                 )
             })?;
-            results.push((name, readings));
+            results.push((name, stats));
         }
         for (name, thread) in self.host_readers {
             results.push((name.to_owned(), thread.join().expect("a reader thread panicked")));
         }
-        for (name, readings) in results {
-            print_observation(&format!("read by {name}, {phase}"), serde_json::to_string(&readings)?);
+        for (name, stats) in results {
+            print_observation(&format!("read by {name}, {phase}"), serde_json::to_string(&stats)?);
             ensure!(
-                readings.complete > 0 && readings.torn == 0 && readings.missing == 0,
-                "{name} read a corrupt or missing registry: {readings:?}"
+                stats.complete > 0 && stats.torn == 0 && stats.missing == 0,
+                "{name} read a corrupt or missing registry: {stats:?}"
             );
         }
         Ok(())
@@ -401,11 +401,11 @@ where
 {
     let stop = Arc::clone(stop);
     std::thread::spawn(move || {
-        let mut results = ReadStats::default();
+        let mut stats = ReadStats::default();
         while !stop.load(Ordering::Relaxed) {
-            results.record(read_once(&open));
+            stats.record(read_once(&open));
             sleep_before_fault(READ_INTERVAL);
         }
-        results
+        stats
     })
 }

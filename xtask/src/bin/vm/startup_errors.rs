@@ -261,8 +261,8 @@ fn check_agent_not_installed(guest: &GuestVm) -> anyhow::Result<()> {
 }
 
 fn check_reason_reported(agent: &ExpectedAgentReport, guest: &mut GuestVm) -> anyhow::Result<()> {
-    let reason = |health: &Value| health["checks"][agent.check][0]["reason"] == agent.reason;
-    let health = guest.wait_for_health(agent.reason, reason)?;
+    let has_reason = |health: &Value| health["checks"][agent.check][0]["reason"] == agent.reason;
+    let health = guest.wait_for_health(agent.reason, has_reason)?;
     print_observation("    /health", &health["checks"][agent.check][0]["output"]);
     let check_output = guest.ssh("forest-agent check --json", "")?;
     let check_output: Value =
@@ -285,12 +285,12 @@ fn check_recovered(guest: &mut GuestVm) -> anyhow::Result<()> {
 
 /// Strips cloud-init's line prefixes from the console output and rejoins wrapped table rows.
 fn normalize_console(console: &str) -> String {
-    let message = console.lines().map(|line| match line.find("cloud-init[") {
+    let messages = console.lines().map(|line| match line.find("cloud-init[") {
         Some(offset) => line[offset..].split_once("]: ").map_or(line, |(_, message)| message),
         None => line,
     });
     let mut text = String::new();
-    for line in message {
+    for line in messages {
         text.push_str(if line.starts_with("     ") { " " } else { "\n" });
         text.push_str(&line.split_whitespace().collect::<Vec<_>>().join(" "));
     }

@@ -347,8 +347,8 @@ proptest! {
             forest.reconcile(&ids[node_index % ids.len()]);
             // Kill one server at a time, and only if the quorum survives. The agents cannot repair more than that.
             let all: Vec<_> = forest.up.iter().cloned().collect();
-            let spare = forest.voters.iter().filter(|name| forest.up.contains(*name)).count();
-            if let Some(kill) = kill && spare > 0 && (spare - 1) * 2 > forest.voters.len() {
+            let voters_up = forest.voters.iter().filter(|name| forest.up.contains(*name)).count();
+            if let Some(kill) = kill && voters_up > 0 && (voters_up - 1) * 2 > forest.voters.len() {
                 forest.up.remove(&all[kill % all.len()]);
                 forest.elect_leader();
             }

@@ -115,8 +115,9 @@ impl EngineModel {
                 server.pid == pid && server.is_responding,
                 "the reload signal would kill a starting server"
             );
-            let is_retained =
-                |route: &&RouteUrl| self.spec.config.routes.iter().any(|spec| spec.target == route.target);
+            let is_retained = |route: &&RouteUrl| {
+                self.spec.config.routes.iter().any(|desired| desired.target == route.target)
+            };
             let closed = server
                 .loaded_config
                 .routes
@@ -132,7 +133,7 @@ impl EngineModel {
             self.pending_routes = None;
             self.state.record_reload_signal(self.now);
             if config != self.spec.config {
-                // The planned configuration is written for the next start only.
+                // The desired configuration is written for the next start only.
                 self.advance_time(1);
                 self.file = Some((self.spec.config.clone(), self.time));
             }
@@ -273,23 +274,27 @@ fn decide_with(
 const RUNNING: ChildSummary = ChildSummary { pid: Some(7), active: true, stopped: false };
 
 #[test]
-fn held_engine_keeps_running_but_engine_with_an_id_conflict_is_stopped() {
+fn running_engine_is_stopped_by_an_id_conflict_but_not_by_do_not_start() {
     let fault = Fault::new(Reason::NoWitness, "none");
     let state = &mut EngineStepState::default();
-    let [hold, id_conflict] = [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
+    let [do_not_start, id_conflict] =
+        [DesiredEngine::DoNotStart(fault.clone()), DesiredEngine::IdConflict(fault)];
     state.record_request(EngineRunRequest::Run(Box::new(EngineModel::new().spec)));
-    assert!(matches!(decide_with(&hold, RUNNING, state, ActualEngine::default()), Decision::Waiting(_)));
+    assert!(matches!(
+        decide_with(&do_not_start, RUNNING, state, ActualEngine::default()),
+        Decision::Waiting(_)
+    ));
     assert!(matches!(
         decide_with(&id_conflict, RUNNING, state, ActualEngine::default()),
         Decision::Pending(..)
     ));
     let exited = ChildSummary { pid: None, ..RUNNING };
     assert!(
-        matches!(decide_with(&hold, exited, state, ActualEngine::default()), Decision::Pending(..)),
+        matches!(decide_with(&do_not_start, exited, state, ActualEngine::default()), Decision::Pending(..)),
         "without a stop request the supervisor would restart the engine"
     );
     state.record_request(EngineRunRequest::Stop);
-    for desired in [&hold, &id_conflict] {
+    for desired in [&do_not_start, &id_conflict] {
         assert!(matches!(decide_with(desired, exited, state, ActualEngine::default()), Decision::Waiting(_)));
     }
 }

@@ -18,7 +18,7 @@ use crate::provider::hetzner::artifacts::trust::{BinaryRole, DeployedBinaries};
 use crate::provider::hetzner::artifacts::{BinarySet, SHARE_BIN_DIR, TargetPlatform};
 use crate::provider::hetzner::context::HetznerProvider;
 use crate::provider::hetzner::preflight::HetznerPreflight;
-use crate::provider::hetzner::record::HetznerForestPlan;
+use crate::provider::hetzner::record::HetznerForestRecord;
 use crate::provider::hetzner::user_data::download_from_share;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
@@ -47,7 +47,7 @@ impl HetznerProvider {
     /// Validates the given files as replacements for the nodes' current binaries.
     pub(crate) fn inspect_upgrade_binaries(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         files: UpgradePaths<'_>,
     ) -> Result<HetznerUpgrade, CliError> {
         let current = plan.binaries.as_ref().ok_or_else(|| {
@@ -75,7 +75,7 @@ impl HetznerProvider {
     /// options for new nodes, which never rely on the registry alone.
     pub(crate) async fn upload_launch_options(
         &self,
-        plan: &HetznerForestPlan,
+        plan: &HetznerForestRecord,
         launch_inputs: &LaunchInputs,
     ) -> Result<LaunchOptions, CliError> {
         let forest = &plan.id;
@@ -107,7 +107,7 @@ impl HetznerProvider {
     /// Records the binaries for new nodes locally, and in the registry if it names different ones.
     pub(crate) fn record_deployment(
         &self,
-        plan: &mut HetznerForestPlan,
+        plan: &mut HetznerForestRecord,
         preflight: &HetznerPreflight,
     ) -> Result<(), CliError> {
         let forest = plan.id.clone();
@@ -168,7 +168,7 @@ impl HetznerProvider {
 /// already deployed. Each node keeps its other binaries.
 fn select_changed_binaries(
     files: UpgradePaths<'_>,
-    plan: &HetznerForestPlan,
+    plan: &HetznerForestRecord,
     binaries: &Binaries,
     deployed: &DeployedBinaries,
 ) -> Vec<(BinaryRole, Artifact)> {

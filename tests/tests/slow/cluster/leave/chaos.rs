@@ -29,8 +29,8 @@ fn leave_completes_without_data_loss_despite_random_kills() {
         client.run(|js| async move {
             create_stream_with_retry(&js, replicated_stream_config("orders", 2)).await;
             // This single replica can be on any node, including the one that leaves.
-            create_stream_with_retry(&js, replicated_stream_config("alone", 1)).await;
-            publish_with_retry(&js, "alone.x", "1").await;
+            create_stream_with_retry(&js, replicated_stream_config("single", 1)).await;
+            publish_with_retry(&js, "single.x", "1").await;
         });
         let publisher = BackgroundPublisher::start(forest.client_addresses(), "orders.new");
         let leave_command = RunningCommand::new(&mut forest.nodes[leaving_node].command(&["leave"]));
@@ -48,7 +48,7 @@ fn leave_completes_without_data_loss_despite_random_kills() {
         drop(forest.assert_removed(leaving_node));
         forest.wait_until_healthy();
         let published = publisher.stop();
-        for name in ["orders", "alone"] {
+        for name in ["orders", "single"] {
             wait_until(&format!("{name} has a leader"), || {
                 client.run(|js| async move {
                     js.get_stream(name).await.ok()?.cached_info().cluster.clone()?.leader
@@ -58,7 +58,7 @@ fn leave_completes_without_data_loss_despite_random_kills() {
         let stored: HashSet<u64> = client.run(|js| async move { stored_numbers(&js, "orders").await });
         let lost: Vec<_> = published.acknowledged.iter().filter(|number| !stored.contains(number)).collect();
         assert_eq!(lost, [&0; 0], "round {seed}: acknowledged messages were lost");
-        assert_eq!(client.run(|js| async move { stored_numbers(&js, "alone").await }).len(), 1);
+        assert_eq!(client.run(|js| async move { stored_numbers(&js, "single").await }).len(), 1);
         forest.stop();
         let count = published.acknowledged.len();
         let gap = published.longest_gap;

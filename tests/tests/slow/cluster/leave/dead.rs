@@ -49,13 +49,13 @@ fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
         let placement = stream::Placement { tags, ..Default::default() };
         js.create_stream(stream::Config {
             placement: Some(placement),
-            ..replicated_stream_config("mine", 1)
+            ..replicated_stream_config("pinned", 1)
         })
         .await
         .unwrap();
-        create_stream_with_retry(&js, replicated_stream_config("ours", 2)).await;
+        create_stream_with_retry(&js, replicated_stream_config("replicated", 2)).await;
         for number in 1..=MESSAGES {
-            for subject in ["mine.x", "ours.x"] {
+            for subject in ["pinned.x", "replicated.x"] {
                 js.publish(subject, number.to_string().into()).await.unwrap().await.unwrap();
             }
         }
@@ -81,7 +81,7 @@ fn two_node_forest_is_rescued_after_the_founder_and_witness_die() {
     crate::common::schema::assert_matches_schema("forget", &result);
     assert_eq!(result["rescued"], true, "{result:#}");
     assert_eq!(result["leaderless"], serde_json::json!([]), "{result:#}");
-    for name in ["mine", "ours"] {
+    for name in ["pinned", "replicated"] {
         forest_tests::wait::wait_until(&format!("{name} has a leader"), || {
             client.run(
                 |js| async move { js.get_stream(name).await.ok()?.cached_info().cluster.clone()?.leader },

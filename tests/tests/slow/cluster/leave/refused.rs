@@ -50,8 +50,8 @@ fn last_node_with_streams_leaves_only_with_force() {
 #[ignore = "slow: make test-full"]
 fn leave_is_refused_if_it_would_break_quorum() {
     let mut forest = TestForest::with_healthy_nodes(&nats::server(), 3);
-    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_lives");
-    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_lives");
+    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-2"])["reason"], "node_alive");
+    assert_eq!(run_expecting_error(&forest, 0, &["forget", "grove-node-1"])["reason"], "node_alive");
     let unknown = run_expecting_error(&forest, 0, &["forget", "grove-node-9"]);
     assert_eq!(unknown["reason"], "node_unknown");
     assert!(unknown["message"].as_str().unwrap().contains("grove-node-2"), "{unknown:#}");
@@ -78,7 +78,7 @@ fn leave_is_refused_if_no_other_node_has_space_for_a_stream() {
     let client = JetStreamClient::connect(&forest.client_addresses());
     let jsz = http::get((forest.nodes[0].ip, 8222).into(), "/jsz").unwrap().json();
     let capacity = jsz["config"]["max_storage"].as_i64().unwrap();
-    for (name, node) in [("here", "grove-node-1"), ("there", "grove-node-2")] {
+    for (name, node) in [("on-first", "grove-node-1"), ("on-second", "grove-node-2")] {
         let placement = stream::Placement { tags: vec![format!("node:{node}")], ..Default::default() };
         let config = stream::Config {
             max_bytes: capacity / 5 * 3,
@@ -89,10 +89,10 @@ fn leave_is_refused_if_no_other_node_has_space_for_a_stream() {
     }
     let error = run_expecting_error(&forest, 0, &["leave"]);
     assert_eq!(error["reason"], "leave_streams", "{error:#}");
-    assert!(error["message"].as_str().unwrap().contains("here"), "{error:#}");
+    assert!(error["message"].as_str().unwrap().contains("on-first"), "{error:#}");
     assert_eq!(entry_count(&forest), 2);
     forest.wait_until_healthy();
-    let info = client.run(|js| async move { js.get_stream("here").await.unwrap().cached_info().clone() });
+    let info = client.run(|js| async move { js.get_stream("on-first").await.unwrap().cached_info().clone() });
     assert_eq!(info.cluster.unwrap().leader.unwrap(), "grove-node-1");
     forest.stop();
 }

@@ -6,7 +6,7 @@ use forest_tests::stream_contents::stored_numbers;
 use serde_json::Value;
 
 use crate::common::cluster::TestForest;
-use crate::common::schema::assert_matches_schema as check_schema;
+use crate::common::schema::assert_matches_schema;
 use crate::common::streams::replicated_stream_config;
 
 impl TestForest {
@@ -16,7 +16,7 @@ impl TestForest {
         let output = self.nodes[index].run(&["rejoin", "--json"]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let result = serde_json::from_slice(&output.stdout).unwrap();
-        check_schema("rejoin", &result);
+        assert_matches_schema("rejoin", &result);
         result
     }
 
@@ -27,7 +27,7 @@ impl TestForest {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         let check = self.nodes[index].wait_for_reason("engine:process", "removed");
         assert!(check["output"].as_str().unwrap().contains("forest-agent rejoin"), "{check:#}");
-        assert_eq!(self.run_rejoin(index)["status"], "joins");
+        assert_eq!(self.run_rejoin(index)["status"], "joining");
     }
 
     /// Waits until node `index` is a member again, which takes more than the meta group's five-minute rejoin delay.
@@ -70,7 +70,7 @@ fn node_becomes_a_member_again_after_leave_and_after_forget() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     forest.nodes[1].start();
     forest.nodes[1].wait_for_reason("engine:process", "removed");
-    assert_eq!(forest.run_rejoin(1)["status"], "joins");
+    assert_eq!(forest.run_rejoin(1)["status"], "joining");
     forest.wait_until_member(1);
     assert_eq!(client.run(|js| async move { stored_numbers(&js, "orders").await }), (1..=10).collect());
     forest.stop();

@@ -45,8 +45,8 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
     check_teardown(fixture, guests, &mut project)
 }
 
-/// Makes the Storage Box's name resolve for the CLI as it does in the VMs, by covering `/etc/hosts` in this process's
-/// mount namespace.
+/// Makes the Storage Box's name resolve for the CLI as it does in the VMs, by bind-mounting over `/etc/hosts` in this
+/// process's mount namespace.
 fn override_hosts_file(fixture: &VmFixture) -> anyhow::Result<()> {
     let hosts = fixture.dir.join("hosts");
     fs::write(&hosts, format!("127.0.0.1 localhost\n::1 localhost\n{STORAGE_BOX_IP} box.test\n"))?;
@@ -248,14 +248,14 @@ fn probe_share_access(guest: &GuestVm, account: &SubaccountCredentials) -> anyho
     let SubaccountCredentials { username, password } = account;
     let options = format!("ip={STORAGE_BOX_IP},username={username},password={password},vers=3.1.1,seal");
     let mount =
-        format!("mkdir -p /tmp/tried && mount -i -t cifs -o {options} //box.test/{username} /tmp/tried");
-    let smb_result =
-        guest.sh(&format!("if {mount} 2>/dev/null; then umount /tmp/tried; echo in; else echo out; fi"))?;
+        format!("mkdir -p /tmp/probe && mount -i -t cifs -o {options} //box.test/{username} /tmp/probe");
+    let smb_result = guest
+        .sh(&format!("if {mount} 2>/dev/null; then umount /tmp/probe; echo allowed; else echo denied; fi"))?;
     let url = format!("https://{SUBACCOUNT_HOST}/registry.json");
     let webdav_status =
         guest.sh(&format!("curl -s -o /dev/null -w '%{{http_code}}' -u {username}:{password} {url}"))?;
     ensure!(matches!(webdav_status.as_str(), "200" | "401"), "unexpected WebDAV status {webdav_status}");
-    Ok([smb_result == "in", webdav_status == "200"])
+    Ok([smb_result == "allowed", webdav_status == "200"])
 }
 
 /// Runs teardown and checks that no server, firewall, placement group, ssh key, registry record, secret or binary

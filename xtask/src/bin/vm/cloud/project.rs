@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 use crate::machines::storage_box::{PASSWORD_FRAGMENT, SUBACCOUNT_HOST, USER};
 use crate::machines::{GuestVm, VmHost};
 use anyhow::{Context, bail, ensure};
+use forest_tests::executables::built_binary;
 use forest_tests::fake_hetzner::{ApiHooks, FakeHetzner, TOKEN};
-use forest_tests::programs::built_binary;
 use serde_json::Value;
 
 use crate::fixture::VmFixture;
@@ -119,7 +119,7 @@ impl CloudProject {
         command: &mut Command,
     ) -> anyhow::Result<CommandResult> {
         let started_at = Instant::now();
-        let path = self.home.join("screen");
+        let path = self.home.join("output.log");
         let output = File::create(&path)?;
         command.stdout(output.try_clone()?).stderr(output);
         let mut child = command.spawn().context("failed to start morpheus")?;
@@ -242,7 +242,7 @@ fn subnet_number(id: u64) -> u16 {
     u16::try_from(id % 60_000).unwrap_or_default() + 1
 }
 
-/// Returns the lab address of `host` in the subnet `net`.
+/// Returns the lab address of `host` in `subnet`.
 fn lab_address(subnet: u16, host: u16) -> Ipv6Addr {
     Ipv6Addr::new(0xfd77, 0, 0, subnet, 0, 0, 0, host)
 }

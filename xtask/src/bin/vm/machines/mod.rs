@@ -9,7 +9,7 @@
 //! ```
 //!
 //! The namespaces are destroyed whenever this process exits, along with the VMs, the servers, the bridge and the
-//! in-memory file system that holds their files. Only the files saved by [`Lab::save_logs`] remain.
+//! in-memory file system that holds their files. Only the files saved by [`VmLab::save_logs`] remain.
 
 mod clock_tick;
 pub(crate) mod guest;

@@ -48,7 +48,7 @@ pub(super) const TRASH_PREFIX: &str = ".registry.gone.";
 /// Name of the lease directory. Its contents are deleted with it.
 const LEASE_DIR: &str = ".registry.lease";
 /// An ETag that matches no file.
-const UNMATCHABLE_ETAG: &str = "\"of-no-file\"";
+const UNMATCHABLE_ETAG: &str = "\"no-such-etag\"";
 
 type HttpHeader = (&'static str, String);
 
@@ -399,7 +399,7 @@ impl Backend for WebDavBackend {
             }
             read => read?,
         };
-        let copy = format!("{LEASE_DIR}/{:016x}.seen", rand::random::<u64>());
+        let copy = format!("{LEASE_DIR}/{:016x}.copy", rand::random::<u64>());
         let headers =
             vec![("Destination", self.location.url(&copy).to_string()), ("Overwrite", "F".to_owned())];
         if let Err(err) = self.send_checked(BackendOp::Read, "COPY", &self.location.url(path), &headers, &[])

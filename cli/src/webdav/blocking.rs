@@ -44,14 +44,14 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn bridge_can_be_called_from_a_runtime_thread() {
+    async fn block_on_can_be_called_from_a_runtime_thread() {
         let runtime = BlockingRuntime::start().unwrap();
         assert_eq!(runtime.block_on(async { tokio::task::yield_now().await }), Some(()));
         assert_eq!(runtime.block_on(async { 7 }), Some(7));
     }
 
     #[test]
-    fn runtime_stops_when_the_bridge_is_dropped() {
+    fn runtime_stops_when_its_handle_is_dropped() {
         let runtime = BlockingRuntime::start().unwrap();
         let (sender, receiver) = mpsc::channel::<()>();
         runtime.handle.spawn(async move {

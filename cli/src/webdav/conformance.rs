@@ -81,7 +81,7 @@ fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Resul
 /// Checks that a read returns the contents that were last written to a file.
 fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), BackendError> {
     backend.if_match_support(path, b"1")?;
-    let expected: &[u8] = b"the second";
+    let expected: &[u8] = b"second write";
     backend.put(BackendOp::Stage, path, None, expected)?;
     // Retry once because a read may be torn.
     for _ in 0..2 {

@@ -43,8 +43,9 @@ impl HttpValidators {
     /// Returns whether both describe the same version. The weak prefix is ignored because a weak ETag becomes strong
     /// over time.
     pub(super) fn is_same_version(&self, other: &Self) -> bool {
-        let opaque =
-            |state: &Self| state.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned());
+        let opaque = |validators: &Self| {
+            validators.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned())
+        };
         opaque(self) == opaque(other) && self.last_modified == other.last_modified
     }
 }

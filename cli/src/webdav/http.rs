@@ -1,5 +1,5 @@
-//! The HTTP transport of the WebDAV backend, and its errors. [`WebDavClient`] is the real implementation, and tests wrap it
-//! to inject faults.
+//! The HTTP transport of the WebDAV backend, and its errors. [`WebDavClient`] is the real implementation, and
+//! tests wrap it to inject faults.
 
 use std::error::Error;
 use std::fmt;
@@ -112,7 +112,7 @@ pub struct WebDavCredentials {
 
 impl fmt::Debug for WebDavCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Login").field("username", &self.username).finish_non_exhaustive()
+        f.debug_struct("WebDavCredentials").field("username", &self.username).finish_non_exhaustive()
     }
 }
 

@@ -29,8 +29,8 @@ impl WebDavLocation {
     /// Parses and validates the document's URL.
     ///
     /// # Errors
-    /// Returns a [`InvalidLocationError`] if the text is not the URL of a JSON file, contains credentials, or uses plain HTTP to
-    /// another host.
+    /// Returns an [`InvalidLocationError`] if the text is not the URL of a JSON file, contains credentials, or uses
+    /// plain HTTP to another host.
     pub fn parse(text: &str) -> Result<Self, InvalidLocationError> {
         let reject = |problem, remedy| Err(InvalidLocationError { problem, remedy });
         let Ok(mut dir) = Url::parse(text) else {

@@ -84,7 +84,7 @@ impl SubaccountManager {
         Ok((!home.is_empty()).then(|| Self::new(api, candidate, home)))
     }
 
-    /// Returns the accounts for the directory `home` of a box.
+    /// Returns the accounts for the directory `home_dir` of a box.
     pub fn new(api: StorageBoxClient, storage_box: StorageBox, home_dir: String) -> Self {
         Self { api, storage_box, home_dir, created: RefCell::default() }
     }

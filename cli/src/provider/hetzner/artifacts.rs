@@ -87,7 +87,7 @@ impl BinarySet {
         };
         let agent = find("forest-agent", args.agent_binary.as_deref().map(|path| (path, "--agent-binary")))?;
         let server = |version| find_or_download_server(version, &platform, env, downloader);
-        let (engine_kind, binary) = match (&args.forest_binary, &args.engine_binary) {
+        let (engine_kind, engine_binary) = match (&args.forest_binary, &args.engine_binary) {
             (Some(path), _) => (EngineKind::Nimsforest, find("forest", Some((path, "--forest-binary")))?),
             (None, Some(path)) => {
                 (EngineKind::NatsServer, find("nats-server", Some((path, "--engine-binary")))?)
@@ -113,7 +113,7 @@ impl BinarySet {
             EngineKind::NatsServer => None,
             EngineKind::Nimsforest => Some(server(nats_release::NIMSFOREST_VERSION).await?),
         };
-        Ok(Self { engine_kind, agent, engine: binary, witness, platform })
+        Ok(Self { engine_kind, agent, engine: engine_binary, witness, platform })
     }
 
     /// Returns the binaries for an upgrade from `current`. The given files are validated and replace their
@@ -306,13 +306,15 @@ fn search_binary(name: &str, platform: &TargetPlatform, env: &Environment) -> Re
             }
             let contents = read_binary(&path)?;
             match elf::parse_requirements(&contents) {
-                Ok(needs) if needs.architecture == platform.architecture => {
+                Ok(requirements) if requirements.architecture == platform.architecture => {
                     match upgrade_check::require_supported_contents(&path.display().to_string(), &contents) {
                         Err(too_old) if name == "nats-server" => unsupported = Some(too_old),
                         _ => return Ok(path),
                     }
                 }
-                Ok(needs) => rejected.push(format!("{} is built for {}", path.display(), needs.architecture)),
+                Ok(requirements) => {
+                    rejected.push(format!("{} is built for {}", path.display(), requirements.architecture))
+                }
                 Err(err) => rejected.push(format!("{} {err}", path.display())),
             }
         }
@@ -351,12 +353,12 @@ fn validate_binary(
     bytes: &[u8],
     platform: &TargetPlatform,
 ) -> Result<(), CliError> {
-    let needs = elf::parse_requirements(bytes)
+    let requirements = elf::parse_requirements(bytes)
         .map_err(|err| CliError::new(Reason::BinaryArchitecture, format!("{name}: {origin} {err}")))?;
-    if needs.architecture != platform.architecture {
+    if requirements.architecture != platform.architecture {
         let message = format!(
             "{name}: {origin} is built for {}, but the nodes are {} machines; {}",
-            needs.architecture,
+            requirements.architecture,
             platform.architecture,
             Reason::BinaryArchitecture.remedy()
         );
@@ -365,7 +367,7 @@ fn validate_binary(
     if name != "forest-agent" {
         upgrade_check::require_supported_contents(origin, bytes)?;
     }
-    match (needs.glibc, elf::image_glibc_version(&platform.image)) {
+    match (requirements.glibc, elf::image_glibc_version(&platform.image)) {
         (Some(required), Some(available)) if required > available => {
             let message = format!(
                 "{name}: {origin} needs glibc {required}, but {} has {available}; {}",

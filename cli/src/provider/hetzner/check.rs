@@ -141,7 +141,7 @@ async fn check_ssh(checks: &mut SetupChecks<'_>) {
     let Ok(api) = provider.api() else { return };
     let keys = with_check_timeout(async { Ok(api.ssh_keys().await?) }).await;
     let key_status = keys.map(|keys| match key.find_in(&keys) {
-        Some(key_status) => format!("the key is in the Hetzner project as {}", key_status.name),
+        Some(uploaded_key) => format!("the key is in the Hetzner project as {}", uploaded_key.name),
         None => "the key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
     });
     checks.record("ssh", "project", key_status);

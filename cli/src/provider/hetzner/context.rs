@@ -41,7 +41,7 @@ pub struct HetznerProvider {
     pub location: WebDavLocation,
     /// The artifact store for binaries on the share.
     pub artifact_store: ArtifactStore,
-    pub store: RegistryClient,
+    pub registry_client: RegistryClient,
     /// HTTP client for querying nodes.
     pub http: ProbeClient,
     /// Local records of the binaries that this CLI host has deployed.
@@ -78,7 +78,7 @@ impl HetznerProvider {
             api: open_cloud_client(Some(&config_path), env),
             share,
             artifact_store: ArtifactStore::new(location.clone(), credentials.clone())?,
-            store: RegistryClient::open_configured(RegistryConfig::Storagebox(
+            registry_client: RegistryClient::open_configured(RegistryConfig::Storagebox(
                 location.clone(),
                 credentials,
             ))?,
@@ -146,7 +146,7 @@ impl HetznerProvider {
     /// Reads the registry. Returns an empty one if the share's directory does not exist yet.
     pub fn read_registry(&self) -> Result<Registry, CliError> {
         match self.share_directory_exists()? {
-            true => self.store.read(),
+            true => self.registry_client.read(),
             false => Ok(forest_core::registry::SharedDocument::empty()),
         }
     }
@@ -172,11 +172,11 @@ impl RegistryAccess for HetznerProvider {
     }
 
     fn update(&self, change: RegistryEdit<'_>) -> Result<(), CliError> {
-        self.store.update(change)
+        self.registry_client.update(change)
     }
 
     fn delete_secrets(&self, forest: &ForestId) -> Result<(), CliError> {
-        self.store.delete_secrets(forest)
+        self.registry_client.delete_secrets(forest)
     }
 
     /// Deletes unused binaries and abandoned uploads. After the last forest, also deletes their directories. Failures

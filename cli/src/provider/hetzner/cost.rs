@@ -17,8 +17,9 @@ impl HetznerProvider {
         let managed_selector = label_selector(&[MANAGED_BY_LABEL]);
         let (servers, types, currency) =
             try_join!(api.servers(&managed_selector), api.server_types(), api.currency())?;
-        let boxes = self.storage_client()?;
-        let (boxes, box_types) = try_join!(boxes.list_boxes(), boxes.list_box_types()).unwrap_or_default();
+        let storage_client = self.storage_client()?;
+        let (boxes, box_types) =
+            try_join!(storage_client.list_boxes(), storage_client.list_box_types()).unwrap_or_default();
         Ok(total_cost(&servers, &types, &boxes, &box_types, currency))
     }
 }

@@ -83,12 +83,12 @@ async fn run_destroy_step(
 pub async fn destroy_forest(
     api: &HetznerClient,
     registry: &Registry,
-    plan: &HetznerForestRecord,
+    record: &HetznerForestRecord,
     timeout: Duration,
 ) -> Result<Vec<NodeOutcome>, CliError> {
-    destroy_resources(api, &plan.forest_labels(), timeout).await?;
+    destroy_resources(api, &record.forest_labels(), timeout).await?;
     delete_unused_ssh_keys(api).await?;
-    Ok(known_nodes(registry, plan).into_iter().map(|(node, ip)| (node, ip, Ok(()))).collect())
+    Ok(known_nodes(registry, record).into_iter().map(|(node, ip)| (node, ip, Ok(()))).collect())
 }
 
 /// Deletes these servers.

@@ -33,12 +33,12 @@ enum JournalEvent {
 pub(crate) async fn stream_journals(
     command: impl Fn(&NodeId, &[&str]) -> Result<(IpAddr, Command), CliError>,
     nodes: Vec<NodeId>,
-    range: LogQuery,
+    query: LogQuery,
     on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
 ) -> Result<(), CliError> {
-    let remote_args = journalctl_args(range);
+    let remote_args = journalctl_args(query);
     let remote_args: Vec<&str> = remote_args.iter().map(String::as_str).collect();
-    let (sender, mut event) = mpsc::channel(256);
+    let (sender, mut events) = mpsc::channel(256);
     // Dropping the set on an early return aborts all readers.
     let mut readers = JoinSet::new();
     for node in nodes {
@@ -47,7 +47,7 @@ pub(crate) async fn stream_journals(
     }
     drop(sender);
     let mut failures = Vec::new();
-    while let Some(event) = event.recv().await {
+    while let Some(event) = events.recv().await {
         match event {
             JournalEvent::Line(node, text) => {
                 let Some((time, text)) = parse_entry(&text) else { continue };
@@ -67,13 +67,13 @@ pub(crate) async fn stream_journals(
 }
 
 /// Returns the `journalctl` command line. The agent's journal also contains the output of its child processes.
-fn journalctl_args(range: LogQuery) -> Vec<String> {
-    let since = range.from.map(|from| format!("--since=@{}", from.as_second()));
-    let tail = range.tail.map(|tail| tail.to_string());
+fn journalctl_args(query: LogQuery) -> Vec<String> {
+    let since = query.from.map(|from| format!("--since=@{}", from.as_second()));
+    let tail = query.tail.map(|tail| tail.to_string());
     let default_lines = since.is_none().then(|| DEFAULT_TAIL_LINES.to_owned());
     let lines = tail.or(default_lines).map(|lines| format!("--lines={lines}"));
     let fixed = ["journalctl", "--unit=forest-agent", "--output=json", "--no-pager", "--quiet"];
-    let follow = range.follow.then_some("--follow");
+    let follow = query.follow.then_some("--follow");
     fixed.into_iter().chain(follow).map(str::to_owned).chain(since).chain(lines).collect()
 }
 
@@ -103,13 +103,13 @@ async fn stream_node_journal(
     let result = async {
         let mut child =
             command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().map_err(|err| err.to_string())?;
-        let (Some(stdout), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
+        let (Some(stdout), Some(stderr)) = (child.stdout.take(), child.stderr.take()) else {
             return Err("failed to capture the output of ssh".to_owned());
         };
         let mut stderr_text = String::new();
         let read_stderr = async {
             // Stderr only adds detail to the error, so a read failure is ignored.
-            let _ = err.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
+            let _ = stderr.take(MAX_STDERR_BYTES).read_to_string(&mut stderr_text).await;
         };
         let mut lines = BufReader::new(stdout).lines();
         let read_stdout = async {

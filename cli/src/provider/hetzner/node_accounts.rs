@@ -119,10 +119,10 @@ impl HetznerProvider {
             "source": share.source, "username": share.username, "password": share.password.expose(),
         });
         // If this fails, the remount may still have happened, so the new account is kept.
-        let payload =
+        let response =
             forest.exec_with_secret(node, &["remount"], &Secret::from(payload.to_string()), progress).await?;
         self.label_server_with_account(&forest_labels, node, id).await?;
-        let replaced = payload["replaced"].as_str().unwrap_or_default();
+        let replaced = response["replaced"].as_str().unwrap_or_default();
         let is_old = |account: &Subaccount| {
             account.node() == node.as_str()
                 && (account.username.as_deref() == Some(replaced) || is_past_assignment_window(account))
@@ -165,12 +165,12 @@ impl HetznerProvider {
     pub(super) async fn destroy_servers_and_accounts(
         &self,
         registry: &Registry,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
     ) -> Result<Vec<NodeOutcome>, CliError> {
         let api = self.api()?;
-        let forest_labels = plan.forest_labels();
+        let forest_labels = record.forest_labels();
         let servers = api.servers(&forest_labels.forest_selector()).await?;
-        let outcomes = destroy_forest(api, registry, plan, SERVER_DELETE_TIMEOUT).await?;
+        let outcomes = destroy_forest(api, registry, record, SERVER_DELETE_TIMEOUT).await?;
         self.delete_node_accounts(&forest_labels, &servers, |_| true).await?;
         Ok(outcomes)
     }

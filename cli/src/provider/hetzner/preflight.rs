@@ -55,7 +55,7 @@ impl HetznerProvider {
     pub(super) async fn run_preflight(
         &self,
         registry: &Registry,
-        plan: Option<&HetznerForestRecord>,
+        record: Option<&HetznerForestRecord>,
         count: usize,
         args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
@@ -74,8 +74,8 @@ impl HetznerProvider {
                 format!("no SSH public key found for the new servers; {}", Reason::SshNoKey.remedy());
             return Err(CliError::new(Reason::SshNoKey, message));
         };
-        let recorded = plan.and_then(|plan| plan.binaries.clone());
-        if let Some(binaries) = &recorded {
+        let recorded_binaries = record.and_then(|record| record.binaries.clone());
+        if let Some(binaries) = &recorded_binaries {
             offers.retain(|offer| has_architecture(offer, &binaries.architecture));
             if offers.is_empty() {
                 let message = format!(
@@ -86,10 +86,10 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::ConfigInvalid, message));
             }
         }
-        let forest_labels = plan.map(HetznerForestRecord::forest_labels);
-        let existing = recorded.as_ref().zip(forest_labels.as_ref());
+        let forest_labels = record.map(HetznerForestRecord::forest_labels);
+        let existing = recorded_binaries.as_ref().zip(forest_labels.as_ref());
         let (binaries, binary_set) = self.resolve_binaries(existing, &offers[0], args, downloader).await?;
-        let total_nodes = count + plan.map_or(0, |plan| plan.members.len());
+        let total_nodes = count + record.map_or(0, |record| record.members.len());
         let accounts = self.accounts().await?;
         let account_warning = accounts.is_none().then(|| self.shared_account_warning());
         let notes = connection_limit_warning(registry, count)
@@ -102,7 +102,7 @@ impl HetznerProvider {
             currency,
             key,
             binaries,
-            recorded_binaries: recorded,
+            recorded_binaries,
             binary_set,
             accounts,
             notes,
@@ -153,11 +153,9 @@ impl HetznerProvider {
         let local = search_result.as_ref().ok().map(BinarySet::to_record);
         match (select_trusted_binaries(recorded, &deployed, local.as_ref(), args), search_result) {
             // If a specified file is invalid, that error is more useful than one about a missing binary.
-            (Err(_), Err(search_result)) if args.has_binary_path() => Err(search_result),
+            (Err(_), Err(err)) if args.has_binary_path() => Err(err),
             // A checksum mismatch must be reported. A download that merely failed must not hide an untrusted binary.
-            (Err(_), Err(search_result)) if search_result.reason == Reason::DownloadSha256 => {
-                Err(search_result)
-            }
+            (Err(_), Err(err)) if err.reason == Reason::DownloadSha256 => Err(err),
             (Err(untrusted), _) => Err(untrusted),
             (Ok(binaries), search_result) => Ok((binaries, Some(search_result?))),
         }

@@ -18,19 +18,19 @@ use crate::ui::table::render_table;
 /// Returns the preview as JSON and as text.
 pub(super) fn render(
     provider: &HetznerProvider,
-    plan: &HetznerForestRecord,
+    record: &HetznerForestRecord,
     preflight: &HetznerPreflight,
 ) -> Result<(Value, String), CliError> {
     let binaries = &preflight.binaries;
-    let launch_options = &plan.launch_options;
-    let monitoring = plan.monitoring;
-    let inputs = UserDataInputs { forest: &plan.id, binaries, launch_options, monitoring };
+    let launch_options = &record.launch_options;
+    let monitoring = record.monitoring;
+    let inputs = UserDataInputs { forest: &record.id, binaries, launch_options, monitoring };
     let example = preflight.accounts.as_ref().and_then(|accounts| accounts.placeholder_account(MASK.into()));
     let configured_account =
         || (SmbShare { password: MASK.into(), ..provider.share.clone() }, provider.location.clone());
     let (share, location) = example.unwrap_or_else(configured_account);
     let mut node_user_data = Vec::new();
-    for node in &plan.members {
+    for node in &record.members {
         node_user_data.push((node, inputs.render(node, &share, &location)?.expose().to_owned()));
     }
     let offer = &preflight.offers[0];
@@ -50,18 +50,18 @@ pub(super) fn render(
         "binaries": binaries.all().map(|binary| format!("{SHARE_BIN_DIR}/{}", binary.file)).collect::<Vec<_>>(),
         "notes": preflight.notes,
     });
-    Ok((json, render_text(provider, plan, preflight, &node_user_data)))
+    Ok((json, render_text(provider, record, preflight, &node_user_data)))
 }
 
 fn render_text(
     provider: &HetznerProvider,
-    plan: &HetznerForestRecord,
+    record: &HetznerForestRecord,
     preflight: &HetznerPreflight,
     node_user_data: &[(&NodeId, String)],
 ) -> String {
     let offer = &preflight.offers[0];
     let currency = &preflight.currency;
-    let rows = plan.members.iter().map(|node| {
+    let rows = record.members.iter().map(|node| {
         vec![
             node.to_string(),
             offer.server_type.clone(),
@@ -80,7 +80,7 @@ fn render_text(
     let mut text = format!(
         "dry run: {} would be planted on Hetzner Cloud with {}\n{}\n\ntotal until teardown: at most {net} \
          {currency} per month excluding VAT ({gross} including VAT)",
-        plan.id,
+        record.id,
         pluralize(node_user_data.len(), "server"),
         render_table(&header, rows),
     );

@@ -68,7 +68,7 @@ impl Provider for HetznerProvider {
     }
 
     fn registry_client(&self) -> &RegistryClient {
-        &self.store
+        &self.registry_client
     }
 
     fn unreachable_hint(ip: IpAddr) -> String {
@@ -97,14 +97,14 @@ impl Provider for HetznerProvider {
 
     /// Locates nodes from the registry and, if it is available, the API's server list. Addresses from the API take
     /// precedence over those that nodes report.
-    async fn locate(&self, registry: &Registry, plan: &HetznerForestRecord) -> LocatedNodes {
-        let servers = self.list_servers(plan).await;
-        let forest_labels = plan.forest_labels();
+    async fn locate(&self, registry: &Registry, record: &HetznerForestRecord) -> LocatedNodes {
+        let servers = self.list_servers(record).await;
+        let forest_labels = record.forest_labels();
         let hosts = servers.as_deref().map(|servers| node_hosts(servers, &forest_labels, has_ipv6()));
         let mut targets = Vec::new();
         let mut absent = Vec::new();
-        let entries = registry.entries(&plan.id);
-        for node in &plan.members {
+        let entries = registry.entries(&record.id);
+        for node in &record.members {
             let entry =
                 entries.iter().find(|entry| entry.id == node.as_str()).and_then(ProbeTarget::from_entry);
             match (entry, hosts.as_ref().map(|hosts| hosts.get(node))) {
@@ -116,7 +116,7 @@ impl Provider for HetznerProvider {
         }
         let listed_servers = servers.as_deref().unwrap_or_default();
         let drift =
-            ForestDrift::detect(registry, plan, listed_servers, listed_servers, &RecordWriter::current());
+            ForestDrift::detect(registry, record, listed_servers, listed_servers, &RecordWriter::current());
         let orphan_servers =
             drift.orphan_servers.into_iter().map(|(_, id)| OrphanedResource { kind: "server", id });
         let orphan_entries = drift
@@ -129,29 +129,33 @@ impl Provider for HetznerProvider {
 
     fn agent_command(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         _: &NodeId,
         host: TrustedHost,
         cli_args: &[&str],
     ) -> Result<Command, CliError> {
-        Ok(self.ssh_client(plan)?.command(host, &[], &[&[REMOTE_AGENT_PATH], cli_args, &["--json"]].concat()))
+        Ok(self.ssh_client(record)?.command(
+            host,
+            &[],
+            &[&[REMOTE_AGENT_PATH], cli_args, &["--json"]].concat(),
+        ))
     }
 
     fn tunnel_command(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         host: TrustedHost,
         forward: &str,
     ) -> Result<Option<Command>, CliError> {
         let options = ["-o", "ExitOnForwardFailure=yes", "-N", "-L", forward];
-        Ok(Some(self.ssh_client(plan)?.command(host, &options, &[])))
+        Ok(Some(self.ssh_client(record)?.command(host, &options, &[])))
     }
 
     async fn stream_logs(
         &self,
         forest: &LocatedForest<'_, Self>,
         nodes: Vec<NodeId>,
-        range: LogQuery,
+        query: LogQuery,
         on_line: &mut dyn FnMut(LogLine) -> Result<bool, CliError>,
     ) -> Result<(), CliError> {
         let ssh = self.ssh_client(&forest.record)?;
@@ -159,30 +163,37 @@ impl Provider for HetznerProvider {
             let host = forest.host(node)?;
             Ok((host.ip(), ssh.command(host, &[], cli_args)))
         };
-        journal::stream_journals(command, nodes, range, on_line).await
+        journal::stream_journals(command, nodes, query, on_line).await
     }
 
     async fn prepare(
         &self,
         registry: &Registry,
         forest: &ForestId,
-        plan: Option<&HetznerForestRecord>,
+        record: Option<&HetznerForestRecord>,
         new_nodes: usize,
         binary_args: &args::BinaryArgs,
         downloader: ServerDownloader<'_>,
     ) -> Result<HetznerPreflight, CliError> {
         // An interrupted `plant` resumes from its existing record.
-        let interrupted_plan =
-            if plan.is_none() { HetznerForestRecord::find(registry, forest) } else { None };
-        let new_nodes = if interrupted_plan.is_some() { 0 } else { new_nodes };
+        let interrupted_record =
+            if record.is_none() { HetznerForestRecord::find(registry, forest) } else { None };
+        let new_nodes = if interrupted_record.is_some() { 0 } else { new_nodes };
         let preflight = self
-            .run_preflight(registry, plan.or(interrupted_plan.as_ref()), new_nodes, binary_args, downloader)
+            .run_preflight(
+                registry,
+                record.or(interrupted_record.as_ref()),
+                new_nodes,
+                binary_args,
+                downloader,
+            )
             .await?;
         let is_same_engine = preflight
             .recorded_binaries
             .as_ref()
             .is_some_and(|recorded| recorded.engine == preflight.binaries.engine);
-        if let Some(server) = binary_args.engine_binary.as_ref().filter(|_| plan.is_some() && !is_same_engine)
+        if let Some(server) =
+            binary_args.engine_binary.as_ref().filter(|_| record.is_some() && !is_same_engine)
         {
             upgrade_check::check_join_version(registry, forest, server).await?;
         }
@@ -211,35 +222,35 @@ impl Provider for HetznerProvider {
         })
     }
 
-    async fn check_available(&self, plan: &HetznerForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
-        self.check_names_available(&plan.forest_labels(), nodes).await
+    async fn check_available(&self, record: &HetznerForestRecord, nodes: &[NodeId]) -> Result<(), CliError> {
+        self.check_names_available(&record.forest_labels(), nodes).await
     }
 
     fn preview(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         preflight: &HetznerPreflight,
     ) -> Result<Option<(Value, String)>, CliError> {
-        preview::render(self, plan, preflight).map(Some)
+        preview::render(self, record, preflight).map(Some)
     }
 
     async fn provision(
         &self,
-        plan: &mut HetznerForestRecord,
+        record: &mut HetznerForestRecord,
         nodes: &[NodeId],
         preflight: &HetznerPreflight,
         launch_inputs: &LaunchInputs,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<AwaitedNode>, CliError> {
-        self.record_deployment(plan, preflight)?;
+        self.record_deployment(record, preflight)?;
         let binaries = &preflight.binaries;
         self.upload_missing_binaries(binaries.all(), preflight.binary_set.as_ref(), progress).await?;
-        let launch_options = self.upload_launch_options(plan, launch_inputs).await?;
+        let launch_options = self.upload_launch_options(record, launch_inputs).await?;
         let inputs = UserDataInputs {
-            forest: &plan.id,
+            forest: &record.id,
             binaries,
             launch_options: &launch_options,
-            monitoring: plan.monitoring,
+            monitoring: record.monitoring,
         };
         // Detect invalid user data before any server is created.
         for node in nodes {
@@ -247,7 +258,7 @@ impl Provider for HetznerProvider {
         }
         let accounts = preflight.accounts.as_ref();
         let previous_accounts = match accounts {
-            Some(accounts) => accounts.list_node_accounts(&plan.forest_labels()).await?,
+            Some(accounts) => accounts.list_node_accounts(&record.forest_labels()).await?,
             None => Vec::new(),
         };
         let template = ServerTemplate {
@@ -257,16 +268,16 @@ impl Provider for HetznerProvider {
                 provider: self,
                 inputs,
                 accounts,
-                forest_labels: plan.forest_labels(),
+                forest_labels: record.forest_labels(),
             },
             ipv4: self.machine.ipv4,
         };
         let provisioner = ServerProvisioner { api: self.api()?, registry_access: self };
         let result = provisioner
-            .create_servers(plan, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
+            .create_servers(record, nodes.to_vec(), &template, SERVER_CREATE_TIMEOUT, progress)
             .await;
         if let Some(accounts) = accounts {
-            self.clean_up_unused_accounts(accounts, &plan.forest_labels(), &previous_accounts).await;
+            self.clean_up_unused_accounts(accounts, &record.forest_labels(), &previous_accounts).await;
         }
         let servers = result?;
         let awaited = |server: &CloudServer| {
@@ -288,9 +299,9 @@ impl Provider for HetznerProvider {
         self.repair_drift(forest, SERVER_DELETE_TIMEOUT, ui).await
     }
 
-    async fn destroy_node(&self, plan: &HetznerForestRecord, node: &NodeId) -> Result<(), CliError> {
+    async fn destroy_node(&self, record: &HetznerForestRecord, node: &NodeId) -> Result<(), CliError> {
         let api = self.api()?;
-        let forest_labels = plan.forest_labels();
+        let forest_labels = record.forest_labels();
         let with_retry_hint = |err: CliError| {
             let context = format!(
                 "{node} has left the forest, but its server was not deleted (rerun the command to retry)"
@@ -305,7 +316,7 @@ impl Provider for HetznerProvider {
             .await;
         let ids: Vec<u64> = servers.clone().map(|server| server.id).collect();
         delete_servers(api, &ids, SERVER_DELETE_TIMEOUT).await.map_err(|err| with_retry_hint(err.into()))?;
-        let ssh = self.ssh_client(plan)?;
+        let ssh = self.ssh_client(record)?;
         servers
             .filter_map(|server| server_host(server, has_ipv6()))
             .for_each(|host| ssh.remove_host_key(host.ip()));
@@ -313,7 +324,7 @@ impl Provider for HetznerProvider {
             let context = format!(
                 "{node} was removed, but its Storage Box subaccount was not deleted (run `morpheus repair \
                  {}` to retry)",
-                plan.id
+                record.id
             );
             CliError::new(err.reason, format!("{context}: {}", err.message))
         })
@@ -322,19 +333,19 @@ impl Provider for HetznerProvider {
     async fn destroy_all(
         &self,
         registry: &Registry,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         _: DestroyOptions,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<NodeOutcome>, CliError> {
-        let name = plan.id.as_str();
+        let name = record.id.as_str();
         progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
-        let outcomes = self.destroy_servers_and_accounts(registry, plan).await;
+        let outcomes = self.destroy_servers_and_accounts(registry, record).await;
         progress.finish(name, if outcomes.is_ok() { "removed" } else { "not fully removed" });
         outcomes
     }
 
-    async fn clean_up_after_teardown(&self, plan: &HetznerForestRecord) -> Result<(), CliError> {
-        let forest_labels = plan.forest_labels();
+    async fn clean_up_after_teardown(&self, record: &HetznerForestRecord) -> Result<(), CliError> {
+        let forest_labels = record.forest_labels();
         ssh::delete_known_hosts(&forest_labels, &self.env);
         self.deployment_records.delete(&forest_labels);
         // Resources that still have the forest's label belong to another instance. Report them and leave them to the
@@ -346,7 +357,7 @@ impl Provider for HetznerProvider {
         let message = format!(
             "{} was torn down, but the project still has resources of another forest with that name, which \
              is not in this registry: {}; if they are unused, delete them in the Hetzner Cloud Console",
-            plan.id,
+            record.id,
             inventory.names().join(", ")
         );
         Err(CliError::new(Reason::HetznerNameTaken, message))
@@ -354,19 +365,19 @@ impl Provider for HetznerProvider {
 
     async fn set_env(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         values: &[(String, Secret)],
         _: &mut ProgressReporter,
     ) -> Result<String, CliError> {
-        Ok(restart_instructions(&plan.launch_options, values))
+        Ok(restart_instructions(&record.launch_options, values))
     }
 
     async fn inspect_upgrade(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         files: UpgradePaths<'_>,
     ) -> Result<HetznerUpgrade, CliError> {
-        self.inspect_upgrade_binaries(plan, files)
+        self.inspect_upgrade_binaries(record, files)
     }
 
     async fn upload(
@@ -425,21 +436,20 @@ impl Provider for HetznerProvider {
 }
 
 impl HetznerProvider {
-    fn ssh_client(&self, plan: &HetznerForestRecord) -> Result<CloudSshClient, CliError> {
-        CloudSshClient::new(&self.machine, &plan.forest_labels(), &self.env)
+    fn ssh_client(&self, record: &HetznerForestRecord) -> Result<CloudSshClient, CliError> {
+        CloudSshClient::new(&self.machine, &record.forest_labels(), &self.env)
     }
 
     /// Lists the forest's servers. A failure is logged at info level, because it only makes a status report less
     /// detailed.
-    async fn list_servers(&self, plan: &HetznerForestRecord) -> Result<Vec<CloudServer>, CliError> {
+    async fn list_servers(&self, record: &HetznerForestRecord) -> Result<Vec<CloudServer>, CliError> {
         let listed_servers = match self.api() {
-            Ok(api) => api.servers(&plan.forest_labels().forest_selector()).await.map_err(CliError::from),
+            Ok(api) => api.servers(&record.forest_labels().forest_selector()).await.map_err(CliError::from),
             Err(err) => Err(err),
         };
-        listed_servers.inspect_err(|err| {
-            tracing::info!(%err,
-            "failed to list the forest's servers from the Hetzner API")
-        })
+        listed_servers.inspect_err(
+            |err| tracing::info!(%err, "failed to list the forest's servers from the Hetzner API"),
+        )
     }
 }
 

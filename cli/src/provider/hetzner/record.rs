@@ -14,7 +14,7 @@ pub type HetznerForestRecord = record::ForestRecord<Option<artifacts::Binaries>>
 
 /// Returns a forest's desired state if it is a Hetzner forest.
 pub fn find_record(registry: &Registry, forest: &ForestId) -> Option<HetznerForestRecord> {
-    HetznerForestRecord::find(registry, forest).filter(|plan| plan.provider == PROVIDER_NAME)
+    HetznerForestRecord::find(registry, forest).filter(|record| record.provider == PROVIDER_NAME)
 }
 
 impl HetznerForestRecord {
@@ -40,12 +40,12 @@ pub fn membership_status(
     forest_labels: &ForestLabels,
     nodes: &[NodeId],
 ) -> MembershipStatus {
-    let Ok(plan) = HetznerForestRecord::require_live(registry, &forest_labels.forest) else {
+    let Ok(record) = HetznerForestRecord::require_live(registry, &forest_labels.forest) else {
         return MembershipStatus::ForestRemoved;
     };
-    if plan.provisioning_id != forest_labels.instance_id {
+    if record.provisioning_id != forest_labels.instance_id {
         return MembershipStatus::ForestRemoved;
     }
-    let removed: Vec<NodeId> = nodes.iter().filter(|node| !plan.members.contains(node)).cloned().collect();
+    let removed: Vec<NodeId> = nodes.iter().filter(|node| !record.members.contains(node)).cloned().collect();
     if removed.is_empty() { MembershipStatus::AllMembers } else { MembershipStatus::NodesRemoved(removed) }
 }

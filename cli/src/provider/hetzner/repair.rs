@@ -35,22 +35,22 @@ impl ForestDrift {
     /// always recorded before its server is created, so a server that another command is creating is not reported.
     pub fn detect(
         registry: &Registry,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         before: &[CloudServer],
         after: &[CloudServer],
-        worker: &RecordWriter,
+        writer: &RecordWriter,
     ) -> Self {
-        let forest_labels = plan.forest_labels();
-        let is_member = |name: &str| plan.members.iter().any(|node| node.as_str() == name);
-        let has_machine =
+        let forest_labels = record.forest_labels();
+        let is_member = |name: &str| record.members.iter().any(|node| node.as_str() == name);
+        let has_server =
             |node: &NodeId| owned_servers(after, &forest_labels).any(|server| server.name == node.as_str());
         let missing =
-            plan.members.iter().filter(|node| !has_machine(node) && !plan.is_being_created(node, worker));
+            record.members.iter().filter(|node| !has_server(node) && !record.is_being_created(node, writer));
         let orphans = owned_servers(before, &forest_labels).filter(|server| {
             !is_member(&server.name)
                 && owned_servers(after, &forest_labels).any(|other| other.id == server.id)
         });
-        let entries = registry.entries(&plan.id).into_iter().filter(|entry| !is_member(&entry.id));
+        let entries = registry.entries(&record.id).into_iter().filter(|entry| !is_member(&entry.id));
         Self {
             missing_servers: missing.cloned().collect(),
             orphan_servers: orphans.map(|server| (server.id, server.name.clone())).collect(),
@@ -74,9 +74,9 @@ impl HetznerProvider {
             .forest_selector();
         let before = api.servers(&selector).await?;
         let registry = self.read_registry()?;
-        let plan = HetznerForestRecord::require_live(&registry, forest)?;
+        let record = HetznerForestRecord::require_live(&registry, forest)?;
         let after = api.servers(&selector).await?;
-        let mut drift = ForestDrift::detect(&registry, &plan, &before, &after, &RecordWriter::current());
+        let mut drift = ForestDrift::detect(&registry, &record, &before, &after, &RecordWriter::current());
         let responding = self.responding_orphans(forest, &drift.orphan_servers, &after, ui).await;
         drift.orphan_servers.retain(|(_, name)| !responding.contains(name));
         // Keep the entries of responding nodes, because a node stops without its entry.
@@ -92,9 +92,9 @@ impl HetznerProvider {
             let orphan_servers: Vec<u64> = drift.orphan_servers.iter().map(|(id, _)| *id).collect();
             delete_servers(api, &orphan_servers, timeout).await?;
         }
-        self.delete_orphan_accounts(&plan, &before, &responding).await?;
+        self.delete_orphan_accounts(&record, &before, &responding).await?;
         if !drift.orphan_entries.is_empty() {
-            self.store.update(|registry| {
+            self.registry_client.update(|registry| {
                 Ok(tombstone_and_remove_entries(registry, forest, &drift.orphan_entries, Timestamp::now()))
             })?;
         }
@@ -105,7 +105,7 @@ impl HetznerProvider {
     /// an account is orphaned if a registry read after the listing has no such member.
     async fn delete_orphan_accounts(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         servers: &[CloudServer],
         responding: &[String],
     ) -> Result<(), CliError> {
@@ -114,8 +114,8 @@ impl HetznerProvider {
             accounts => accounts?,
         };
         let Some(accounts) = accounts else { return Ok(()) };
-        let node_accounts = accounts.list_node_accounts(&plan.forest_labels()).await?;
-        let members = HetznerForestRecord::require_live(&self.read_registry()?, &plan.id)?.members;
+        let node_accounts = accounts.list_node_accounts(&record.forest_labels()).await?;
+        let members = HetznerForestRecord::require_live(&self.read_registry()?, &record.id)?.members;
         let is_member = |node: &str| members.iter().any(|member| member.as_str() == node);
         let is_responding = |node: &str| responding.iter().any(|name| name == node);
         let orphans = node_accounts
@@ -180,19 +180,19 @@ mod tests {
         "grove".parse().unwrap()
     }
 
-    /// Returns a worker whose process does not exist on this host.
-    fn exited_worker() -> RecordWriter {
+    /// Returns a writer whose process does not exist on this host.
+    fn exited_writer() -> RecordWriter {
         RecordWriter {
             owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") },
             now: NOW,
         }
     }
 
-    fn current_worker() -> RecordWriter {
+    fn current_writer() -> RecordWriter {
         RecordWriter { owner: ProcessIdentity::current("morpheus"), now: NOW }
     }
 
-    fn planted(worker: &RecordWriter) -> (Registry, HetznerForestRecord) {
+    fn planted(writer: &RecordWriter) -> (Registry, HetznerForestRecord) {
         let request = PlantRequest {
             provider: "hetzner",
             count: 2,
@@ -203,8 +203,8 @@ mod tests {
             monitoring: MonitoringAccess::Open,
             launch_options: crate::forest::launch_options::LaunchOptions::default(),
         };
-        let (registry, plan, _) = plant(&Registry::empty(), &grove(), &request, worker).unwrap();
-        (registry.unwrap(), plan)
+        let (registry, record, _) = plant(&Registry::empty(), &grove(), &request, writer).unwrap();
+        (registry.unwrap(), record)
     }
 
     fn server(id: u64, name: &str, instance_id: &str) -> CloudServer {
@@ -215,8 +215,8 @@ mod tests {
     }
 
     fn detect_drift(registry: &Registry, before: &[CloudServer], after: &[CloudServer]) -> ForestDrift {
-        let plan = HetznerForestRecord::find(registry, &grove()).unwrap();
-        ForestDrift::detect(registry, &plan, before, after, &current_worker())
+        let record = HetznerForestRecord::find(registry, &grove()).unwrap();
+        ForestDrift::detect(registry, &record, before, after, &current_writer())
     }
 
     fn nodes(names: &[&str]) -> Vec<NodeId> {
@@ -224,40 +224,40 @@ mod tests {
     }
 
     #[test]
-    fn member_without_a_server_is_lost_unless_it_is_being_created() {
+    fn member_without_a_server_is_missing_unless_it_is_being_created() {
         let one = [server(1, "grove-node-1", "p1")];
-        let (registry, plan) = planted(&current_worker());
+        let (registry, record) = planted(&current_writer());
         assert_eq!(
             detect_drift(&registry, &one, &one),
             ForestDrift::default(),
             "a server that is being created is not missing"
         );
-        let settled = mark_ready::<Option<Binaries>>(&registry, &grove(), &plan.members, NOW).unwrap();
-        assert_eq!(detect_drift(&settled, &one, &one).missing_servers, nodes(&["grove-node-2"]));
+        let ready = mark_ready::<Option<Binaries>>(&registry, &grove(), &record.members, NOW).unwrap();
+        assert_eq!(detect_drift(&ready, &one, &one).missing_servers, nodes(&["grove-node-2"]));
         let both = [one[0].clone(), server(2, "grove-node-2", "p1")];
         assert_eq!(
-            detect_drift(&settled, &one, &both),
+            detect_drift(&ready, &one, &both),
             ForestDrift::default(),
             "a server that appears in the second listing is not missing"
         );
         assert_eq!(
-            detect_drift(&planted(&exited_worker()).0, &one, &one).missing_servers,
+            detect_drift(&planted(&exited_writer()).0, &one, &one).missing_servers,
             nodes(&["grove-node-2"])
         );
-        let (renewed, plan, missing) = mark_for_recreation::<Option<Binaries>>(
-            &settled,
+        let (recreating, record, missing) = mark_for_recreation::<Option<Binaries>>(
+            &ready,
             &grove(),
             &nodes(&["grove-node-2", "x"]),
-            &current_worker(),
+            &current_writer(),
         )
         .unwrap();
-        assert_eq!((missing, plan.pending.len()), (nodes(&["grove-node-2"]), 1));
-        assert_eq!(detect_drift(&renewed.unwrap(), &one, &one), ForestDrift::default());
+        assert_eq!((missing, record.pending.len()), (nodes(&["grove-node-2"]), 1));
+        assert_eq!(detect_drift(&recreating.unwrap(), &one, &one), ForestDrift::default());
     }
 
     #[test]
     fn non_member_servers_and_entries_are_drift_but_other_instances_are_ignored() {
-        let (registry, _) = planted(&current_worker());
+        let (registry, _) = planted(&current_writer());
         let mut text: serde_json::Value = serde_json::from_str(&registry.render()).unwrap();
         text["nodes"]["grove"] =
             json!([{"id": "grove-node-9", "ip": "::9"}, {"id": "grove-node-1", "ip": "::1"}]);

@@ -43,14 +43,14 @@ impl ServerProvisioner<'_> {
     /// there. If another command tore the forest down in the meantime, they are deleted.
     pub async fn create_servers(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         nodes: Vec<NodeId>,
         template: &ServerTemplate<'_>,
         timeout: Duration,
         progress: &mut ProgressReporter,
     ) -> Result<Vec<CloudServer>, CliError> {
         let desired = DesiredServers {
-            forest_labels: plan.forest_labels(),
+            forest_labels: record.forest_labels(),
             nodes,
             key: template.key.clone(),
             rules: firewall_rules(),
@@ -73,16 +73,16 @@ impl ServerProvisioner<'_> {
         };
         let result = creation.run(timeout, progress).await;
         if result.as_ref().is_err_and(|failure| failure.reason == Reason::TornDown) {
-            self.remove_unused_artifacts(plan)?;
+            self.remove_unused_artifacts(record)?;
         }
         result
     }
 
     /// Deletes this forest's binaries from the share, except those that a forest still uses.
-    fn remove_unused_artifacts(&self, plan: &HetznerForestRecord) -> Result<(), CliError> {
-        let files = plan.artifacts();
+    fn remove_unused_artifacts(&self, record: &HetznerForestRecord) -> Result<(), CliError> {
+        let files = record.artifacts();
         self.registry_access.update(&mut |registry| {
-            self.registry_access.delete_unused_artifacts(registry, &plan.id, &files);
+            self.registry_access.delete_unused_artifacts(registry, &record.id, &files);
             Ok(None)
         })
     }

@@ -71,10 +71,10 @@ fn next_step(
     Ok(match (&storage_box.username, &storage_box.server) {
         (None, _) | (_, None) => StorageBoxStep::Wait(storage_box.id),
         _ if !missing.is_empty() => {
-            let question = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
+            let prompt = format!("enable {} on the Storage Box {}?", missing.join(", "), storage_box.name);
             StorageBoxStep::EnableAccess {
                 id: storage_box.id,
-                prompt: (!is_managed(storage_box)).then_some(question),
+                prompt: (!is_managed(storage_box)).then_some(prompt),
             }
         }
         _ if is_managed(storage_box) && !storage_box.protection.delete => {
@@ -158,8 +158,8 @@ pub async fn ensure_storage_box(
                 tokio::time::sleep(api.poll_interval()).await;
             }
             StorageBoxStep::EnableAccess { id, prompt } => {
-                if let Some(question) = prompt {
-                    ui.confirm(&question, "yes")?;
+                if let Some(prompt) = prompt {
+                    ui.confirm(&prompt, "yes")?;
                 }
                 progress.set_status(DEFAULT_BOX_NAME, "enabling WebDAV, SMB and external reachability");
                 wait_for_success(api, api.enable_access(id).await?).await?;
@@ -282,15 +282,12 @@ mod tests {
     #[test]
     fn named_box_needs_confirmation_before_its_access_settings_change() {
         let restricted = box_with(&json!({"access_settings": {"samba_enabled": true}}));
-        let StorageBoxStep::EnableAccess { prompt: Some(question), .. } =
+        let StorageBoxStep::EnableAccess { prompt: Some(prompt), .. } =
             decide(&desired_box(Some("files")), &[restricted]).unwrap()
         else {
             panic!()
         };
-        assert!(
-            question.contains("WebDAV, external reachability") && question.contains("files"),
-            "{question}"
-        );
+        assert!(prompt.contains("WebDAV, external reachability") && prompt.contains("files"), "{prompt}");
         assert!(matches!(
             decide(&desired_box(Some("u1")), &[box_with(&json!({}))]).unwrap(),
             StorageBoxStep::Ready(_)

@@ -9,7 +9,7 @@ use url::Url;
 
 use super::artifacts::SHARE_BIN_DIR;
 use crate::args::MonitoringAccess;
-use crate::config::registry::SmbShare as ConfiguredShare;
+use crate::config::registry::SmbShare;
 use crate::error::CliError;
 use crate::forest::artifacts::{Artifact, Binaries};
 use crate::forest::launch_options::LaunchOptions;
@@ -41,7 +41,7 @@ impl UserDataInputs<'_> {
     pub fn render(
         &self,
         node: &NodeId,
-        share: &ConfiguredShare,
+        share: &SmbShare,
         location: &WebDavLocation,
     ) -> Result<Secret, CliError> {
         let binaries = self.binaries;

@@ -157,8 +157,8 @@ mod tests {
             ("http://127.0.0.1:9/v1", "file", true)
         );
         let token_for =
-            |configured| find([("HETZNER_API_TOKEN", "plain"), ("X", "")], configured).unwrap().token;
-        assert_eq!(token_for(None).expose(), "plain", "the variable must work without a configured token");
+            |configured| find([("HETZNER_API_TOKEN", "fallback"), ("X", "")], configured).unwrap().token;
+        assert_eq!(token_for(None).expose(), "fallback", "the variable must work without a configured token");
         assert_eq!(token_for(Some("file")).expose(), "file");
         assert_eq!(find([("X", ""), ("Y", "")], None).unwrap_err().reason, Reason::HetznerNoToken);
     }
@@ -184,7 +184,7 @@ mod tests {
         }
         let err = find([("HCLOUD_TOKEN", "s3cret\nx"), ("X", "")], None).unwrap_err();
         assert!(err.reason == Reason::HetznerUnauthorized && !err.message.contains("s3cret"), "{err}");
-        let access = find([("HCLOUD_TOKEN", "s3cret"), ("X", "")], None).unwrap();
-        assert!(!format!("{access:?}").contains("s3cret"));
+        let credentials = find([("HCLOUD_TOKEN", "s3cret"), ("X", "")], None).unwrap();
+        assert!(!format!("{credentials:?}").contains("s3cret"));
     }
 }

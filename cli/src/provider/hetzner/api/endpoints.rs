@@ -143,7 +143,7 @@ impl HetznerClient {
         self.list_all_pages("firewalls", &[("label_selector", selector)]).await
     }
 
-    /// Creates a firewall that applies to all current and future servers that match the selector `server_selector`.
+    /// Creates a firewall that applies to all current and future servers that match `server_selector`.
     pub async fn create_firewall(
         &self,
         name: &str,
@@ -161,7 +161,7 @@ impl HetznerClient {
         self.post_and_extract(path, json!({"rules": rules}), "actions").await
     }
 
-    /// Detaches a firewall from the servers that match the selector `server_selector`. Succeeds if it is already
+    /// Detaches a firewall from the servers that match `server_selector`. Succeeds if it is already
     /// detached or gone.
     pub async fn detach_firewall(
         &self,

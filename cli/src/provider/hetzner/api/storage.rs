@@ -174,7 +174,7 @@ impl StorageBoxClient {
         self.0.post_and_extract(format!("/storage_boxes/{id}/actions/{action}"), body, "action").await
     }
 
-    /// Waits for an action; see [`Hetzner::wait_for_actions`].
+    /// Waits for an action; see [`HetznerClient::wait_for_actions`].
     pub async fn wait_for_action(
         &self,
         action: ApiAction,

@@ -115,10 +115,10 @@ fn nimsforest_engine_adds_a_nats_server_for_the_witness() {
 fn binary_that_needs_a_newer_glibc_than_the_image_is_rejected() {
     // The test binary serves as a sample that requires some glibc version.
     let test_binary = fs::read(std::env::current_exe().unwrap()).unwrap();
-    let needs = elf::parse_requirements(&test_binary).unwrap();
-    let glibc = needs.glibc.expect("the test binary links glibc");
+    let requirements = elf::parse_requirements(&test_binary).unwrap();
+    let glibc = requirements.glibc.expect("the test binary links glibc");
     let platform_for =
-        |image: &str| TargetPlatform { architecture: needs.architecture, image: image.to_owned() };
+        |image: &str| TargetPlatform { architecture: requirements.architecture, image: image.to_owned() };
     assert_eq!(validate_binary("forest-agent", "/x", &test_binary, &platform_for("unknown-image")), Ok(()));
     if elf::image_glibc_version("debian-11").is_some_and(|available| available < glibc) {
         let err =

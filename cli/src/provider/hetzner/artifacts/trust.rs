@@ -259,7 +259,7 @@ mod tests {
     #[test]
     fn binary_known_only_from_the_registry_is_not_deployed() {
         let recorded = binaries('e', '1');
-        let local_binary = binaries('1', '1');
+        let local_binaries = binaries('1', '1');
         let no_args = binary_args(false, false);
         let rejection = |deployed: &DeployedBinaries, local: Option<&Binaries>, args: &args::BinaryArgs| {
             select_trusted_binaries(&recorded, deployed, local, args).unwrap_err().message
@@ -267,7 +267,7 @@ mod tests {
         let message = rejection(&DeployedBinaries::default(), None, &no_args);
         assert!(message.ends_with("--agent-binary FILE --engine-binary FILE"), "{message}");
         // A binary that was merely found locally is no replacement unless the operator specified it.
-        let message = rejection(&deployed_record(&local_binary), Some(&local_binary), &no_args);
+        let message = rejection(&deployed_record(&local_binaries), Some(&local_binaries), &no_args);
         assert!(
             message.contains("cannot verify forest-agent-e:") && message.ends_with(": --agent-binary FILE"),
             "{message}"
@@ -275,11 +275,11 @@ mod tests {
         assert_eq!(
             select_trusted_binaries(
                 &recorded,
-                &deployed_record(&local_binary),
-                Some(&local_binary),
+                &deployed_record(&local_binaries),
+                Some(&local_binaries),
                 &binary_args(true, false)
             ),
-            Ok(local_binary.clone())
+            Ok(local_binaries.clone())
         );
         // A digest that matches the local record or a local file is trusted.
         assert_eq!(

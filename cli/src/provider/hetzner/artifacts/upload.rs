@@ -33,7 +33,7 @@ pub(crate) struct HetznerUpgrade {
 }
 
 impl HetznerUpgrade {
-    /// Returns each ordered binary as the name of its `forest-agent upgrade` option and its location on a node.
+    /// Returns each changed binary as the name of its `forest-agent upgrade` option and its location on a node.
     pub(crate) fn downloads(&self) -> Result<Vec<(&'static str, DownloadSource)>, CliError> {
         let option = |role| if role == BinaryRole::Agent { "agent" } else { "engine" };
         self.changed_binaries
@@ -47,26 +47,29 @@ impl HetznerProvider {
     /// Validates the given files as replacements for the nodes' current binaries.
     pub(crate) fn inspect_upgrade_binaries(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         files: UpgradePaths<'_>,
     ) -> Result<HetznerUpgrade, CliError> {
-        let current = plan.binaries.as_ref().ok_or_else(|| {
-            let message = format!("the registry does not record which binaries the nodes of {} run", plan.id);
+        let current = record.binaries.as_ref().ok_or_else(|| {
+            let message =
+                format!("the registry does not record which binaries the nodes of {} run", record.id);
             CliError::new(Reason::NotSupported, message)
         })?;
         let architecture = CpuArchitecture::from_target_name(&current.architecture).ok_or_else(|| {
             let name = sanitize::line(&current.architecture);
-            let message =
-                format!("forest {} has an unsupported architecture in its registry record: {name}", plan.id);
+            let message = format!(
+                "forest {} has an unsupported architecture in its registry record: {name}",
+                record.id
+            );
             CliError::new(Reason::BinaryArchitecture, message)
         })?;
         let platform = TargetPlatform { architecture, image: self.machine.image.clone() };
         let binary_set = BinarySet::for_upgrade(current, files.agent, files.engine, platform)?;
         let changed_binaries = select_changed_binaries(
             files,
-            plan,
+            record,
             &binary_set.to_record(),
-            &self.deployment_records.deployed_binaries(&plan.forest_labels()),
+            &self.deployment_records.deployed_binaries(&record.forest_labels()),
         );
         Ok(HetznerUpgrade { binary_set, changed_binaries })
     }
@@ -75,14 +78,14 @@ impl HetznerProvider {
     /// options for new nodes, which never rely on the registry alone.
     pub(crate) async fn upload_launch_options(
         &self,
-        plan: &HetznerForestRecord,
+        record: &HetznerForestRecord,
         launch_inputs: &LaunchInputs,
     ) -> Result<LaunchOptions, CliError> {
-        let forest = &plan.id;
-        let forest_labels = plan.forest_labels();
+        let forest = &record.id;
+        let forest_labels = record.forest_labels();
         if launch_inputs.launch_options.is_empty() {
             let recorded = self.deployment_records.launch_options(&forest_labels);
-            if recorded == plan.launch_options {
+            if recorded == record.launch_options {
                 return Ok(recorded);
             }
             let message = format!(
@@ -98,7 +101,7 @@ impl HetznerProvider {
             }
         }
         if !launch_inputs.values.is_empty() {
-            self.store.set_variables(forest, &launch_inputs.values)?;
+            self.registry_client.set_variables(forest, &launch_inputs.values)?;
         }
         self.deployment_records.record_launch_options(&forest_labels, &launch_inputs.launch_options)?;
         Ok(launch_inputs.launch_options.clone())
@@ -107,14 +110,14 @@ impl HetznerProvider {
     /// Records the binaries for new nodes locally, and in the registry if it names different ones.
     pub(crate) fn record_deployment(
         &self,
-        plan: &mut HetznerForestRecord,
+        record: &mut HetznerForestRecord,
         preflight: &HetznerPreflight,
     ) -> Result<(), CliError> {
-        let forest = plan.id.clone();
+        let forest = record.id.clone();
         let binaries = &preflight.binaries;
-        if plan.binaries.as_ref() != Some(binaries) {
+        if record.binaries.as_ref() != Some(binaries) {
             // Another CLI host may have recorded different binaries since the preflight checks.
-            if plan.binaries.is_some() && plan.binaries != preflight.recorded_binaries {
+            if record.binaries.is_some() && record.binaries != preflight.recorded_binaries {
                 let message = format!(
                     "another command has just changed the binaries of {forest} in the registry; rerun this \
                      command"
@@ -122,12 +125,12 @@ impl HetznerProvider {
                 return Err(CliError::new(Reason::Busy, message));
             }
             let new_binaries = Some(binaries.clone());
-            self.store.update(|registry| {
+            self.registry_client.update(|registry| {
                 Ok(record::set_binaries_for_new_nodes(registry, &forest, &new_binaries, Timestamp::now()))
             })?;
-            (plan.previous, plan.binaries) = (plan.artifacts(), new_binaries);
+            (record.previous, record.binaries) = (record.artifacts(), new_binaries);
         }
-        self.deployment_records.record_binaries(&plan.forest_labels(), binaries.with_roles())
+        self.deployment_records.record_binaries(&record.forest_labels(), binaries.with_roles())
     }
 
     /// Atomically uploads each binary that is not on the share yet.
@@ -168,12 +171,12 @@ impl HetznerProvider {
 /// already deployed. Each node keeps its other binaries.
 fn select_changed_binaries(
     files: UpgradePaths<'_>,
-    plan: &HetznerForestRecord,
+    record: &HetznerForestRecord,
     binaries: &Binaries,
     deployed: &DeployedBinaries,
 ) -> Vec<(BinaryRole, Artifact)> {
     let is_specified = |file: Option<&Path>, role, binary: &Artifact| {
-        file.is_some() || plan.upgrading.is_some() && deployed.contains(role, binary)
+        file.is_some() || record.upgrading.is_some() && deployed.contains(role, binary)
     };
     let should_upgrade = |role: BinaryRole, binary: &Artifact| match role {
         BinaryRole::Agent => is_specified(files.agent, role, binary),

@@ -1,5 +1,5 @@
-//! Plans the deletion of a forest's cloud resources. The module is pure, like [`crate::provider::hetzner::create::plan`]. An empty plan means that
-//! everything is gone.
+//! Plans the deletion of a forest's cloud resources. The module is pure, like
+//! [`crate::provider::hetzner::create::plan`]. An empty plan means that everything is gone.
 
 use crate::provider::hetzner::api::types::{ServerStatus, SshKey};
 use crate::provider::hetzner::inventory::CloudInventory;

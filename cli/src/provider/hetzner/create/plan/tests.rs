@@ -18,11 +18,11 @@ fn labels_for(instance_id: &str) -> ForestLabels {
 
 fn desired_servers(nodes: usize) -> DesiredServers {
     DesiredServers {
-        forest_labels: labels_for("ours"),
+        forest_labels: labels_for("this-instance"),
         nodes: (1..=nodes).map(|n| format!("grove-node-{n}").parse().unwrap()).collect(),
         key: Some(SshPublicKey {
             name: "workstation".to_owned(),
-            text: "ssh-ed25519 AAAA me@here".to_owned(),
+            text: "ssh-ed25519 AAAA me@workstation".to_owned(),
         }),
         rules: firewall_rules(),
     }
@@ -61,7 +61,7 @@ impl FakeProject {
         // An unrelated key, which must survive.
         project.inventory.ssh_keys.push(SshKey {
             id: 900,
-            name: "theirs".to_owned(),
+            name: "unrelated".to_owned(),
             public_key: "ssh-rsa BBBB".to_owned(),
             labels: ResourceLabels::new(),
         });
@@ -298,11 +298,11 @@ proptest! {
         let desired = desired_servers(nodes);
         let mut project = FakeProject::with_stock(vec![nodes]);
         run(&mut project, &desired, &events);
-        let foreign_server = server(77, "other", labels_for("theirs").labels());
+        let foreign_server = server(77, "other", labels_for("other-instance").labels());
         for cut in cuts.into_iter().chain([usize::MAX; 4]) {
             // Simulate a command that is killed after `cut` steps.
             plan::next_steps(&desired.forest_labels, &project.inventory).into_iter().take(cut).for_each(|step| project.apply_destroy_step(step));
-            prop_assert_eq!(project.inventory.owned_by(&labels_for("theirs")), CloudInventory { ssh_keys: project.inventory.ssh_keys.clone(), ..CloudInventory::default() });
+            prop_assert_eq!(project.inventory.owned_by(&labels_for("other-instance")), CloudInventory { ssh_keys: project.inventory.ssh_keys.clone(), ..CloudInventory::default() });
         }
         prop_assert!(project.inventory.is_empty(), "{:?}", project.inventory);
         project.inventory.servers.push(foreign_server);
@@ -320,7 +320,7 @@ fn plan_is_blocked_by_sold_out_offers_and_name_conflicts() {
     assert_eq!(project.inventory.servers.len(), 1, "the server that was already created must remain");
 
     let mut project = FakeProject::with_stock(vec![9]);
-    project.inventory.servers.push(server(5, "grove-node-1", labels_for("earlier").labels()));
+    project.inventory.servers.push(server(5, "grove-node-1", labels_for("previous-instance").labels()));
     let [command, _] = run(&mut project, &desired, &[]);
     let names = vec!["grove-node-1".to_owned()];
     assert_eq!(

@@ -108,80 +108,80 @@ fn monitoring_from_accepts_peers_networks_and_any() {
 fn unknown_keys_are_reported_with_their_position_and_a_suggestion() {
     insta::assert_snapshot!(parse_error("forest_id: grove\nnodeid: grove-node-1\n"), @"agent.yaml:2:1: nodeid: unknown key; did you mean `node_id`?");
     insta::assert_snapshot!(parse_error_with_ids("engine:\n  binnary: /x\n"), @"4:3: engine.binnary: unknown key; did you mean `binary`?");
-    insta::assert_snapshot!(parse_error_with_ids("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs below `engine`");
-    insta::assert_snapshot!(parse_error_with_ids("listen: { gossip: \"[::]:1\" }\n"), @"3:11: listen.gossip: unknown key; known here: client, cluster, monitor, health");
+    insta::assert_snapshot!(parse_error_with_ids("data_dir: /x\n"), @"3:1: data_dir: unknown key; `data_dir` belongs under `engine`");
+    insta::assert_snapshot!(parse_error_with_ids("listen: { gossip: \"[::]:1\" }\n"), @"3:11: listen.gossip: unknown key; valid keys: client, cluster, monitor, health");
     insta::assert_snapshot!(parse_error_with_ids("firewall:\n  witness: 1\n"), @"4:3: firewall.witness: unknown key; `witness` belongs at the top level");
-    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: a key that is not a plain word; known here: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, share, engine, witness, listen, outside, firewall, state_dir, runtime_dir, node_info");
+    insta::assert_snapshot!(parse_error_with_ids("? \"hunter2 and more\"\n: 1\n"), @"3:3: invalid key; valid keys: forest_id, node_id, address, registry, poll_interval, hung_after, certificate_lifetime, share, engine, witness, listen, ingress, firewall, state_dir, runtime_dir, node_info");
 }
 
 #[test]
 fn missing_keys_are_reported_with_where_to_add_them() {
     insta::assert_snapshot!(parse_error("node_id: grove-node-1\n"), @"agent.yaml:1:1: forest_id: missing; add a line `forest_id: grove` at the top level");
-    insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share }\n"), @"3:8: share.username: missing; add `username: u12345` below `share`");
-    insta::assert_snapshot!(parse_error("# nothing yet\n"), @"agent.yaml:2:1: the file holds no settings; write at least forest_id and node_id");
-    insta::assert_snapshot!(parse_error("forest_id:\nnode_id: a\n"), @"agent.yaml:1:10: forest_id: has no value; give it one, or leave the key out");
+    insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share }\n"), @"3:8: share.username: missing; add `username: u12345` under `share`");
+    insta::assert_snapshot!(parse_error("# nothing yet\n"), @"agent.yaml:2:1: the file contains no settings; set at least forest_id and node_id");
+    insta::assert_snapshot!(parse_error("forest_id:\nnode_id: a\n"), @"agent.yaml:1:10: forest_id: has no value; set one, or remove the key");
 }
 
 #[test]
 fn invalid_ids_addresses_and_durations_are_rejected() {
-    insta::assert_snapshot!(parse_error("forest_id: Grove\nnode_id: a\n"), @"agent.yaml:1:12: forest_id: `Grove` is not an id: the capital letter `G` at position 1; ids are made of a-z, 0-9 and, inside, hyphens");
-    insta::assert_snapshot!(parse_error("forest_id: grove\nnode_id: grove_1\n"), @"agent.yaml:2:10: node_id: `grove_1` is not an id: the character '_' at position 6; ids are made of a-z, 0-9 and, inside, hyphens");
-    insta::assert_snapshot!(parse_error_with_ids("address: 10.0.0.300\n"), @"3:10: address: `10.0.0.300` is not an IP address; write an address of this machine, or auto");
-    insta::assert_snapshot!(parse_error_with_ids("address: 10.0.0.1/24\n"), @"3:10: address: `10.0.0.1/24` is not an IP address: leave out the prefix length behind the slash; write an address of this machine, or auto");
-    insta::assert_snapshot!(parse_error_with_ids("poll_interval: 5\n"), @"3:16: poll_interval: `5` is not a duration; write a number and its unit, like 500ms, 5s or 1m");
-    insta::assert_snapshot!(parse_error_with_ids("poll_interval: 11m\n"), @"3:16: poll_interval: `11m` is out of bounds; choose from 100ms to 10m");
-    insta::assert_snapshot!(parse_error_with_ids("hung_after: 10ms\n"), @"3:13: hung_after: `10ms` is out of bounds; choose from 1s to 1h, or 0 for never");
-    insta::assert_snapshot!(parse_error_with_ids("certificate_lifetime: 10s\n"), @"3:23: certificate_lifetime: `10s` is out of bounds; choose from 1m to 8760h, which is a year");
-    insta::assert_snapshot!(parse_error_with_ids("poll_interval: -5s\n"), @"3:16: poll_interval: `-5s` is not a duration; write a number and its unit, like 500ms, 5s or 1m");
+    insta::assert_snapshot!(parse_error("forest_id: Grove\nnode_id: a\n"), @"agent.yaml:1:12: forest_id: `Grove` is not a valid id: the capital letter `G` at position 1; use only a-z, 0-9 and inner hyphens");
+    insta::assert_snapshot!(parse_error("forest_id: grove\nnode_id: grove_1\n"), @"agent.yaml:2:10: node_id: `grove_1` is not a valid id: the character '_' at position 6; use only a-z, 0-9 and inner hyphens");
+    insta::assert_snapshot!(parse_error_with_ids("address: 10.0.0.300\n"), @"3:10: address: `10.0.0.300` is not an IP address; use an IP address of this machine, or `auto`");
+    insta::assert_snapshot!(parse_error_with_ids("address: 10.0.0.1/24\n"), @"3:10: address: `10.0.0.1/24` is not an IP address: remove the slash and the prefix length; use an IP address of this machine, or `auto`");
+    insta::assert_snapshot!(parse_error_with_ids("poll_interval: 5\n"), @"3:16: poll_interval: `5` is not a duration; use a number with a unit, such as 500ms, 5s or 1m");
+    insta::assert_snapshot!(parse_error_with_ids("poll_interval: 11m\n"), @"3:16: poll_interval: `11m` is out of range; use a value from 100ms to 10m");
+    insta::assert_snapshot!(parse_error_with_ids("hung_after: 10ms\n"), @"3:13: hung_after: `10ms` is out of range; use a value from 1s to 1h, or 0 to disable the timeout");
+    insta::assert_snapshot!(parse_error_with_ids("certificate_lifetime: 10s\n"), @"3:23: certificate_lifetime: `10s` is out of range; use a value from 1m to 8760h (one year)");
+    insta::assert_snapshot!(parse_error_with_ids("poll_interval: -5s\n"), @"3:16: poll_interval: `-5s` is not a duration; use a number with a unit, such as 500ms, 5s or 1m");
 }
 
 #[test]
 fn invalid_or_conflicting_ports_are_rejected() {
-    insta::assert_snapshot!(parse_error_with_ids("listen: { client: localhost:4222 }\n"), @r#"3:19: listen.client: `localhost:4222` is not an IP address and a port; write it like "127.0.0.1:4222" or "[::]:4222""#);
-    insta::assert_snapshot!(parse_error_with_ids("listen: { client: \"127.0.0.1:0\" }\n"), @"3:19: listen.client: port 0 is any port, which no peer could find; give a port from 1 to 65535");
-    insta::assert_snapshot!(parse_error_with_ids("listen:\n  client: 127.0.0.1:8222\n"), @"4:11: listen.client: wants the port 8222 that listen.monitor has; give each a port of its own");
-    insta::assert_snapshot!(parse_error_with_ids("listen:\n  health: 10.0.0.1:6223\n"), @"4:11: listen.health: wants the port 6223 that witness.listen.cluster has; give each a port of its own");
+    insta::assert_snapshot!(parse_error_with_ids("listen: { client: localhost:4222 }\n"), @r#"3:19: listen.client: `localhost:4222` is not an IP address and a port; use the form "127.0.0.1:4222" or "[::]:4222""#);
+    insta::assert_snapshot!(parse_error_with_ids("listen: { client: \"127.0.0.1:0\" }\n"), @"3:19: listen.client: port 0 selects a random port, which peers could not find; use a port from 1 to 65535");
+    insta::assert_snapshot!(parse_error_with_ids("listen:\n  client: 127.0.0.1:8222\n"), @"4:11: listen.client: port 8222 conflicts with listen.monitor; use different ports");
+    insta::assert_snapshot!(parse_error_with_ids("listen:\n  health: 10.0.0.1:6223\n"), @"4:11: listen.health: port 6223 conflicts with witness.listen.cluster; use different ports");
     assert!(parse(&format!("{IDS}listen: {{ client: \"127.0.0.2:80\", health: \"127.0.0.1:80\" }}")).is_ok());
 }
 
 #[test]
 fn invalid_paths_are_rejected() {
-    insta::assert_snapshot!(parse_error_with_ids("state_dir: var/lib\n"), @"3:12: state_dir: `var/lib` is not an absolute path; begin it with a slash");
-    insta::assert_snapshot!(parse_error_with_ids("registry: /mnt/forest/../registry.json\n"), @"3:11: registry: `/mnt/forest/../registry.json` goes upwards; write the path without `..`");
-    insta::assert_snapshot!(parse_error_with_ids("runtime_dir: /var/lib/forest-agent\n"), @"3:14: runtime_dir: is both state_dir and runtime_dir; give each a directory of its own");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("registry: /srv/registry.json\n{SHARE}")), @"3:11: registry: `/srv/registry.json` is not below the share's mountpoint; put it below share.mountpoint, or take `share` out");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  data_dir: /mnt/forest/js\n")), @"7:13: engine.data_dir: `/mnt/forest/js` lies on the share, which all nodes write; choose a path on this machine's own disk");
+    insta::assert_snapshot!(parse_error_with_ids("state_dir: var/lib\n"), @"3:12: state_dir: `var/lib` is not an absolute path; start it with a slash");
+    insta::assert_snapshot!(parse_error_with_ids("registry: /mnt/forest/../registry.json\n"), @"3:11: registry: `/mnt/forest/../registry.json` contains `..`; use a path without `..`");
+    insta::assert_snapshot!(parse_error_with_ids("runtime_dir: /var/lib/forest-agent\n"), @"3:14: runtime_dir: state_dir and runtime_dir are the same directory; use different directories");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("registry: /srv/registry.json\n{SHARE}")), @"3:11: registry: `/srv/registry.json` is not below the share's mountpoint; put it below share.mountpoint, or remove the `share` section");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  data_dir: /mnt/forest/js\n")), @"7:13: engine.data_dir: `/mnt/forest/js` is on the share, which every node can write to; use a path on a local disk");
 }
 
 #[test]
 fn invalid_share_sources_and_options_are_rejected() {
     let source = |text: &str| parse_error_with_ids(&format!("share: {{ source: '{text}', username: u1 }}"));
-    insta::assert_snapshot!(source("//host"), @"3:18: share.source: names no share; write it like //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("https://host/share"), @"3:18: share.source: does not begin with two slashes; write it like //host/share or //host/share/directory");
-    insta::assert_snapshot!(source(r"\\host\share"), @"3:18: share.source: has backslashes; write it like //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("//u1:hunter2@host/share"), @"3:18: share.source: holds a user name, which belongs into share.username; write it like //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("//host:445/share"), @"3:18: share.source: names neither a host nor an IP address; write it like //host/share or //host/share/directory");
-    insta::assert_snapshot!(source("//host/share/../x"), @"3:18: share.source: has an empty part, `.` or `..` in its path; write it like //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//host"), @"3:18: share.source: has no share name; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("https://host/share"), @"3:18: share.source: does not begin with two slashes; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source(r"\\host\share"), @"3:18: share.source: contains backslashes; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//u1:hunter2@host/share"), @"3:18: share.source: contains a user name, which belongs in share.username; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//host:445/share"), @"3:18: share.source: has no valid host name or IP address; use the form //host/share or //host/share/directory");
+    insta::assert_snapshot!(source("//host/share/../x"), @"3:18: share.source: has an empty component, `.` or `..` in its path; use the form //host/share or //host/share/directory");
     let options = |text: &str| parse_error_with_ids(&format!("{SHARE}  options: {text}\n"));
-    insta::assert_snapshot!(options("[seal, password=hunter2]"), @"6:19: share.options: the option `password` is set by the agent itself, from share.password_file; take it out of the list");
-    insta::assert_snapshot!(options("['seal,pass=hunter2']"), @"6:13: share.options: an option with a comma in it; write each option as an item of its own");
-    insta::assert_snapshot!(options("[PrefixPath=/x]"), @"6:13: share.options: the option `prefixpath` is set by the agent itself, from share.source; take it out of the list");
-    insta::assert_snapshot!(options("seal"), @"6:12: share.options: is a single value; it has to be a list, [a, b]");
+    insta::assert_snapshot!(options("[seal, password=hunter2]"), @"6:19: share.options: the option `password` is set by the agent from share.password_file; remove it from the list");
+    insta::assert_snapshot!(options("['seal,pass=hunter2']"), @"6:13: share.options: an option contains a comma; make each option a separate list item");
+    insta::assert_snapshot!(options("[PrefixPath=/x]"), @"6:13: share.options: the option `prefixpath` is set by the agent from share.source; remove it from the list");
+    insta::assert_snapshot!(options("seal"), @"6:12: share.options: is a single value; expected a list such as [a, b]");
 }
 
 #[test]
 fn invalid_engine_kinds_and_downloads_are_rejected() {
-    insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats }\n"), @"3:17: engine.kind: `nats` is not a kind of engine; write nats-server or nimsforest");
+    insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats }\n"), @"3:17: engine.kind: `nats` is not a supported engine kind; use nats-server or nimsforest");
     let download = |url: &str, sha256: &str| {
         parse_error_with_ids(&format!("engine: {{ download: {{ url: \"{url}\", sha256: {sha256} }} }}\n"))
     };
     let valid_sha256 = "a".repeat(64);
     insta::assert_snapshot!(download("ftp://host/x", &valid_sha256), @"3:28: engine.download.url: the URL's scheme is not supported; use https, http or file");
-    insta::assert_snapshot!(download("https://u1:hunter2@host/x", &valid_sha256), @"3:28: engine.download.url: the URL holds a user name or a password, which would end up in logs; use a URL without them, or put the file on the share and write file:///path");
-    insta::assert_snapshot!(download("forest", &valid_sha256), @"3:28: engine.download.url: is not a URL: relative URL without a base; write https://host/path or file:///path");
-    insta::assert_snapshot!(download("file://mnt/forest", &valid_sha256), @"3:28: engine.download.url: the file URL names a host; write file:///path, with three slashes");
-    insta::assert_snapshot!(download("https://host/x", "abc"), @"3:54: engine.download.sha256: has 3 characters, and a sha256 has 64; write what `sha256sum FILE` prints");
-    insta::assert_snapshot!(download("https://host/x", &"g".repeat(64)), @"3:54: engine.download.sha256: holds a character other than 0-9 and a-f; write what `sha256sum FILE` prints");
+    insta::assert_snapshot!(download("https://u1:hunter2@host/x", &valid_sha256), @"3:28: engine.download.url: the URL contains a user name or a password, which would end up in logs; use a URL without them, or put the file on the share and use file:///path");
+    insta::assert_snapshot!(download("forest", &valid_sha256), @"3:28: engine.download.url: is not a URL: relative URL without a base; use https://host/path or file:///path");
+    insta::assert_snapshot!(download("file://mnt/forest", &valid_sha256), @"3:28: engine.download.url: the file URL contains a host; use file:///path, with three slashes");
+    insta::assert_snapshot!(download("https://host/x", "abc"), @"3:54: engine.download.sha256: has 3 characters, but a SHA-256 digest has 64; use the digest printed by `sha256sum FILE`");
+    insta::assert_snapshot!(download("https://host/x", &"g".repeat(64)), @"3:54: engine.download.sha256: contains a character other than 0-9 and a-f; use the digest printed by `sha256sum FILE`");
 }
 
 #[test]
@@ -208,46 +208,46 @@ fn launch_options_are_validated_without_showing_their_values() {
         assert!(!message.contains(CANARY), "{message}");
         message
     };
-    insta::assert_snapshot!(error_for("env: { JETSTREAM_DIR: hunter2 }"), @"5:25: engine.env.JETSTREAM_DIR: JETSTREAM_DIR is set by the agent itself; take it out");
-    insta::assert_snapshot!(error_for("env: { hunter2 and more: hunter2 }"), @"5:28: engine.env: is no name of a variable: letters, digits and _, no digit first; write names like ANTHROPIC_API_KEY");
-    insta::assert_snapshot!(error_for("env: { sk-hunter2: A }"), @"5:22: engine.env: is no name of a variable: letters, digits and _, no digit first; write names like ANTHROPIC_API_KEY");
-    insta::assert_snapshot!(error_for("env: { A: [hunter2] }"), @"5:13: engine.env.A: is a list; it has to be one value");
-    insta::assert_snapshot!(error_for("env: hunter2"), @"5:8: engine.env: is a single value; it has to be a mapping, `NAME: value` lines");
-    insta::assert_snapshot!(error_for("secrets: [A=hunter2]"), @"5:13: engine.secrets: is no name of a variable: letters, digits and _, no digit first; write names like ANTHROPIC_API_KEY");
-    insta::assert_snapshot!(error_for(&format!("env: {{ FOREST_CONFIG: hunter2 }}\n  files: [{}]", file("forest.yaml"))), @"5:25: engine.env.FOREST_CONFIG: is set by the agent itself, to the forest.yaml of engine.files; take one of the two out");
-    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("other.yaml"))), @"5:10: engine.files: none of them is forest.yaml, by which NimsForest finds the others; give one of them `path: forest.yaml`; the paths in it are relative to its own directory");
-    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("../forest.yaml"))), @"5:19: engine.files.path: is no relative path without `..`; write it like scripts/parser.lua");
-    insta::assert_snapshot!(error_for(&format!("files: [{}, {}]", file("forest.yaml"), file("forest.yaml/x"))), @"5:132: engine.files.path: stands in the way of another of the files; give each a path of its own");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("engine:\n  files: [{}]\n", file("forest.yaml"))), @"4:10: engine.files: nats-server reads no files but its configuration, which the agent writes; take them out, or set engine.kind to nimsforest");
-    insta::assert_snapshot!(parse_error_with_ids("engine:\n  args: [-DV, --port, '7']\n"), @"4:9: engine.args: nats-server is told everything else by its configuration, which the agent writes; choose among -D, -V, -VV, -DV, -DVV, --debug, --trace");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  env_file: /mnt/forest/env\n")), @"7:13: engine.env_file: `/mnt/forest/env` lies on the share, which all nodes write; choose a path on this machine's own disk");
+    insta::assert_snapshot!(error_for("env: { JETSTREAM_DIR: hunter2 }"), @"5:25: engine.env.JETSTREAM_DIR: JETSTREAM_DIR is set by the agent itself; remove it");
+    insta::assert_snapshot!(error_for("env: { hunter2 and more: hunter2 }"), @"5:28: engine.env: is not a valid variable name: use letters, digits and _, and do not start with a digit; use a name like ANTHROPIC_API_KEY");
+    insta::assert_snapshot!(error_for("env: { sk-hunter2: A }"), @"5:22: engine.env: is not a valid variable name: use letters, digits and _, and do not start with a digit; use a name like ANTHROPIC_API_KEY");
+    insta::assert_snapshot!(error_for("env: { A: [hunter2] }"), @"5:13: engine.env.A: is a list; expected a single value");
+    insta::assert_snapshot!(error_for("env: hunter2"), @"5:8: engine.env: is a single value; expected a mapping of `NAME: value` lines");
+    insta::assert_snapshot!(error_for("secrets: [A=hunter2]"), @"5:13: engine.secrets: is not a valid variable name: use letters, digits and _, and do not start with a digit; use a name like ANTHROPIC_API_KEY");
+    insta::assert_snapshot!(error_for(&format!("env: {{ FOREST_CONFIG: hunter2 }}\n  files: [{}]", file("forest.yaml"))), @"5:25: engine.env.FOREST_CONFIG: conflicts with engine.files, for which the agent sets this variable to the path of forest.yaml; remove the variable or engine.files");
+    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("other.yaml"))), @"5:10: engine.files: does not include forest.yaml, which NimsForest needs to find the other files; add a file with `path: forest.yaml`; paths inside it are relative to its directory");
+    insta::assert_snapshot!(error_for(&format!("files: [{}]", file("../forest.yaml"))), @"5:19: engine.files.path: must be a relative path without `..`; use a path like scripts/parser.lua");
+    insta::assert_snapshot!(error_for(&format!("files: [{}, {}]", file("forest.yaml"), file("forest.yaml/x"))), @"5:132: engine.files.path: conflicts with the path of another file; give each file a distinct path");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("engine:\n  files: [{}]\n", file("forest.yaml"))), @"4:10: engine.files: is not supported for nats-server, which reads only the configuration that the agent generates; remove engine.files, or set engine.kind to nimsforest");
+    insta::assert_snapshot!(parse_error_with_ids("engine:\n  args: [-DV, --port, '7']\n"), @"4:9: engine.args: nats-server accepts only debug flags here, because the agent generates its configuration; use only -D, -V, -VV, -DV, -DVV, --debug, --trace");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("{SHARE}engine:\n  env_file: /mnt/forest/env\n")), @"7:13: engine.env_file: `/mnt/forest/env` is on the share, which every node can write to; use a path on a local disk");
 }
 
 #[test]
 fn invalid_firewall_and_witness_settings_and_wrong_value_types_are_rejected() {
-    insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [10.0.0.0/33] }\n"), @"3:31: firewall.monitoring_from: `10.0.0.0/33` has no prefix length of 0 to 32; write any, peers, an address, or a network like 10.0.0.0/8");
-    insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [all] }\n"), @"3:31: firewall.monitoring_from: `all` is not an IP address; write any, peers, an address, or a network like 10.0.0.0/8");
+    insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [10.0.0.0/33] }\n"), @"3:31: firewall.monitoring_from: `10.0.0.0/33` needs a prefix length from 0 to 32; use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8");
+    insta::assert_snapshot!(parse_error_with_ids("firewall: { monitoring_from: [all] }\n"), @"3:31: firewall.monitoring_from: `all` is not an IP address; use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8");
     insta::assert_snapshot!(parse_error_with_ids("firewall: { manage: yes }\n"), @"3:21: firewall.manage: is neither true nor false; write true or false");
-    insta::assert_snapshot!(parse_error_with_ids("share: //host/share\n"), @"3:8: share: is a single value; it has to be a mapping, `key: value` lines");
-    insta::assert_snapshot!(parse_error_with_ids("registry: [a, b]\n"), @"3:11: registry: is a list; it has to be one value");
-    insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share, username: 'u1,pass=hunter2' }\n"), @"3:42: share.username: holds a comma or a percent sign, which no mount option carries; write the user's name alone; the password belongs into share.password_file");
+    insta::assert_snapshot!(parse_error_with_ids("share: //host/share\n"), @"3:8: share: is a single value; expected a mapping of `key: value` lines");
+    insta::assert_snapshot!(parse_error_with_ids("registry: [a, b]\n"), @"3:11: registry: is a list; expected a single value");
+    insta::assert_snapshot!(parse_error_with_ids("share: { source: //host/share, username: 'u1,pass=hunter2' }\n"), @"3:42: share.username: contains a comma or a percent sign, which cannot be passed as a mount option; give only the user name; the password belongs in share.password_file");
     let download = format!("download: {{ url: \"https://x.example/n\", sha256: \"{}\" }}", "0".repeat(64));
-    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  {download}\n")), @"4:13: witness.download: is for the engine's own executable, which the witness runs as well; write it as engine.download, or set a witness.binary of its own");
-    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  binary: /opt/nimsforest/bin/nats-server\n  {download}\n")), @"5:13: witness.download: is for the engine's own executable, which the witness runs as well; write it as engine.download, or set a witness.binary of its own");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  {download}\n")), @"4:13: witness.download: would overwrite the engine's binary, which the witness also uses; move it to engine.download, or set a separate witness.binary");
+    insta::assert_snapshot!(parse_error_with_ids(&format!("witness:\n  binary: /opt/nimsforest/bin/nats-server\n  {download}\n")), @"5:13: witness.download: would overwrite the engine's binary, which the witness also uses; move it to engine.download, or set a separate witness.binary");
     parse(&format!("forest_id: a\nnode_id: b\nengine: {{ kind: nimsforest }}\nwitness:\n  {download}\n"))
         .expect("valid");
     parse(&format!("forest_id: a\nnode_id: b\nwitness:\n  binary: /opt/w\n  {download}\n")).expect("valid");
-    insta::assert_snapshot!(parse_error_with_ids("witness: { listen: { client: \"[::1]:4223\" } }\n"), @r#"3:20: witness.listen.cluster: missing; add `cluster: "[::]:6223"` below `witness.listen`"#);
-    insta::assert_snapshot!(parse_error("- forest_id\n"), @"agent.yaml:1:1: the file is a list; it has to be a mapping, `key: value` lines");
+    insta::assert_snapshot!(parse_error_with_ids("witness: { listen: { client: \"[::1]:4223\" } }\n"), @r#"3:20: witness.listen.cluster: missing; add `cluster: "[::]:6223"` under `witness.listen`"#);
+    insta::assert_snapshot!(parse_error("- forest_id\n"), @"agent.yaml:1:1: the file is a list; expected a mapping of `key: value` lines");
 }
 
 #[test]
 fn malformed_or_unsupported_yaml_is_rejected() {
-    insta::assert_snapshot!(parse_error("forest_id: grove\nforest_id: meadow\n"), @"agent.yaml:2:1: forest_id: this key stands here a second time; keep one of them");
-    insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats-server\n"), @"3:9: not YAML: unclosed bracket '{'; check the indentation, the quotes and the brackets here and in the line before");
-    insta::assert_snapshot!(parse_error_with_ids("---\nforest_id: b\n"), @"4:1: a second YAML document begins; keep one");
-    insta::assert_snapshot!(parse_error("forest_id: &id grove\nnode_id: *id\n"), @"agent.yaml:1:16: anchors (&) and aliases (*) are not read here; write the value out, or put it in quotes");
-    insta::assert_snapshot!(parse_error("~: grove\n"), @"agent.yaml:1:1: not YAML that is understood here; write `key: value` lines, with plain words for keys");
+    insta::assert_snapshot!(parse_error("forest_id: grove\nforest_id: meadow\n"), @"agent.yaml:2:1: forest_id: duplicate key; remove one of them");
+    insta::assert_snapshot!(parse_error_with_ids("engine: { kind: nats-server\n"), @"3:9: invalid YAML: unclosed bracket '{'; check the indentation, quotes and brackets on this line and the previous one");
+    insta::assert_snapshot!(parse_error_with_ids("---\nforest_id: b\n"), @"4:1: multiple YAML documents; keep only one");
+    insta::assert_snapshot!(parse_error("forest_id: &id grove\nnode_id: *id\n"), @"agent.yaml:1:16: anchors (&) and aliases (*) are not supported; write the value out, or put it in quotes");
+    insta::assert_snapshot!(parse_error("~: grove\n"), @"agent.yaml:1:1: unsupported YAML syntax; use `key: value` lines with plain keys");
 }
 
 #[test]
@@ -257,10 +257,10 @@ fn errors_never_show_a_secret_from_an_adjacent_line() {
         assert!(!message.contains(CANARY), "{message}");
         message
     };
-    insta::assert_snapshot!(error_after_secret(""), @"4:3: share.password: unknown key; put the password into a file of its own, mode 0600, and name that in share.password_file");
-    insta::assert_snapshot!(error_after_secret("   source: //host/share\n"), @"5:10: not YAML: mapping values are not allowed in this context; check the indentation, the quotes and the brackets here and in the line before");
-    insta::assert_snapshot!(error_after_secret("  username: \"u1\n"), @"5:13: not YAML: unclosed quote; check the indentation, the quotes and the brackets here and in the line before");
-    insta::assert_snapshot!(error_after_secret("  username: u1]\n\tx: {\n"), @"5:13: not YAML: while scanning a plain scalar, found a tab; check the indentation, the quotes and the brackets here and in the line before");
+    insta::assert_snapshot!(error_after_secret(""), @"4:3: share.password: unknown key; write the password to a separate file with mode 0600, and set share.password_file to it");
+    insta::assert_snapshot!(error_after_secret("   source: //host/share\n"), @"5:10: invalid YAML: mapping values are not allowed in this context; check the indentation, quotes and brackets on this line and the previous one");
+    insta::assert_snapshot!(error_after_secret("  username: \"u1\n"), @"5:13: invalid YAML: unclosed quote; check the indentation, quotes and brackets on this line and the previous one");
+    insta::assert_snapshot!(error_after_secret("  username: u1]\n\tx: {\n"), @"5:13: invalid YAML: while scanning a plain scalar, found a tab; check the indentation, quotes and brackets on this line and the previous one");
     let folded = parse_error(&format!("node_id: grove\n  {CANARY}\nforest_id: a\n"));
     insta::assert_snapshot!(folded, @"agent.yaml:1:10: node_id: is not plain text on one line; write it on one line, without control characters");
 }
@@ -273,15 +273,15 @@ fn unreadable_file_is_named_in_the_error() {
         assert!(err.path() == path && err.reason() == Reason::ConfigUnreadable && err.position().is_none());
         err.to_string().replace(dir.path().to_str().expect("UTF-8 path"), "DIR")
     };
-    insta::assert_snapshot!(load_error(&dir.path().join("agent.yaml")), @"DIR/agent.yaml: cannot be read: No such file or directory (os error 2); write it, or name another with --config");
-    insta::assert_snapshot!(load_error(dir.path()), @"DIR: cannot be read: Is a directory (os error 21); name the file in it with --config");
+    insta::assert_snapshot!(load_error(&dir.path().join("agent.yaml")), @"DIR/agent.yaml: cannot be read: No such file or directory (os error 2); create it, or pass another file with --config");
+    insta::assert_snapshot!(load_error(dir.path()), @"DIR: cannot be read: Is a directory (os error 21); pass a file, not a directory, to --config");
     let large = dir.path().join("large.yaml");
     fs::write(&large, "#".repeat((1 << 20) + 1)).expect("written");
-    insta::assert_snapshot!(load_error(&large), @"DIR/large.yaml: is larger than 1 MiB; name a settings file");
+    insta::assert_snapshot!(load_error(&large), @"DIR/large.yaml: is larger than 1 MiB; check that this is the right configuration file");
     let binary = dir.path().join("binary.yaml");
     fs::write(&binary, b"forest_id: a\nx: \xff").expect("written");
     let err = AgentSettings::load(&binary).expect_err("not text").to_string();
-    insta::assert_snapshot!(err.replace(dir.path().to_str().expect("UTF-8 path"), "DIR"), @"DIR/binary.yaml:2:4: not UTF-8 text; save the file as UTF-8");
+    insta::assert_snapshot!(err.replace(dir.path().to_str().expect("UTF-8 path"), "DIR"), @"DIR/binary.yaml:2:4: invalid UTF-8; save the file as UTF-8");
     fs::write(&binary, IDS).expect("written");
     assert!(AgentSettings::load(&binary).is_ok());
 }

@@ -54,8 +54,8 @@ pub struct AtomicFile {
 }
 
 impl AtomicFile {
-    /// Creates a temporary file that will become `target` with the permission bits `mode`. Until then only the owner
-    /// can read it.
+    /// Creates a temporary file that will become `target` with the permission bits `mode`. Until the commit only the
+    /// owner can read it.
     ///
     /// # Errors
     /// Fails if the directory is missing or not writable.
@@ -74,7 +74,7 @@ impl AtomicFile {
         })
     }
 
-    /// Appends `bytes`.
+    /// Appends `bytes` to the temporary file.
     ///
     /// # Errors
     /// Fails if the file system is full or reports an I/O error.
@@ -82,7 +82,7 @@ impl AtomicFile {
         self.file.as_file_mut().write_all(bytes).map_err(to_file_error("write", self.file.path()))
     }
 
-    /// Renames the file into place. Once this returns, the file survives a power cut.
+    /// Renames the temporary file over its target. Once this returns, the file survives a power cut.
     ///
     /// # Errors
     /// Fails if the file system is full or reports an I/O error. The old file is then unchanged, unless only the final
@@ -167,7 +167,7 @@ pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
 }
 
 /// Creates a private directory and verifies it with [`check_trusted_dir`]. This is for directories whose files the
-/// agent trusts and starts its children from.
+/// agent trusts and starts its child processes from.
 pub fn create_trusted_dir(path: &Path) -> Result<(), FileError> {
     create_private_dir(path)?;
     check_trusted_dir(path)
@@ -185,10 +185,10 @@ pub fn check_trusted_dir(path: &Path) -> Result<(), FileError> {
     let display_path = path.display();
     let problem = if owner != current_uid && owner != 0 {
         format!(
-            "it is owned by another user ({owner}), who could tamper with it; run chown {current_uid} {display_path}"
+            "the directory is owned by another user ({owner}), who could tamper with it; run chown {current_uid} {display_path}"
         )
     } else if mode & 0o022 != 0 {
-        format!("it is writable by other users (mode {mode:04o}); run chmod go-w {display_path}")
+        format!("the directory is writable by other users (mode {mode:04o}); run chmod go-w {display_path}")
     } else {
         return Ok(());
     };

@@ -9,7 +9,7 @@ use clap_complete::{CompleteEnv, Shell};
 
 use crate::cli::AgentCli;
 
-/// Environment variable that marks a completion request.
+/// Environment variable that marks a shell completion request.
 const COMPLETION_ENV_VAR: &str = "COMPLETE";
 
 /// Returns the script that registers this program as its own completer in `shell`.
@@ -23,7 +23,8 @@ pub fn script(shell: Shell) -> String {
     String::from_utf8_lossy(&script).trim().to_owned()
 }
 
-/// Handles a completion request and returns the exit code. Returns `None` if this invocation is not such a request.
+/// Handles a shell completion request and returns the exit code. Returns `None` if this invocation is not such a
+/// request.
 pub fn handle_request() -> Option<ExitCode> {
     let current_dir = std::env::current_dir().ok();
     let completer = CompleteEnv::with_factory(AgentCli::command).var(COMPLETION_ENV_VAR);

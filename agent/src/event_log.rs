@@ -13,12 +13,12 @@ use crate::atomic_file::write_atomic_unsynced;
 use crate::fault::format_chain;
 use crate::node::{EventLog, EventRecord, NodeSnapshot};
 
-/// Name of the file in `state_dir`.
+/// Name of the event log file in `state_dir`.
 pub const FILE_NAME: &str = "events.json";
-/// Delay before writing, so that a burst of events is written once.
+/// Delay before writing the event log, so that a burst of events is written once.
 const WRITE_DEBOUNCE_DELAY: Duration = Duration::from_secs(2);
 
-/// Loads the events of previous runs. Returns an empty log if the file is missing or damaged.
+/// Loads the events of previous agent runs. Returns an empty log if the file is missing or damaged.
 #[must_use]
 pub fn load_events(state_dir: &Path) -> EventLog {
     let text = std::fs::read(state_dir.join(FILE_NAME));

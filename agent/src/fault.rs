@@ -40,7 +40,7 @@ impl Fault {
         self
     }
 
-    /// Marks the message as safe for untrusted callers. Use this only if it identifies nothing but nodes.
+    /// Marks the fault's message as safe for untrusted callers. Use this only if it identifies nothing but nodes.
     pub fn mark_public(self) -> Self {
         let message = self.message.clone();
         self.with_public_message(message)

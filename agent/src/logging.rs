@@ -53,8 +53,8 @@ fn default_filter() -> Targets {
     Targets::new().with_default(LevelFilter::INFO).with_targets(noisy_crates)
 }
 
-/// Returns whether stderr is the stream named in `JOURNAL_STREAM`. A child of a unit inherits the variable, but not
-/// always the stream.
+/// Returns whether stderr is the stream named in `JOURNAL_STREAM`. A child process of a unit inherits the variable, but
+/// not always the stream.
 fn is_stderr_journal(journal_stream: Option<&str>) -> bool {
     let Some((device, inode)) = journal_stream.and_then(|text| text.split_once(':')) else {
         return false;

@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 const IDLE_DELAY: Duration = Duration::from_secs(30);
 /// Factor by which an idle node stretches `poll_interval`.
 const IDLE_INTERVAL_FACTOR: u32 = 5;
-/// Cap on the stretched interval.
+/// Cap on the stretched poll interval of an idle node.
 const MAX_IDLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Tracks the time of the last activity and of the last poll.
+/// Tracks the time of the last activity and of the last poll, so that an idle node polls less often.
 #[derive(Debug, Clone, Copy)]
 pub struct IdleTracker {
     last_activity: Instant,
@@ -19,7 +19,7 @@ pub struct IdleTracker {
 }
 
 impl IdleTracker {
-    /// Creates a tracker whose last activity is `now`.
+    /// Creates an idle tracker whose last activity is `now`.
     pub fn new(now: Instant) -> Self {
         Self { last_activity: now, last_poll: None }
     }

@@ -29,7 +29,7 @@ use crate::supervisor::ChildStatus;
 use schedule::{MIN_PROBE_INTERVAL, ProbeTriggerState, fast_probe_interval};
 use usage::UsageProber;
 
-/// Timeout of a single request.
+/// Timeout of a single request in a health probe.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Minimum delay before a log line triggers a probe, so that an engine that logs constantly is not probed more often.
 const LOG_TRIGGER_DELAY: Duration = Duration::from_secs(1);

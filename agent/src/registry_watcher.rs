@@ -25,17 +25,17 @@ use tokio::sync::{mpsc, watch};
 use crate::atomic_file::{FileIdentity, file_identity, identity_from_metadata};
 use crate::config::AgentSettings;
 
-/// Duration of fast polling after a change, because one change is usually followed by more.
+/// Duration of fast polling of the registry files after a change, because one change is usually followed by more.
 const FAST_POLL_TTL: Duration = Duration::from_secs(10);
-/// Maximum time to detect a file that was modified in place, without the lease, on an idle share.
+/// Maximum time to detect a registry file that was modified in place, without the write lease, on an idle share.
 const FULL_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Polling intervals.
+/// Intervals at which the registry files are polled for changes.
 #[derive(Debug, Clone, Copy)]
 struct PollIntervals {
     active: Duration,
     idle: Duration,
-    /// Maximum time for which polling the directory's timestamp replaces polling the files.
+    /// Maximum time for which polling the registry directory's timestamp replaces polling the files.
     full_poll: Duration,
 }
 
@@ -44,45 +44,49 @@ const LOCAL_DISK_INTERVALS: PollIntervals = PollIntervals {
     idle: Duration::from_secs(1),
     full_poll: Duration::ZERO,
 };
-/// The kernel queries the file server at most once a second, however often we poll.
+/// Poll intervals for a registry on the share. The kernel queries the file server at most once a second, however often
+/// we poll.
 const SHARE_INTERVALS: PollIntervals = PollIntervals {
     active: Duration::from_millis(250),
     idle: Duration::from_secs(2),
     full_poll: FULL_POLL_INTERVAL,
 };
 
-/// Delay after which the second of a write has certainly passed, provided the server's clock runs at our rate.
+/// Delay after which a new write is certain to get a later whole-second mtime, provided the file server's clock runs at
+/// our rate.
 const MTIME_SETTLE_DELAY: Duration = Duration::from_millis(1100);
 
-/// Handle of the watcher thread. Dropping it stops the thread, once any blocked read has returned.
+/// Handle of the thread that watches the registry for changes. Dropping it stops the thread, once any blocked read has
+/// returned.
 #[derive(Debug)]
 pub struct RegistryWatcher {
     _stop_on_drop: thread_mpsc::Sender<()>,
 }
 
-/// Receiver of change notifications.
+/// Receiver of notifications that the registry or the secrets file changed.
 #[derive(Debug)]
 pub struct RegistryChanges {
     notifications: mpsc::Receiver<()>,
-    /// Deadline by which the next poll should have completed.
+    /// Deadline by which the next poll of the registry files should have completed.
     poll_deadline: watch::Receiver<Instant>,
 }
 
 impl RegistryChanges {
-    /// Waits for a change. Returns `None` if the watcher has stopped. Cancel safe.
+    /// Waits for a change to the registry or the secrets file. Returns `None` if the watcher has stopped. Cancel safe.
     pub async fn next(&mut self) -> Option<()> {
         self.notifications.recv().await
     }
 
-    /// Returns whether a change would be detected. This is `false` while a poll hangs or the directory is inaccessible.
+    /// Returns whether a change to the registry would be detected. This is `false` while a poll hangs or the directory
+    /// is inaccessible.
     pub fn is_watcher_healthy(&self, now: Instant) -> bool {
         now < *self.poll_deadline.borrow()
     }
 }
 
 impl RegistryWatcher {
-    /// Starts the watcher on its own thread, which may block on the share indefinitely. Notifications do not identify
-    /// the file that changed.
+    /// Starts the registry watcher on its own thread, which may block on the share indefinitely. Notifications do not
+    /// identify the file that changed.
     pub fn start(settings: &AgentSettings) -> io::Result<(Self, RegistryChanges)> {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         let files =
@@ -149,12 +153,12 @@ fn run_watch_loop(
     }
 }
 
-/// The watched paths. Each is watched only while it is a regular file.
+/// The watched paths of the registry and the secrets file. Each is watched only while it is a regular file.
 struct WatchedFiles {
     files: [PathBuf; 2],
-    /// Identities of the files at the last poll.
+    /// Identities (device, inode, ctime) of the registry and the secrets file at the last poll.
     identities: [Option<FileIdentity>; 2],
-    /// Paths reported by the watcher's initial scan. A file that is missing at that moment is not watched.
+    /// Paths reported by the file watcher's initial scan. A file that is missing at that moment is not watched.
     watched_paths: Arc<Mutex<BTreeSet<PathBuf>>>,
     change_tx: thread_mpsc::Sender<()>,
     watcher: PollWatcher,
@@ -179,14 +183,14 @@ impl WatchedFiles {
         ) {
             Ok(watcher) => Some(Self { files, identities: [None; 2], watched_paths, change_tx, watcher }),
             Err(err) => {
-                tracing::warn!(%err, "failed to start the registry watcher; polling in every pass instead");
+                tracing::warn!(%err, "failed to start the registry watcher; reading the registry in every reconcile pass instead");
                 None
             }
         }
     }
 
-    /// Polls the files. Creation, deletion and a change of file type are detected here, because `PollWatcher` would
-    /// list a directory and cannot watch a missing path.
+    /// Polls the registry and the secrets file. Creation, deletion and a change of file type are detected here, because
+    /// `PollWatcher` would list a directory and cannot watch a missing path.
     fn poll(&mut self) {
         let mut is_any_watched = false;
         for (file, last_identity) in self.files.iter().zip(&mut self.identities) {
@@ -227,8 +231,8 @@ mod tests {
 
     use super::*;
 
-    /// Applies `change` until it is detected. It repeats because a change made while the watch is starting can be
-    /// missed.
+    /// Applies `change` until the registry watcher detects it. It repeats because a change made while the watch is
+    /// starting can be missed.
     async fn repeat_until_detected(changes: &mut RegistryChanges, change: impl Fn(&str)) {
         for number in 10..70 {
             // The new contents have the same length and are usually written within the same second.

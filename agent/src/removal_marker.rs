@@ -8,7 +8,7 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 
-/// Contents of the removal marker.
+/// Contents of the marker file that says that this node was removed from its forest.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct RemovalRecord {
     forest_id: String,
@@ -31,7 +31,7 @@ impl RemovalMarker {
         Some(self.read()?.time)
     }
 
-    /// Writes the marker durably, with `removed_at` as the time of removal.
+    /// Writes the node's removal marker file durably, with `removed_at` as the time of removal.
     pub fn record(&self, removed_at: &str) -> Result<(), Fault> {
         let (forest_id, node_id) = self.owner_ids();
         self.write(&RemovalRecord { forest_id, node_id, time: removed_at.to_owned() })

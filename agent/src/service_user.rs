@@ -23,7 +23,7 @@ pub const SERVICE_USER_NAME: &str = "nimsforest";
 const STORE_SUBDIR: &str = "jetstream";
 const PASSWD_PATH: &str = "/etc/passwd";
 const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
-/// Recursion limit, far deeper than any real store.
+/// Recursion limit for changing the owner of a JetStream store, far deeper than any real store.
 const MAX_CHOWN_DEPTH: u32 = 32;
 
 /// A local user account, as listed in `/etc/passwd`.
@@ -56,7 +56,7 @@ impl ServiceUser {
         }
     }
 
-    /// Checks that the user can traverse every directory leading to `path`. The path itself need not exist.
+    /// Checks that the service user can traverse every directory leading to `path`. The path itself need not exist.
     ///
     /// # Errors
     /// Fails with `engine_user`, naming the outermost directory that the user cannot enter.
@@ -67,7 +67,7 @@ impl ServiceUser {
         Err(Fault::new(Reason::EngineUser, message).with_remedy(format!("chmod o+x {dir}")))
     }
 
-    /// Returns the ancestors of `path` that the user cannot enter, outermost first.
+    /// Returns the ancestors of `path` that the service user cannot enter, outermost first.
     pub fn inaccessible_ancestors(&self, path: &Path) -> Vec<PathBuf> {
         let can_enter = |dir: &Metadata| {
             let bit = match (dir.uid() == self.uid, dir.gid() == self.gid) {
@@ -85,8 +85,8 @@ impl ServiceUser {
         dirs
     }
 
-    /// Makes the user the owner of `dir` and, recursively, of the JetStream store inside it. Other entries are left
-    /// alone.
+    /// Makes the service user the owner of `dir` and, recursively, of the JetStream store inside it. Other entries are
+    /// left alone.
     ///
     /// # Errors
     /// Fails with `engine_user` if ownership cannot be changed.
@@ -221,7 +221,7 @@ mod tests {
         assert_eq!(owner.check_access(&inaccessible.join("in/server")), Ok(()));
     }
 
-    /// Needs root, like the mount tests.
+    /// This test needs root, because it changes file ownership.
     #[test]
     fn chown_covers_the_whole_store_but_not_link_targets_or_other_files() {
         if !rustix::process::geteuid().is_root() {

@@ -41,7 +41,8 @@ pub struct BlockedSignals {
 }
 
 impl BlockedSignals {
-    /// Blocks the signals in this thread and in all threads that it starts later. Call this before starting any thread.
+    /// Blocks SIGTERM, SIGINT and SIGHUP in this thread and in all threads that it starts later. Call this before
+    /// starting any thread.
     pub fn block() -> io::Result<Self> {
         let mask = handled_signals();
         mask.thread_block()?;
@@ -76,7 +77,7 @@ impl BlockedSignals {
 pub struct SignalListener(JoinHandle<()>);
 
 impl SignalListener {
-    /// Stops the task. After this returns, new signals stay pending in the kernel's queue.
+    /// Stops the task that forwards signals. After this returns, new signals stay pending in the kernel's queue.
     pub async fn close(self) {
         self.0.abort();
         // Only wait for the task to finish. The cancellation error is expected.
@@ -88,7 +89,8 @@ fn handled_signals() -> SigSet {
     [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP].into_iter().collect()
 }
 
-/// Runs `start` with the signals unblocked in this thread only, so that the child it spawns does not inherit the mask.
+/// Runs `start` with the agent's blocked signals unblocked in this thread only, so that the child process it spawns
+/// does not inherit the mask.
 pub fn with_signals_unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     let previous_mask = handled_signals().thread_swap_mask(SigmaskHow::SIG_UNBLOCK)?;
     let result = start();
@@ -96,7 +98,7 @@ pub fn with_signals_unblocked<T>(start: impl FnOnce() -> T) -> io::Result<T> {
     Ok(result)
 }
 
-/// Handlers for signals that arrive while a child is being spawned.
+/// Handlers for signals that arrive while a child process is being spawned.
 struct SignalHandlers {
     term: tokio::signal::unix::Signal,
     int: tokio::signal::unix::Signal,

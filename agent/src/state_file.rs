@@ -20,31 +20,34 @@ pub mod format;
 /// All state files. Each variant describes its file and what happens if the file is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StateFileKind {
-    /// Join marker. If it is lost, the store shows whether this node is a member, and no bootstrap happens without
-    /// consulting the store.
+    /// Marker that this node has joined its cluster. If it is lost, the store shows whether this node is a member, and
+    /// no bootstrap happens without consulting the store.
     JoinMarker,
-    /// JetStream limits. If they are lost, they are taken from the running server or derived again before a start.
+    /// The node's persisted JetStream storage limits. If they are lost, they are taken from the running server or
+    /// derived again before a start.
     JetStreamLimits,
-    /// Store identity. If it is lost, the marker inside the store is used.
+    /// Identity of this node's JetStream store. If it is lost, the marker inside the store is used.
     StoreIdentity,
-    /// Server version for the downgrade guard. If it is lost, the server's log and the store are used.
+    /// Server version that last used the store, kept to prevent downgrades. If it is lost, the server's log and the
+    /// store are used.
     EngineVersion,
     /// Version of the server embedded in NimsForest. If it is lost, the next run of NimsForest supplies it.
     NimsforestVersion,
     /// The node's certificate. If it is lost, a new one is issued.
     Certificate,
-    /// Removal marker. If it is lost, the tombstone in the registry is used.
+    /// Marker that this node was removed from its forest. If it is lost, the tombstone in the registry is used.
     RemovalMarker,
-    /// Leave request. If it is lost, the request is dropped.
+    /// Request for this node to leave the forest. If it is lost, the request is dropped.
     LeaveRequest,
-    /// Restart request. If it is lost, the request is dropped.
+    /// Request to restart the engine. If it is lost, the request is dropped.
     RestartRequest,
     /// Journal of a store import. If it is lost during an import, the operator must intervene.
     StoreImport,
-    /// Launch digest of the engine, kept until reboot. If it is lost, the process is assumed to match the current
-    /// configuration.
+    /// Hash of the configuration that the engine was started with, kept until reboot. If it is lost, the process is
+    /// assumed to match the current configuration.
     LaunchDigest,
-    /// Pending routes of the engine, kept until reboot. If the file is lost, the engine reloads its routes once more.
+    /// Route changes that the engine has yet to apply, kept until reboot. If the file is lost, the engine reloads its
+    /// routes once more.
     PendingRoutes,
     /// Credentials that the witness has loaded, kept until reboot. If the file is lost, the witness is assumed to use
     /// the current ones.

@@ -16,7 +16,7 @@ impl SystemdNotifier {
         Self { watchdog_enabled: sd_notify::watchdog_enabled().is_some() }
     }
 
-    /// Reports that the reconciler and `/health` are running.
+    /// Reports to systemd that the reconciler and `/health` are running.
     pub fn notify_ready(self) {
         send(&[NotifyState::Ready, NotifyState::Status("reconciling")]);
     }
@@ -33,7 +33,7 @@ impl SystemdNotifier {
         send(&[NotifyState::Status(text)]);
     }
 
-    /// Reports that a new agent binary is replacing this process.
+    /// Reports to systemd that a new agent binary is replacing this process.
     pub fn notify_reloading(self) {
         match NotifyState::monotonic_usec_now() {
             Ok(now) => send(&[NotifyState::Reloading, now]),
@@ -41,13 +41,13 @@ impl SystemdNotifier {
         }
     }
 
-    /// Reports that the agent is stopping its child processes.
+    /// Reports to systemd that the agent is stopping its child processes.
     pub fn notify_stopping(self) {
         send(&[NotifyState::Stopping]);
     }
 }
 
-/// Returns the status line: the current step, followed by the first check that does not pass.
+/// Returns the status line for systemd: the current reconcile step, followed by the first check that does not pass.
 pub fn status_text(step: &str, checks: &CheckResults) -> String {
     let first_problem = checks.iter().into_iter().find(|(_, check)| check.reason.is_some());
     match first_problem {

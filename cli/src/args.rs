@@ -49,10 +49,10 @@ pub struct GlobalArgs {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MonitoringAccess {
-    /// Any address
+    /// Reachable from any address
     #[default]
     Open,
-    /// Only the forest's own nodes
+    /// Reachable only from the forest's own nodes
     Closed,
 }
 
@@ -82,7 +82,8 @@ impl GlobalArgs {
 }
 
 impl LaunchOptionArgs {
-    /// Renders these options as command-line arguments, each with a leading space, for a suggested retry command.
+    /// Renders the `--env`, `--env-file` and `--file` options as command-line arguments, each with a leading space, for
+    /// a suggested retry command.
     #[must_use]
     pub fn to_command_line(&self) -> String {
         let env = self.env.iter().map(|name| format!(" --env {name}"));
@@ -92,7 +93,7 @@ impl LaunchOptionArgs {
     }
 }
 
-/// The `--timeout` option.
+/// The `--timeout` option, which limits the wait for nodes to become healthy.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct TimeoutArg {
     /// Maximum wait for the nodes to become healthy (default: 60s; on remote machines, 15m for new nodes and

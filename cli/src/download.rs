@@ -14,7 +14,7 @@ const MAX_REDIRECTS: usize = 10;
 /// The reason that a download failed. It never contains the URL, which may hold a token.
 #[derive(Debug, thiserror::Error)]
 pub enum DownloadError {
-    /// The connection failed, timed out or closed early, or a redirect was refused.
+    /// The download's connection failed, timed out or closed early, or a redirect was refused.
     #[error("{0}")]
     Transfer(String),
     #[error("HTTP {0}")]

@@ -9,14 +9,14 @@ use object::read::elf::{FileHeader as _, ProgramHeader as _, SectionHeader as _}
 /// CPU architecture of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CpuArchitecture {
-    /// The API's `x86`.
+    /// The x86-64 architecture, which the Hetzner API calls `x86`.
     X86,
-    /// The API's `arm`.
+    /// The 64-bit ARM architecture, which the Hetzner API calls `arm`.
     Arm,
 }
 
 impl CpuArchitecture {
-    /// Parses the API's name for an architecture.
+    /// Parses the Hetzner API's name for a CPU architecture.
     pub(crate) fn from_api_name(name: &str) -> Option<Self> {
         match name {
             "x86" => Some(Self::X86),
@@ -25,12 +25,12 @@ impl CpuArchitecture {
         }
     }
 
-    /// Parses a target name, `x86_64` or `aarch64`.
+    /// Parses a CPU architecture as named in target triples, `x86_64` or `aarch64`.
     pub(crate) fn from_target_name(name: &str) -> Option<Self> {
         [Self::X86, Self::Arm].into_iter().find(|architecture| architecture.name() == name)
     }
 
-    /// Returns the name used in target triples.
+    /// Returns the CPU architecture's name as used in target triples.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::X86 => "x86_64",
@@ -58,20 +58,20 @@ impl fmt::Display for GlibcVersion {
 /// Platform requirements of an executable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PlatformRequirements {
-    /// Required CPU architecture.
+    /// The CPU architecture that the executable requires.
     pub architecture: CpuArchitecture,
     /// Minimum glibc version, or `None` if the executable does not need glibc.
     pub glibc: Option<GlibcVersion>,
 }
 
-/// Reason why a file's requirements cannot be determined.
+/// Reason why the platform requirements of an ELF executable cannot be determined.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum ElfError {
     /// The file is not a 64-bit ELF executable, or is corrupt.
-    #[error("is not a Linux executable: {0}")]
+    #[error("the file is not a Linux executable: {0}")]
     NotElf(String),
-    /// The architecture is unsupported. Holds the ELF machine number.
-    #[error("is built for an unsupported CPU architecture (ELF machine {0})")]
+    /// The executable's CPU architecture is unsupported. Holds the ELF machine number.
+    #[error("the file is built for an unsupported CPU architecture (ELF machine {0})")]
     UnsupportedMachine(u16),
 }
 
@@ -81,13 +81,13 @@ impl From<object::read::Error> for ElfError {
     }
 }
 
-/// Parses an executable and returns its requirements.
+/// Parses an ELF executable and returns the CPU architecture and glibc version that it requires.
 pub(crate) fn parse_requirements(bytes: &[u8]) -> Result<PlatformRequirements, ElfError> {
     let header = FileHeader64::<Endianness>::parse(bytes)?;
     let endian = header.endian()?;
     let kind = header.e_type(endian);
     if kind != ET_EXEC && kind != ET_DYN {
-        return Err(ElfError::NotElf("it is an object file or a core dump".to_owned()));
+        return Err(ElfError::NotElf("the ELF type is an object file or a core dump".to_owned()));
     }
     let architecture = match header.e_machine(endian) {
         EM_X86_64 => CpuArchitecture::X86,

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 use forest_core::secret::Secret;
 
-/// Returns whether a variable is reserved for morpheus. The configuration may refer to such a variable, and it is not
-/// passed on to other programs.
+/// Returns whether an environment variable is reserved for morpheus. The configuration may refer to such a variable,
+/// and it is not passed on to other programs.
 pub fn is_reserved(name: &str) -> bool {
     ["STORAGEBOX_PASSWORD", "HETZNER_API_TOKEN", "HCLOUD_TOKEN"].contains(&name)
         || name.starts_with("MORPHEUS_")
@@ -25,12 +25,12 @@ impl Environment {
         Self(std::env::vars_os().filter_map(to_utf8).collect())
     }
 
-    /// Returns the value of a variable that is set and not empty.
+    /// Returns the value of an environment variable that is set and not empty.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(Secret::expose).filter(|value| !value.is_empty())
     }
 
-    /// Returns the names of the set variables that are reserved for morpheus.
+    /// Returns the names of the set environment variables that are reserved for morpheus.
     pub fn reserved_names(&self) -> Vec<String> {
         self.0.keys().filter(|name| is_reserved(name)).cloned().collect()
     }

@@ -88,7 +88,7 @@ impl CliError {
         )
     }
 
-    /// Returns the exit code that corresponds to the reason.
+    /// Returns the exit code that corresponds to the error's reason code.
     pub fn exit_kind(&self) -> ExitKind {
         match self.reason {
             Reason::Usage | Reason::ConfirmationNeeded => ExitKind::Usage,

@@ -14,8 +14,8 @@ const NOUNS: [&str; 16] = [
     "pine", "rowan", "willow", "wood",
 ];
 
-/// Returns a name that is not `taken`, deterministically for a given seed. A number is appended once all word pairs are
-/// taken.
+/// Returns a two-word forest name that is not `taken`, deterministically for a given seed. A number is appended once
+/// all word pairs are taken.
 pub(crate) fn generate_unused(seed: u64, is_taken: impl Fn(&ForestId) -> bool) -> ForestId {
     let combinations = ADJECTIVES.len() * NOUNS.len();
     let start = usize::try_from(seed % combinations as u64).unwrap_or_default();

@@ -26,21 +26,21 @@ use url::Url;
 
 use crate::download::{self, DownloadError, MAX_DOWNLOAD_BYTES, TransportSecurity};
 
-/// The version that morpheus downloads as the engine, and the default of the tests.
+/// The nats-server version that morpheus downloads as the engine, and the default of the tests.
 pub const DEFAULT_VERSION: NatsVersion = NatsVersion::new(2, 15, 1);
-/// The version that morpheus downloads to run next to NimsForest. The agent requires the minor version that NimsForest
-/// embeds (docs/nimsforest.md).
+/// The nats-server version that morpheus downloads to run next to NimsForest. The agent requires the minor version that
+/// NimsForest embeds (docs/nimsforest.md).
 pub const NIMSFOREST_VERSION: NatsVersion = NatsVersion::new(2, 12, 8);
-/// The environment variable that replaces the base URL, for example with a mirror.
+/// The environment variable that replaces the base URL of nats-server releases, for example with a mirror.
 pub const BASE_URL_VARIABLE: &str = "MORPHEUS_NATS_RELEASE_URL";
 
 const OFFICIAL_BASE_URL: &str = "https://github.com/nats-io/nats-server/releases/download";
 const CHECKSUMS_FILE: &str = "SHA256SUMS";
 
-/// The reason that a release could not be downloaded.
+/// The reason that a nats-server release could not be downloaded.
 #[derive(Debug, thiserror::Error)]
 pub enum ReleaseError {
-    /// The message omits the value, which may hold a password.
+    /// The base URL for nats-server releases is invalid. The message omits the URL, which may hold a password.
     #[error(
         "{BASE_URL_VARIABLE} must be an https URL (or an http URL on loopback) without credentials or a query"
     )]
@@ -60,14 +60,14 @@ pub enum ReleaseError {
 /// The Linux release archive of one nats-server version for one architecture.
 #[derive(Debug, Clone)]
 pub struct NatsRelease {
-    /// The archive's file name without `.tar.gz`, which is also its top-level directory.
+    /// The release archive's file name without `.tar.gz`, which is also its top-level directory.
     name: String,
     archive_url: Url,
     checksums_url: Url,
 }
 
 impl NatsRelease {
-    /// Locates a release without contacting the server.
+    /// Locates a nats-server release without contacting the server.
     ///
     /// `base_url` is the value of [`BASE_URL_VARIABLE`], or `None` for GitHub. `architecture` is `x86_64` or `aarch64`.
     ///
@@ -96,12 +96,12 @@ impl NatsRelease {
         })
     }
 
-    /// Returns the URL of the archive. It holds no credentials, so it is safe to print.
+    /// Returns the URL of the nats-server release archive. It holds no credentials, so it is safe to print.
     pub fn url(&self) -> &Url {
         &self.archive_url
     }
 
-    /// Downloads and verifies the archive, and returns the contents of the nats-server binary in it.
+    /// Downloads and verifies the release archive, and returns the contents of the nats-server binary in it.
     ///
     /// `timeout` applies to connecting and to each read. `on_progress` receives the number of archive bytes so far and
     /// the total, which is 0 if unknown. Call [`install_tls`](crate::install_tls) first.

@@ -23,14 +23,14 @@ use crate::error::{CliError, format_error_chain};
 use crate::ui::interrupt;
 use crate::webdav::{WebDavBackend, WebDavClient};
 
-/// Maximum wait for the lease during a trial update.
+/// Maximum wait for the registry's write lease during a trial update, which tests access to the registry.
 const TRIAL_LEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A client for the directory that holds the registry and the secrets.
 pub struct RegistryClient {
     backend: Box<dyn Backend>,
     files: DocumentPaths,
-    /// The cached registries of local nodes.
+    /// The copies of the registry that local nodes have cached.
     node_caches: Vec<Registry>,
 }
 
@@ -201,8 +201,8 @@ impl RegistryClient {
     }
 }
 
-/// Runs a trial update on a backend. It takes the real lease, writes and replaces a scratch document, and deletes it
-/// again.
+/// Tests write access to a registry backend. It takes the registry's real write lease, writes and replaces a scratch
+/// document, and deletes it again.
 ///
 /// # Errors
 /// Returns the [`CliError`] that a real update would return. If the lease stays held for several seconds, the error
@@ -257,7 +257,7 @@ fn run_update<D: SharedDocument>(
     }
 }
 
-/// Converts a backend error, which already names its path or URL, to a command error.
+/// Converts an error of the registry's storage backend, which already names its path or URL, to a command error.
 pub fn backend_error(err: &BackendError) -> CliError {
     let reason = err.reason();
     let message = format_error_chain(err);

@@ -23,7 +23,7 @@ const COMMAND_STACK_SIZE: usize = 8 << 20;
 
 type CommandResult = Result<CommandOutput, CliError>;
 
-/// Runs the command until it completes or is interrupted, and returns the exit code.
+/// Runs the morpheus command until it completes or is interrupted, and returns the exit code.
 pub fn run(cli: Cli, env: Environment, ui: &Ui) -> ExitCode {
     match run_with_runtime(cli, env, ui) {
         Ok(output) => ui.print_result(&output),
@@ -63,8 +63,8 @@ fn spawn_command(
     Ok(receiver)
 }
 
-/// Waits for the command to complete. On an interruption it prints the resume hint and terminates the process by the
-/// same signal, so that the shell sees the interruption.
+/// Waits for the command to complete. On an interruption it prints how to resume and terminates the process by the same
+/// signal, so that the shell sees the interruption.
 async fn wait_for_result_or_signal(mut receiver: oneshot::Receiver<CommandResult>, ui: &Ui) -> CommandResult {
     let mut interrupts = signal(SignalKind::interrupt()).map_err(CliError::runtime_setup)?;
     let mut terminations = signal(SignalKind::terminate()).map_err(CliError::runtime_setup)?;

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 mod readers;
 
 const MAX_MEMORY_BYTES: u64 = 64 << 20;
-/// The time limit per input, sized for a debug build on a busy machine. A few milliseconds are typical.
+/// The time limit for parsing one fuzz input, sized for a debug build on a busy machine. A few milliseconds are
+/// typical.
 const PARSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]

@@ -10,11 +10,11 @@ use crate::plan::{RenderError, UserData};
 use crate::{agent_yaml, curl};
 
 const AGENT_YAML_PATH: &str = "/etc/morpheus/agent.yaml";
-/// This file and the checksum are in /run, because they are needed only during the first boot.
+/// The curl config file and the agent's checksum file are in /run, because they are needed only during the first boot.
 const CURL_CONFIG_PATH: &str = "/run/forest-plant/agent.curl";
 const CHECKSUM_PATH: &str = "/run/forest-plant/agent.sha256";
-/// The download path. It is next to the final path, because the file is moved there, and /run is small and may be
-/// mounted noexec.
+/// The path to which a new machine downloads the agent. It is next to the final path, because the file is moved there,
+/// and /run is small and may be mounted noexec.
 const DOWNLOAD_PATH: &str = "/usr/local/bin/forest-agent.new";
 const AGENT_PATH: &str = "/usr/local/bin/forest-agent";
 const HEADER: &str =
@@ -71,7 +71,7 @@ enum FileContent<'a> {
     Quoted(DoubleQuoted<&'a str>),
 }
 
-/// Renders the user data for `inputs`.
+/// Renders the cloud-init user data for `inputs`.
 pub(crate) fn render(inputs: &UserData) -> Result<Secret, RenderError> {
     let file = |path, content| WriteFileEntry { path, permissions: DoubleQuoted("0600"), content };
     let lines = |text| FileContent::Block(LitStr(text));

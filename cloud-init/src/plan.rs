@@ -12,10 +12,10 @@ use crate::document;
 
 /// Maximum length of a CIFS password, in bytes.
 const MAX_PASSWORD_BYTES: usize = 512;
-/// Maximum length of user data that providers accept, in characters.
+/// Maximum length of cloud-init user data that cloud providers accept, in characters.
 const MAX_USER_DATA_CHARS: usize = 32_768;
 
-/// The inputs for the user data of a new machine.
+/// The inputs for the cloud-init user data of a new machine.
 #[derive(Debug, Clone)]
 pub struct UserData {
     /// The forest id.
@@ -50,10 +50,10 @@ pub struct ShareAccess {
 /// Download source of the agent binary.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentDownload {
-    /// The HTTPS URL and the digest.
+    /// The HTTPS URL and SHA-256 digest of the agent binary.
     pub download: DownloadSource,
-    /// Whether the URL is the share's HTTPS endpoint, which requires the share's user and password. They are sent to no
-    /// other URL.
+    /// Whether the agent's download URL is the share's HTTPS endpoint, which requires the share's user and password.
+    /// They are sent to no other URL.
     pub uses_share_login: bool,
 }
 
@@ -66,7 +66,7 @@ pub struct EngineSource {
     pub download: Option<DownloadSource>,
 }
 
-/// The engine's launch options. These are only references, and the values are on the share.
+/// The engine's launch options. These are only secret names and file references, and the values are on the share.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LaunchOptionRefs {
     /// Names of environment variables whose values come from the forest's secrets.
@@ -75,8 +75,8 @@ pub struct LaunchOptionRefs {
     pub files: Vec<EngineFileEntry>,
 }
 
-/// Error returned when the user data cannot be rendered. Messages never show the value, because it may contain a
-/// secret.
+/// Error returned when the cloud-init user data cannot be rendered. Messages never show the value, because it may
+/// contain a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum RenderError {
     /// The agent would reject the share's password.
@@ -85,27 +85,27 @@ pub enum RenderError {
     /// The share's user name cannot be used in a mount option or in HTTP authentication.
     #[error("the share's user name {0}")]
     Username(&'static str),
-    /// The share's source is invalid.
+    /// The share's source (`//host/share`) is invalid.
     #[error("the share's source {0}")]
     Source(&'static str),
     /// A download URL is invalid.
     #[error("the download URL of the {binary} {problem}")]
     Url {
-        /// The binary that the URL is for.
+        /// The binary that the invalid download URL is for.
         binary: &'static str,
-        /// The problem with the URL.
+        /// The problem with the download URL.
         problem: &'static str,
     },
-    /// The user data has this many characters, which exceeds the providers' limit.
+    /// The cloud-init user data has this many characters, which exceeds the cloud providers' limit.
     #[error("the cloud-init user data is {0} characters long, but the limit is {MAX_USER_DATA_CHARS}")]
     TooLong(usize),
-    /// The YAML could not be written.
+    /// The cloud-init YAML could not be written.
     #[error("failed to serialize the cloud-init user data as YAML")]
     Yaml(#[from] YamlWriteError),
 }
 
 impl UserData {
-    /// Renders the user data. The result contains the share's password and must be kept secret.
+    /// Renders the cloud-init user data. The result contains the share's password and must be kept secret.
     ///
     /// # Errors
     /// Returns [`RenderError`] if the machine could not use one of the values, or if the result is too long.
@@ -163,7 +163,7 @@ fn validate_source(text: &str) -> Result<(), RenderError> {
     Err(RenderError::Source(problem))
 }
 
-/// Requires HTTPS for the agent's URL, because the agent verifies everything else.
+/// Requires HTTPS for the agent's download URL, because the agent verifies all other downloads.
 fn validate_agent_url(url: &Url) -> Result<(), RenderError> {
     if url.scheme() != "https" {
         return Err(RenderError::Url { binary: "agent", problem: "must use https" });

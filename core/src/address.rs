@@ -20,9 +20,9 @@ pub enum AddressError {
     /// The string is not an IP address.
     #[error("`{text}` is not an IP address{hint}")]
     Syntax {
-        /// The rejected input.
+        /// The rejected address string.
         text: String,
-        /// A suggested correction, or an empty string.
+        /// A suggested correction of the invalid address, or an empty string.
         hint: &'static str,
     },
     /// The address does not identify a host, because it is unspecified, multicast or broadcast.
@@ -42,15 +42,15 @@ pub enum AddressClass {
     PublicV4,
     /// Private IPv4: RFC 1918, shared address space (`100.64.0.0/10`), and the ranges for translators and benchmarks.
     PrivateV4,
-    /// Link-local or site-local (`fec0::/10`, which the user-mode networks of emulators still assign). Used only if
+    /// A link-local or site-local (`fec0::/10`, which the user-mode networks of emulators still assign). Used only if
     /// configured explicitly.
     LinkLocal,
-    /// Loopback. Used only if configured explicitly.
+    /// A loopback address. Used only if configured explicitly.
     Loopback,
 }
 
 impl AddressClass {
-    /// Returns the description that `check` prints.
+    /// Returns the description of the address scope that `forest-agent check` prints.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {

@@ -43,7 +43,7 @@ fn unknown_key_hint(key: &str) -> Option<&'static str> {
         .then_some("write the password to a separate file with mode 0600, and set share.password_file to it")
 }
 
-/// Defines one mapping of the file. A `None` field is omitted, so the agent uses its default.
+/// Defines the struct for one mapping of agent.yaml. A `None` field is omitted, so the agent uses its default.
 macro_rules! mapping {
     ($(#[$attr:meta])* $name:ident { $($(#[$field_attr:meta])* $key:ident: $value:ty,)* }) => {
         $(#[$attr])*
@@ -53,7 +53,7 @@ macro_rules! mapping {
         }
 
         impl $name {
-            /// The keys of this mapping.
+            /// The keys of this mapping of agent.yaml.
             pub(crate) const KEYS: &'static [&'static str] = &[$(stringify!($key)),*];
         }
     };
@@ -119,7 +119,7 @@ mapping! {
 }
 
 mapping! {
-    /// The `share` section.
+    /// The `share` section of agent.yaml.
     ShareSection {
         /// The share's location, as `//host/share/directory`.
         source: String,
@@ -129,13 +129,13 @@ mapping! {
         username: String,
         /// Path of the file that contains the SMB password.
         password_file: Option<PathBuf>,
-        /// Mount options.
+        /// CIFS mount options.
         options: Option<Vec<String>>,
     }
 }
 
 mapping! {
-    /// The `engine` section.
+    /// The `engine` section of agent.yaml.
     EngineSection {
         /// The kind of engine.
         kind: EngineKind,
@@ -152,7 +152,7 @@ mapping! {
         user: Option<String>,
         /// Environment variables for the engine.
         env: Option<BTreeMap<String, String>>,
-        /// Path of a file with more environment variables.
+        /// Path of a file with more environment variables for the engine.
         env_file: Option<PathBuf>,
         /// Names of environment variables whose values come from the forest's secrets.
         secrets: Option<Vec<String>>,
@@ -165,11 +165,11 @@ mapping! {
 }
 
 mapping! {
-    /// An item of `engine.files`. The digest is mandatory.
+    /// An item of `engine.files`: a configuration file that the agent copies for NimsForest. The digest is mandatory.
     EngineFileEntry {
-        /// Destination path, relative to the directory of forest.yaml.
+        /// Destination path of the engine's configuration file, relative to the directory of forest.yaml.
         path: PathBuf,
-        /// Path from which the file is copied.
+        /// Path from which the engine's configuration file is copied.
         source: PathBuf,
         /// SHA-256 digest of the file.
         sha256: Sha256,
@@ -188,7 +188,7 @@ mapping! {
 }
 
 mapping! {
-    /// The `witness` section.
+    /// The `witness` section of agent.yaml.
     WitnessSection {
         /// Path of the witness binary.
         binary: Option<PathBuf>,
@@ -203,15 +203,15 @@ mapping! {
 mapping! {
     /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
     ServerListenSection {
-        /// Address for client connections.
+        /// Listen address for NATS client connections.
         client: SocketAddr,
-        /// Address for routes.
+        /// Listen address for NATS routes.
         cluster: SocketAddr,
     }
 }
 
 mapping! {
-    /// The `listen` section.
+    /// The `listen` section of agent.yaml.
     ListenSection {
         /// Address for NATS client connections.
         client: Option<SocketAddr>,
@@ -225,17 +225,18 @@ mapping! {
 }
 
 mapping! {
-    /// The `firewall` section.
+    /// The `firewall` section of agent.yaml.
     FirewallSection {
         /// Whether the agent may write firewall rules.
         manage: Option<bool>,
-        /// Sources that may reach monitoring. Each item is `any`, `peers`, an address or a network.
+        /// Sources that may reach the monitoring port through the firewall. Each item is `any`, `peers`, an address or
+        /// a network.
         monitoring_from: Option<Vec<String>>,
     }
 }
 
 impl AgentYaml {
-    /// Creates a configuration that uses the default for every optional key.
+    /// Creates an agent.yaml that uses the default for every optional key.
     #[must_use]
     pub fn new(forest_id: ForestId, node_id: NodeId) -> Self {
         Self {
@@ -315,7 +316,7 @@ impl EngineSection {
         }
     }
 
-    /// Sets the names of secret environment variables and the files. An empty list is omitted.
+    /// Sets the names of secret environment variables and the engine's configuration files. An empty list is omitted.
     #[must_use]
     pub fn with_launch_options(self, secrets: &[String], files: &[EngineFileEntry]) -> Self {
         Self {

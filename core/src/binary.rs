@@ -19,10 +19,10 @@ pub enum EngineKind {
 }
 
 impl EngineKind {
-    /// The names of all kinds, as written in configuration files.
+    /// The names of all engine kinds, as written in configuration files.
     pub const NAMES: [&'static str; 2] = [Self::NatsServer.as_str(), Self::Nimsforest.as_str()];
 
-    /// Returns the name used in configuration files, reports and records.
+    /// Returns the engine kind's name used in configuration files, reports and records.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -31,7 +31,7 @@ impl EngineKind {
         }
     }
 
-    /// Returns the kind with this name, if there is one.
+    /// Returns the engine kind with this name, if there is one.
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         [Self::NatsServer, Self::Nimsforest].into_iter().find(|kind| kind.as_str() == name)
@@ -41,7 +41,7 @@ impl EngineKind {
 /// Download source of an uncompressed binary. The digest is mandatory, because the file will be executed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DownloadSource {
-    /// An `https`, `http` or `file` URL.
+    /// The binary's download location: an `https`, `http` or `file` URL.
     pub url: Url,
     /// SHA-256 digest of the file.
     pub sha256: Sha256,
@@ -73,10 +73,10 @@ pub struct Sha256(pub [u8; 32]);
 /// Error returned for a string that is not a SHA-256 digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseSha256Error {
-    /// The string has this many characters instead of 64.
+    /// The SHA-256 string has this many characters instead of 64.
     #[error("has {0} characters, but a SHA-256 digest has 64")]
     WrongLength(usize),
-    /// The string contains a character that is not a hexadecimal digit.
+    /// The SHA-256 string contains a character that is not a hexadecimal digit.
     #[error("contains a character other than 0-9 and a-f")]
     InvalidDigit,
 }
@@ -105,7 +105,7 @@ impl Sha256 {
         }
     }
 
-    /// Returns the first `bytes` bytes in hexadecimal, for use as a short name.
+    /// Returns the first `bytes` bytes of the digest in hexadecimal, for use as a short name.
     #[must_use]
     pub fn hex_prefix(&self, bytes: usize) -> String {
         const_hex::encode(&self.0[..bytes])

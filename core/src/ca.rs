@@ -55,16 +55,16 @@ pub struct ServerCertificate {
     pub certificate: String,
     /// The private key, as PEM.
     pub key: Secret,
-    /// The validity period.
+    /// The validity period of the certificate.
     pub validity: ValidityPeriod,
 }
 
 /// The validity period of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ValidityPeriod {
-    /// Time of issue.
+    /// Time at which the certificate was issued.
     pub issued_at: Timestamp,
-    /// Time of expiry.
+    /// Time at which the certificate expires.
     pub not_after: Timestamp,
 }
 
@@ -74,7 +74,7 @@ impl ValidityPeriod {
         Self { issued_at: now, not_after: now.checked_add(lifetime).unwrap_or(Timestamp::MAX) }
     }
 
-    /// Returns the total length of the period.
+    /// Returns the total length of the certificate's validity period.
     #[must_use]
     pub fn duration(&self) -> SignedDuration {
         self.not_after.duration_since(self.issued_at)
@@ -133,7 +133,7 @@ impl CertificateAuthority {
         Ok(ServerCertificate { certificate, key: key.serialize_pem().into(), validity })
     }
 
-    /// Returns the JSON form that is stored in the cluster record.
+    /// Returns the CA's JSON form that is stored in the cluster record.
     pub(crate) fn to_json(&self) -> Value {
         json!({"certificate": self.certificate, "key": self.key.expose()})
     }

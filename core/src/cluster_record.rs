@@ -35,7 +35,7 @@ mod leave;
 pub mod rotation;
 mod users;
 
-/// The directory of the cluster records, next to the registry.
+/// The directory of the cluster records (each forest's credentials and membership state), next to the registry.
 pub const RECORD_DIR: &str = "secrets";
 
 /// Returns the paths of a forest's cluster record, relative to the registry's directory.
@@ -85,16 +85,17 @@ impl WitnessAssignment {
     }
 }
 
-/// The typed content of the cluster record of a bootstrapped forest.
+/// The typed content of the cluster record of a bootstrapped forest: its credentials and membership state on the share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterRecord {
-    /// The founder's node id.
+    /// The id of the founder, the node that bootstrapped the forest.
     pub founder: String,
     /// The bootstrap id, which distinguishes this forest from any other with the same name.
     pub bootstrap_id: String,
-    /// The time of the bootstrap, by the founder's clock.
+    /// The time of the forest's bootstrap, by the founder's clock.
     pub bootstrapped_at: Option<Timestamp>,
-    /// Whether the founder and a bootstrap peer have yet to form the meta group. See [`Self::bootstrap_peer`].
+    /// Whether the founder and a second node (the bootstrap peer) have yet to form the meta group. See
+    /// [`Self::bootstrap_peer`].
     pub is_pair_bootstrap: bool,
     /// The witness assignment, or `None` if the forest has enough nodes without a witness.
     pub witness: Option<WitnessAssignment>,
@@ -110,13 +111,14 @@ pub struct ClusterRecord {
     pub sys: Credentials,
     /// The number of completed credential rotations.
     pub rotations: u64,
-    /// The new credentials of a rotation in progress.
+    /// The new credentials of a credential rotation in progress.
     pub rotation: Option<CredentialRotation>,
-    /// Whether a rotation has started and is not yet recorded as finished on all nodes.
+    /// Whether a credential rotation has started and is not yet recorded as finished on all nodes.
     pub is_rotating: bool,
 }
 
-/// The cluster record as a shared document. It has no typed content until the forest is bootstrapped.
+/// The cluster record (a forest's credentials and membership state) as a file on the share. It has no typed content
+/// until the forest is bootstrapped.
 #[derive(Clone, PartialEq)]
 pub struct ClusterDocument {
     json: Map<String, Value>,
@@ -130,13 +132,13 @@ impl fmt::Debug for ClusterDocument {
 }
 
 impl ClusterDocument {
-    /// Returns the typed content, or `None` if the forest is not bootstrapped.
+    /// Returns the typed content of the cluster record, or `None` if the forest is not bootstrapped.
     #[must_use]
     pub fn record(&self) -> Option<&ClusterRecord> {
         self.record.as_ref()
     }
 
-    /// Returns all passwords, keys and environment values in the document, at any depth and including those under
+    /// Returns all passwords, keys and environment values in the cluster record, at any depth and including those under
     /// unknown keys.
     #[must_use]
     pub fn secret_values(&self) -> Vec<Secret> {
@@ -189,7 +191,7 @@ impl ClusterDocument {
         Self::from_json(json).ok()
     }
 
-    /// Records the CA, so that the forest's servers use TLS on routes from their first start.
+    /// Records the CA in the cluster record, so that the forest's servers use TLS on routes from their first start.
     #[must_use]
     pub fn with_ca(&self, ca: &CertificateAuthority) -> Option<Self> {
         let mut json = self.json.clone();
@@ -198,7 +200,7 @@ impl ClusterDocument {
     }
 
     /// Assigns the witness to `node` if it is unassigned or assigned to the leaving node. The leaving node's witness
-    /// moves to the leave record until it has been peer-removed.
+    /// stays recorded with that node until it has been peer-removed.
     ///
     /// Returns `None` if another node runs the witness, or if the founder has a bootstrap peer instead.
     #[must_use]
@@ -259,7 +261,7 @@ impl ClusterDocument {
         nodes.flat_map(move |node| (1..=epochs).map(move |epoch| format!("w-{node}-{epoch}")))
     }
 
-    /// Returns the highest witness epoch used so far.
+    /// Returns the highest witness sequence number (epoch) used so far.
     fn witness_epoch(&self) -> u64 {
         self.json.get("witness_epoch").and_then(Value::as_u64).unwrap_or_default()
     }
@@ -297,8 +299,8 @@ impl SharedDocument for ClusterDocument {
         self
     }
 
-    /// Replaces the whole document with `copy` if that is newer and has the same bootstrap id, or if the document has
-    /// no record. Otherwise restores only a missing CA, because a CA is never removed deliberately.
+    /// Replaces the whole cluster record with `copy` if that is newer and has the same bootstrap id, or if the document
+    /// is not bootstrapped. Otherwise restores only a missing CA, because a CA is never removed deliberately.
     fn repaired_from(&self, copy: &Self) -> Option<Self> {
         let cached = copy.record()?;
         let is_lost = match self.record() {
@@ -375,7 +377,7 @@ fn parse_credentials(value: Option<&Value>, key_path: &str) -> Result<Credential
     Ok(Credentials { user: field("user")?, password: Secret::from(field("password")?) })
 }
 
-/// Parses an optional CA. `key_path` is its path in error messages.
+/// Parses an optional CA from the cluster record. `key_path` is its path in error messages.
 fn parse_ca(value: Option<&Value>, key_path: &str) -> Result<Option<CertificateAuthority>, CorruptDocument> {
     let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
     let field = |key: &str| {

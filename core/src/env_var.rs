@@ -1,13 +1,13 @@
 //! Validates and parses the environment variables that the operator passes to an engine.
 
-/// Variables that the agent sets itself.
+/// The engine's environment variables that the agent sets itself.
 const RESERVED_NAMES: [&str; 5] =
     ["NATS_CLUSTER_NODE_INFO", "NATS_CLUSTER_REGISTRY", "JETSTREAM_DIR", "HOME", "TMPDIR"];
-/// Prefix of further variables that are reserved for the agent.
+/// Prefix of further environment variables that are reserved for the agent.
 const RESERVED_PREFIX: &str = "FOREST_AGENT_";
 
-/// Returns why `name` is not allowed, as a phrase that follows the name, or `None` if it is allowed. Callers must not
-/// print an invalid name, because it may be a misplaced secret value.
+/// Returns why the environment variable `name` is not allowed, as a phrase that follows the name, or `None` if it is
+/// allowed. Callers must not print an invalid name, because it may be a misplaced secret value.
 #[must_use]
 pub fn name_error(name: &str) -> Option<&'static str> {
     if !is_valid_name(name) {
@@ -19,7 +19,8 @@ pub fn name_error(name: &str) -> Option<&'static str> {
     }
 }
 
-/// Returns whether `text` is a valid name: 1 to 128 letters, digits and underscores, not starting with a digit.
+/// Returns whether `text` is a valid environment variable name: 1 to 128 letters, digits and underscores, not starting
+/// with a digit.
 #[must_use]
 pub fn is_valid_name(text: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';

@@ -20,7 +20,7 @@ use crate::reason::{Reason, ReasonCode};
 pub use aggregate::{forest_status, role_labels};
 pub use jetstream::{JetStreamReport, ReplicaReport, StreamReport, merge_streams};
 
-/// The media type of the body.
+/// The media type of the health endpoint's response.
 pub const CONTENT_TYPE: &str = "application/health+json";
 
 /// A health status, ordered from best to worst.
@@ -29,9 +29,9 @@ pub const CONTENT_TYPE: &str = "application/health+json";
 pub enum HealthStatus {
     /// Healthy.
     Pass,
-    /// Working, but needs the operator's attention.
+    /// The node or component works, but needs the operator's attention.
     Warn,
-    /// Not working.
+    /// The node or component is not working.
     Fail,
 }
 
@@ -43,14 +43,14 @@ pub enum NimsforestRole {
     Active,
     /// The node runs a standby nats-server, and NimsForest can fail over to it.
     Standby,
-    /// The node has neither role, or the forest's engine is plain nats-server.
+    /// The node is neither active nor standby for NimsForest, or the forest's engine is plain nats-server.
     #[default]
     #[serde(other)]
     None,
 }
 
 impl NimsforestRole {
-    /// Returns the name used in JSON.
+    /// Returns the NimsForest role's name used in JSON.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -64,14 +64,15 @@ impl NimsforestRole {
 /// The health report of one node.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// `fail` if `engine:process` or `nats:server` fails. Otherwise the worst status of the checks, capped at `warn`.
+    /// The node's overall health: `fail` if `engine:process` or `nats:server` fails. Otherwise the worst status of the
+    /// checks, capped at `warn`.
     pub status: HealthStatus,
-    /// Version of this format: `1`.
+    /// Version of the health report's format: `1`.
     pub version: String,
     /// Version of forest-agent.
     #[serde(rename = "releaseId")]
     pub release_id: String,
-    /// The node id again, under the key that the draft defines.
+    /// The node id again, under the key that the IETF health check draft defines.
     #[serde(rename = "serviceId")]
     pub service_id: String,
     /// The forest id.
@@ -93,14 +94,14 @@ pub struct HealthReport {
     /// The engine's peak CPU load in each minute of the last hour, in percent of one core. At most 60 values, oldest
     /// first.
     pub cpu_history: Vec<u16>,
-    /// The credential rotation stage that this node has completed. `null` while the node is behind the recorded stage,
-    /// and in NimsForest forests.
+    /// The credential rotation stage that this node has completed. `null` while the node is behind the stage in the
+    /// cluster record, and in NimsForest forests.
     pub rotation: Option<RotationProgress>,
     /// Whether the server's routes use TLS.
     pub routes_encrypted: bool,
     /// The meta leader according to this node's server, or `null` if there is none.
     pub leader: Option<String>,
-    /// Whether this node is the founder.
+    /// Whether this node is the founder, which bootstrapped the forest.
     pub founder: bool,
     /// Whether this node runs the witness.
     pub witness: bool,
@@ -113,7 +114,7 @@ pub struct HealthReport {
     /// Informational notes for the operator. They indicate neither a fault nor pending work, and do not affect
     /// `status`.
     pub notes: Vec<HealthNote>,
-    /// The checks, by key.
+    /// The results of the health checks, by key.
     pub checks: HealthChecks,
 }
 
@@ -124,42 +125,43 @@ pub struct CertificateReport {
     pub fingerprint: String,
     /// Fingerprint of the issuing CA, in the same format.
     pub ca_fingerprint: String,
-    /// Expiry time, RFC 3339. The agent renews the certificate well before it.
+    /// Expiry time of the certificate, RFC 3339. The agent renews the certificate well before it.
     pub not_after: String,
 }
 
 /// State of the ingress server, which accepts external clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngressReport {
-    /// The port on which the ingress server accepts clients.
+    /// The port on which the ingress server accepts external NATS clients.
     pub port: u16,
-    /// Digest of the set of users that the ingress server accepts.
+    /// Hash of the set of users that the ingress server for external clients accepts.
     pub users_digest: String,
 }
 
-/// An informational note about a permanent property of the node.
+/// An informational note in the health report about a permanent property of the node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthNote {
-    /// The stable reason code.
+    /// The stable reason code of the health note.
     pub reason: ReasonCode,
-    /// A human-readable sentence. It never contains a secret, a host or a path.
+    /// The health note as a human-readable sentence. It never contains a secret, a host or a path.
     pub output: String,
 }
 
 /// State of the engine process, as its supervisor reports it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct EngineReport {
-    /// `nats-server` or `nimsforest`.
+    /// The engine kind: `nats-server` or `nimsforest`.
     pub kind: String,
-    /// The version reported by the monitoring port, or `null` while it is unknown.
+    /// The NATS server version reported by the monitoring port, or `null` while it is unknown.
     pub version: Option<String>,
-    /// The process id. `null` while the engine is not running, and for callers that are neither local nor peers.
+    /// The engine's process id. `null` while the engine is not running, and for callers that are neither local nor
+    /// peers.
     pub pid: Option<u32>,
     /// Number of restarts since the agent began to supervise the engine.
     pub restarts: u64,
     /// The engine's most recent exit, if any.
     pub last_exit: Option<LastExit>,
-    /// The last log lines, oldest first. Empty for callers that are neither local nor peers.
+    /// The engine's last log lines, oldest first. Empty for callers that are neither local nor peers.
     pub log_tail: Vec<String>,
 }
 
@@ -174,14 +176,14 @@ pub struct EngineLoad {
     pub connections: Option<u64>,
 }
 
-/// A process exit. For an adopted process, only the time may be known.
+/// The engine's most recent exit. For a process that an earlier agent started, only the time may be known.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastExit {
     /// The exit code.
     pub code: Option<i32>,
     /// The signal that terminated the process.
     pub signal: Option<i32>,
-    /// Time of the exit, RFC 3339.
+    /// Time of the engine's exit, RFC 3339.
     pub time: String,
 }
 
@@ -205,7 +207,7 @@ pub enum CheckName {
 }
 
 impl CheckName {
-    /// All checks, in the order of the report.
+    /// All health checks, in the order of the report.
     pub const ALL: [Self; 7] = [
         Self::EngineProcess,
         Self::NatsServer,
@@ -216,7 +218,7 @@ impl CheckName {
         Self::FirewallRules,
     ];
 
-    /// Returns the report key and the unit of the observed value.
+    /// Returns the health check's report key and the unit of its observed value.
     fn key_and_unit(self) -> (&'static str, &'static str) {
         match self {
             Self::EngineProcess => ("engine:process", "pid"),
@@ -229,13 +231,13 @@ impl CheckName {
         }
     }
 
-    /// Returns the check's key in the report.
+    /// Returns the health check's key in the report.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         self.key_and_unit().0
     }
 
-    /// Returns the unit of the observed value.
+    /// Returns the unit of the health check's observed value.
     #[must_use]
     pub fn unit(self) -> &'static str {
         self.key_and_unit().1
@@ -254,27 +256,27 @@ impl fmt::Display for CheckName {
     }
 }
 
-/// One value per check. It serializes as an object that maps each key to a one-element list, because the draft uses
-/// lists.
+/// One value per health check. It serializes as an object that maps each key to a one-element list, because the IETF
+/// health check draft uses lists.
 #[derive(Debug, Clone, PartialEq)]
 pub struct PerCheck<T>([T; CheckName::ALL.len()]);
 
-/// The results of all checks.
+/// The results of all health checks.
 pub type HealthChecks = PerCheck<HealthCheck>;
 
 impl<T> PerCheck<T> {
-    /// Creates the values by calling `value_for` for each check.
+    /// Creates the values by calling `value_for` for each health check.
     pub fn new(value_for: impl FnMut(CheckName) -> T) -> Self {
         Self(CheckName::ALL.map(value_for))
     }
 
-    /// Returns each check's name and value, in the order of the report.
+    /// Returns each health check's name and value, in the order of the report.
     #[must_use]
     pub fn iter(&self) -> [(CheckName, &T); CheckName::ALL.len()] {
         CheckName::ALL.map(|name| (name, &self[name]))
     }
 
-    /// Iterates mutably over the values, in the order of the report.
+    /// Iterates mutably over the value of each health check, in the order of the report.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
         self.0.iter_mut()
     }
@@ -336,20 +338,20 @@ impl HealthChecks {
 /// The result of one health check.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct HealthCheck {
-    /// The check's status.
+    /// The health check's status.
     pub status: HealthStatus,
-    /// Time of the check, RFC 3339.
+    /// Time of the health check, RFC 3339.
     pub time: String,
-    /// The measured value, or `null` if there is nothing to measure.
+    /// The value that the health check measured, or `null` if there is nothing to measure.
     #[serde(rename = "observedValue")]
     pub observed_value: Value,
-    /// The unit of the measured value.
+    /// The unit of the value that the health check measured.
     #[serde(rename = "observedUnit")]
     pub observed_unit: String,
-    /// A human-readable sentence. It never contains a secret.
+    /// The health check's result as a human-readable sentence. It never contains a secret.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub output: String,
-    /// The reason code. Only set if the status is not `pass`.
+    /// The reason code of the health check. Only set if the status is not `pass`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<ReasonCode>,
     /// The state of each peer. Only set for `peers:reachable`.
@@ -373,19 +375,19 @@ pub struct PeerReport {
     pub route: bool,
     /// The route's round-trip time in milliseconds, as last measured by the server.
     pub rtt_ms: Option<f64>,
-    /// A description of the failure, if any.
+    /// A description of the failure to reach the peer, if any.
     pub error: Option<String>,
 }
 
 impl HealthCheck {
-    /// Returns whether the check reports `reason`.
+    /// Returns whether the health check reports `reason`.
     #[must_use]
     pub fn has_reason(&self, reason: Reason) -> bool {
         self.reason == Some(reason.into())
     }
 
-    /// Returns whether the check passes, or only warns about a missing AI service key. Only the operator can supply
-    /// that key, and the engine runs without it.
+    /// Returns whether the health check passes, or only warns about a missing AI service key. Only the operator can
+    /// supply that key, and the engine runs without it.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.status == HealthStatus::Pass
@@ -394,8 +396,8 @@ impl HealthCheck {
 }
 
 impl HealthReport {
-    /// Returns whether all checks are [settled](HealthCheck::is_settled), so that further waiting would not improve the
-    /// report.
+    /// Returns whether all health checks are [settled](HealthCheck::is_settled), so that further waiting would not
+    /// improve the report.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         let is_check_settled = |(_, check): (CheckName, &HealthCheck)| check.is_settled();

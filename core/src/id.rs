@@ -11,23 +11,23 @@ use serde::{Deserialize, Serialize};
 /// Maximum id length in bytes. A node id is used as a DNS label, which has this limit.
 pub(crate) const MAX_ID_LEN: usize = 63;
 
-/// Error returned for a string that is not a valid id.
+/// Error returned for a string that is not a valid forest or node id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IdError {
-    /// The string is empty.
+    /// The id is empty.
     #[error("an id cannot be empty")]
     Empty,
-    /// The string is longer than 63 bytes.
+    /// The id is longer than 63 bytes.
     #[error("`{0}` is {len} characters long, but the limit for an id is {MAX_ID_LEN}", len = .0.chars().count())]
     TooLong(String),
-    /// A character outside `[a-z0-9-]`, or a hyphen at either end.
+    /// The id has a character outside `[a-z0-9-]`, or a hyphen at either end.
     #[error("`{id}` is not a valid id: {found} at position {position}; use only a-z, 0-9 and inner hyphens")]
     InvalidCharacter {
-        /// The rejected input.
+        /// The rejected id.
         id: String,
-        /// A description of the offending character.
+        /// A description of the offending character in the invalid id.
         found: String,
-        /// The character's position, starting at 1.
+        /// The offending character's position in the id, starting at 1.
         position: usize,
     },
 }

@@ -8,10 +8,10 @@ use crate::id::{ForestId, NodeId};
 /// Error returned when an existing node-info.json is unusable and must be replaced.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NodeInfoError {
-    /// The file is not valid JSON, or is truncated.
+    /// node-info.json is not valid JSON, or is truncated.
     #[error("invalid JSON: {0}")]
     Syntax(String),
-    /// The file is valid JSON but not an object.
+    /// node-info.json is valid JSON but not an object.
     #[error("expected a JSON object, found {0}")]
     NotAnObject(&'static str),
 }
@@ -42,7 +42,7 @@ pub fn render_updated(
     Ok(Some(render(object)))
 }
 
-/// Returns a node-info.json that contains only the two ids.
+/// Returns a node-info.json that contains only the forest id and the node id.
 #[must_use]
 pub fn render_new(forest: &ForestId, node: &NodeId) -> String {
     let mut object = Map::new();

@@ -7,29 +7,29 @@ use serde::{Deserialize, Serialize, Serializer};
 
 macro_rules! reasons {
     ($($(#[doc = $meaning:literal])+ $variant:ident = $code:literal, $remedy:literal;)*) => {
-        /// The cause of a warning or failure in a check, a step or a command.
+        /// The cause of a warning or failure in a health check, a reconcile step or a command.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Reason {
             $($(#[doc = $meaning])+ $variant,)*
         }
 
         impl Reason {
-            /// All reasons, in the order of the documentation.
+            /// All reason codes, in the order of the documentation.
             pub const ALL: &[Reason] = &[$(Reason::$variant,)*];
 
-            /// Returns the stable snake_case code.
+            /// Returns the stable snake_case code of the failure reason.
             #[must_use]
             pub fn code(self) -> &'static str {
                 match self { $(Reason::$variant => $code,)* }
             }
 
-            /// Returns the reason with this code, if there is one.
+            /// Returns the failure reason with this code, if there is one.
             #[must_use]
             pub fn from_code(code: &str) -> Option<Self> {
                 Self::ALL.iter().copied().find(|reason| reason.code() == code)
             }
 
-            /// Returns a sentence that explains the reason.
+            /// Returns a sentence that explains the failure reason.
             #[must_use]
             pub fn meaning(self) -> &'static str {
                 match self { $(Reason::$variant => concat!($($meaning),+),)* }
@@ -45,9 +45,9 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// No check has completed yet.
+    /// No health check has completed yet.
     Starting = "starting", "wait for the agent to finish starting";
-    /// The last check is older than three poll intervals plus the maximum duration of a check.
+    /// The last health check is older than three poll intervals plus the maximum duration of a check.
     Stale = "stale", "check the agent's log to see what it is blocked on";
 
     /// The configuration file cannot be read.
@@ -69,7 +69,7 @@ reasons! {
         "allow outbound TCP 445 to the share's host, and enable SMB on that host";
     /// The SMB server rejected the user name or password.
     ShareWrongPassword = "share_wrong_password", "write the correct password to share.password_file";
-    /// The SMB server has no share or directory with that name.
+    /// The SMB server has no share or directory with the configured name.
     ShareNotFound = "share_not_found", "check the path in share.source";
     /// The SMB server's connection limit for this user has been reached.
     ShareConnectionLimit = "share_connection_limit",
@@ -220,7 +220,7 @@ reasons! {
     /// The streams of a standalone store are being imported into the forest.
     StoreImporting = "store_importing",
         "if forest-agent import-store is no longer running, run it again to resume the import";
-    /// The store cannot be imported in its current state. Nothing was changed.
+    /// The standalone server's JetStream store cannot be imported in its current state. Nothing was changed.
     StoreImportRefused = "store_import_refused",
         "fix the reported problem, or skip a stream that cannot be imported with --leave-behind STREAM";
     /// A stream could not be restored, or differs from the original after the import.
@@ -279,7 +279,7 @@ reasons! {
     /// A credential rotation is waiting for nodes that have not completed its current stage.
     RotationUnfinished = "rotation_unfinished",
         "start or remove the listed nodes, then run morpheus rotate-secrets again";
-    /// The node is still running.
+    /// The node to be removed as dead is still running.
     NodeAlive = "node_alive", "run forest-agent leave on that node instead";
     /// No agent is running on this machine.
     NoAgent = "no_agent", "start it with systemctl start forest-agent, or forest-agent run";
@@ -392,7 +392,7 @@ reasons! {
     Usage = "usage", "see the command's --help";
     /// This version does not support the operation.
     NotSupported = "not_supported", "use one of the supported alternatives";
-    /// A forest with that name already exists.
+    /// A forest with the requested name already exists.
     NameTaken = "name_taken", "choose another name";
     /// The forest has no such node.
     NodeUnknown = "node_unknown", "choose one of the listed nodes";
@@ -451,7 +451,7 @@ reasons! {
     /// Hetzner Cloud rejected the API token.
     HetznerUnauthorized = "hetzner_unauthorized",
         "create a new API token in the Hetzner console, and replace the old one with it";
-    /// The API token lacks permission for this request.
+    /// The Hetzner Cloud API token lacks permission for this request.
     HetznerForbidden = "hetzner_forbidden",
         "create an API token with Read & Write permission in the Hetzner console";
     /// Hetzner Cloud is unreachable.
@@ -460,20 +460,20 @@ reasons! {
     /// Hetzner Cloud repeatedly returned a server error.
     HetznerFault = "hetzner_fault",
         "wait a few minutes, then run the command again; completed steps are not repeated";
-    /// The project has reached its hourly API rate limit.
+    /// The Hetzner Cloud project has reached its hourly API rate limit.
     HetznerRateLimit = "hetzner_rate_limit",
         "wait a few minutes, then run the command again; completed steps are not repeated";
-    /// The project has reached a resource limit.
+    /// The Hetzner Cloud project has reached a resource limit.
     HetznerLimit = "hetzner_limit",
         "request a higher limit in the Hetzner console (Limits), or delete unused resources";
     /// None of the requested server types is available in any requested location.
     HetznerUnavailable = "hetzner_unavailable",
         "add more types to machine.hetzner.server_type_fallback, or choose another location";
-    /// A resource that morpheus does not manage already has this name.
+    /// A resource that morpheus does not manage already has the requested name.
     HetznerNameTaken = "hetzner_name_taken", "rename it in the Hetzner console, or choose another name";
-    /// The resource is locked by another action.
+    /// The Hetzner Cloud resource is locked by another action.
     HetznerLocked = "hetzner_locked", "wait for that action to finish, then run the command again";
-    /// The resource has delete protection.
+    /// The Hetzner Cloud resource has delete protection.
     HetznerProtected = "hetzner_protected",
         "disable the protection in the Hetzner console, then run the command again";
     /// The Storage Box has an access setting disabled that morpheus or the nodes need.
@@ -501,14 +501,14 @@ impl Serialize for Reason {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "String", into = "String")]
 pub enum ReasonCode {
-    /// One of [`Reason::ALL`].
+    /// A known reason code, one of [`Reason::ALL`].
     Known(Reason),
-    /// A code that this build does not know, preserved verbatim.
+    /// A reason code that this build does not know, preserved verbatim.
     Unknown(String),
 }
 
 impl ReasonCode {
-    /// Returns the reason, or `None` if this build does not know the code.
+    /// Returns the failure reason, or `None` if this build does not know the code.
     #[must_use]
     pub fn known(&self) -> Option<Reason> {
         match self {
@@ -517,7 +517,7 @@ impl ReasonCode {
         }
     }
 
-    /// Returns the code as a string.
+    /// Returns the reason code as a string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         match self {

@@ -12,7 +12,8 @@ const MIN_REDACTED_LEN: usize = 6;
 pub struct Redactor(Arc<RwLock<Vec<Secret>>>);
 
 impl Redactor {
-    /// Adds values to the set. Earlier values stay in it, because a running child process may still use them.
+    /// Adds values to the set of secrets to redact from logs. Earlier values stay in it, because a running child
+    /// process may still use them.
     pub fn add_secrets<'a>(&self, values: impl IntoIterator<Item = &'a Secret>) {
         let mut secrets = self.0.write().unwrap_or_else(PoisonError::into_inner);
         for value in values {

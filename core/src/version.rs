@@ -26,7 +26,7 @@ const GO_PLACEHOLDER: NatsVersion = NatsVersion::new(2, 0, 0);
     MIN_SUPPORTED_VERSION.minor()
 )]
 pub struct UnsupportedVersion {
-    /// The path or URL of the binary.
+    /// The path or URL of the binary whose nats-server is too old.
     pub binary: String,
     /// The nats-server version, or `None` if the binary is known to be too old but does not record its version.
     pub version: Option<NatsVersion>,
@@ -82,12 +82,13 @@ impl fmt::Display for NatsVersion {
     }
 }
 
-/// The compatibility of a server with a store that another version wrote.
+/// The compatibility of a nats-server with a JetStream store that another version wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreCompatibility {
     /// The server is at least as new as the newest version that wrote the store.
     SameOrNewer,
-    /// The server is older. It cannot load streams and consumers that require more than this JetStream API level.
+    /// The nats-server is older than the version that wrote the store. It cannot load streams and consumers that
+    /// require more than this JetStream API level.
     Downgrade(u32),
 }
 

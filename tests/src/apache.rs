@@ -25,24 +25,24 @@ use crate::wait::wait_until;
 const APACHE_BINARY: &str = "/usr/sbin/apache2";
 const MODULES_DIR: &str = "/usr/lib/apache2/modules";
 const PORT: u16 = 8480;
-/// The port for sub-accounts, which see only the forests' directory.
+/// The WebDAV port for simulated Storage Box sub-accounts, which see only the forests' directory.
 const SUBACCOUNT_PORT: u16 = 8490;
-/// The forests' directory, which is the home directory of the sub-accounts.
+/// The forests' directory on the simulated Storage Box, which is the home directory of the sub-accounts.
 const SUBACCOUNT_HOME: &str = "morpheus";
 
-/// The user name of the main account.
+/// The user name of the simulated Storage Box's main account.
 pub const USER: &str = "u12345";
-/// The main account's password. Tests also use it as a canary to detect leaks.
+/// The password of the simulated Storage Box's main account. Tests also use it as a canary to detect leaks.
 pub const PASSWORD: &str = "canary-of-webdav";
-/// The SHA-1 hash of the password, in the format of Apache's password file.
+/// The SHA-1 hash of the WebDAV test password, in the format of Apache's password file.
 const PASSWORD_SHA: &str = "{SHA}aSQqg2F/5OUQVap1ehIEG0+ymBc=";
 
-/// Configuration options for the server.
+/// Configuration options for the Apache WebDAV test server.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ApacheOptions {
-    /// Whether to serve TLS with a self-signed certificate, which is stored at [`Apache::certificate_path`].
+    /// Whether to serve TLS with a self-signed certificate, which is stored at [`ApacheServer::certificate_path`].
     pub tls: bool,
-    /// Whether to ignore the `If-Match` and `If-None-Match` headers.
+    /// Whether the WebDAV server ignores the `If-Match` and `If-None-Match` headers.
     pub ignore_conditional_headers: bool,
     /// Whether to derive ETags from file contents. Such ETags are never weak, so conditional requests always work.
     pub content_etags: bool,
@@ -54,13 +54,13 @@ pub struct ApacheServer {
     dir: TempDir,
     address: SocketAddr,
     options: ApacheOptions,
-    /// The network namespace that the server runs in, or `None` for the current one.
+    /// The network namespace that Apache runs in, or `None` for the current one.
     namespace: Option<String>,
     child: Option<Child>,
 }
 
 impl ApacheServer {
-    /// Starts a server. Its directory is in memory (`/dev/shm`) if possible.
+    /// Starts an Apache WebDAV server. Its directory is in memory (`/dev/shm`) if possible.
     ///
     /// # Panics
     /// Panics if Apache is not installed or does not start.
@@ -70,7 +70,7 @@ impl ApacheServer {
         Self::start_at((ip, PORT).into(), None, options)
     }
 
-    /// Starts a server in the named network namespace.
+    /// Starts an Apache WebDAV server in the named network namespace.
     ///
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
@@ -97,7 +97,7 @@ impl ApacheServer {
         apache
     }
 
-    /// Returns the directory that the server serves.
+    /// Returns the directory that Apache serves.
     #[must_use]
     pub fn root(&self) -> PathBuf {
         self.dir.path().join("root")
@@ -109,13 +109,13 @@ impl ApacheServer {
         format!("{}://{}/{path}", if self.options.tls { "https" } else { "http" }, self.address)
     }
 
-    /// Returns the path of the server's PEM certificate.
+    /// Returns the path of the Apache server's PEM certificate.
     #[must_use]
     pub fn certificate_path(&self) -> PathBuf {
         self.dir.path().join("cert.pem")
     }
 
-    /// Changes the main account's password in the password file `users`.
+    /// Changes the main WebDAV account's password in the password file `users`.
     ///
     /// # Panics
     /// Panics if Python is not installed or the file cannot be written.
@@ -124,7 +124,7 @@ impl ApacheServer {
             .expect("failed to write the password file");
     }
 
-    /// Sets a sub-account's password in the file `accounts`, or deletes the sub-account if `password` is `None`.
+    /// Sets a WebDAV sub-account's password in the file `accounts`, or deletes the sub-account if `password` is `None`.
     ///
     /// # Panics
     /// Panics in the same cases as [`Self::change_password`].
@@ -141,25 +141,25 @@ impl ApacheServer {
         fs::rename(temp_file, accounts).expect("failed to replace the sub-accounts' password file");
     }
 
-    /// Returns the path of the sub-accounts' password file.
+    /// Returns the path of Apache's password file for Storage Box sub-accounts.
     #[must_use]
     pub fn subaccounts_file(&self) -> PathBuf {
         self.dir.path().join("accounts")
     }
 
-    /// Returns the `host:port` that sub-accounts connect to.
+    /// Returns the `host:port` that Storage Box sub-accounts connect to.
     #[must_use]
     pub fn subaccount_host(&self) -> String {
         SocketAddr::new(self.address.ip(), SUBACCOUNT_PORT).to_string()
     }
 
-    /// Returns the path of the main account's password file.
+    /// Returns the path of Apache's password file for the main Storage Box account.
     #[must_use]
     pub fn users_file(&self) -> PathBuf {
         self.dir.path().join("users")
     }
 
-    /// Returns the contents of the error log.
+    /// Returns the contents of Apache's error log.
     #[must_use]
     pub fn error_log(&self) -> String {
         fs::read_to_string(self.dir.path().join("error.log")).unwrap_or_default()
@@ -174,7 +174,7 @@ impl ApacheServer {
         WebDavLocation::parse(&self.url(path)).expect("invalid WebDAV URL")
     }
 
-    /// Returns the production HTTP client, with the main account's credentials.
+    /// Returns the production WebDAV client, with the main Storage Box account's credentials.
     ///
     /// # Panics
     /// Panics if the client cannot be created.
@@ -185,24 +185,24 @@ impl ApacheServer {
         WebDavClient::new(&self.location("registry.json"), login).expect("failed to create the WebDAV client")
     }
 
-    /// Returns a registry backend for the directory of the document at `path`, using `http` as its transport.
+    /// Returns a registry backend for the directory of the WebDAV file at `path`, using `http` as its transport.
     #[must_use]
     pub fn backend_with_transport(&self, path: &str, http: impl HttpTransport + 'static) -> WebDavBackend {
         WebDavBackend::new(self.location(path), Box::new(http))
     }
 
-    /// Returns a registry backend for the directory of the document at `path`.
+    /// Returns a registry backend for the directory of the WebDAV file at `path`.
     #[must_use]
     pub fn backend(&self, path: &str) -> WebDavBackend {
         self.backend_with_transport(path, self.client())
     }
 
-    /// Kills the server to simulate a crash.
+    /// Kills the Apache server to simulate a crash.
     pub fn kill(&mut self) {
         self.stop_with(Signal::KILL);
     }
 
-    /// Starts the server process, for example after it was killed.
+    /// Starts the Apache process, for example after it was killed.
     ///
     /// # Panics
     /// Panics if the server does not start.

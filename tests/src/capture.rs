@@ -55,7 +55,7 @@ impl PacketCapture {
         });
     }
 
-    /// Stops the capture and returns the entries of `texts` that appear in it.
+    /// Stops the packet capture and returns the entries of `texts` that appear in it.
     ///
     /// # Panics
     /// Panics if the capture is empty or nearly so (at most 1,000 bytes).

@@ -12,10 +12,10 @@ use forest_core::health::LastExit;
 use rustix::process::{Pid, Signal};
 use tokio::time::{Instant, sleep};
 
-/// Timeout for waiting on the child. Only a hang reaches it.
+/// Timeout for waiting on a child process to exit. Only a hang reaches it.
 pub const EXIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A child in its own process group, with its output in a log file. The whole group is killed on drop.
+/// A child process in its own process group, with its output in a log file. The whole group is killed on drop.
 #[derive(Debug)]
 pub struct ChildGuard {
     child: Child,
@@ -50,7 +50,7 @@ impl ChildGuard {
         self.child.id()
     }
 
-    /// Returns all lines of the log so far.
+    /// Returns all lines of the child process's log so far.
     #[must_use]
     pub fn log_lines(&self) -> Vec<String> {
         let bytes = fs::read(&self.log).unwrap_or_default();

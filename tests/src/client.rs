@@ -139,7 +139,7 @@ async fn connect(addresses: &[SocketAddr]) -> Context {
     jetstream
 }
 
-/// Timeout for a job, far longer than any job takes.
+/// Timeout for an async job of the blocking JetStream test client, far longer than any job takes.
 const JOB_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Timeout for consuming one batch. Unacknowledged messages are redelivered.
@@ -151,7 +151,7 @@ const DEFAULT_ACK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which a publisher with a longer timeout resends a message.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The statistics of a publisher's run.
+/// The statistics of a test publisher's run.
 #[derive(Debug, Clone, Default)]
 pub struct PublishStats {
     /// The number of messages that the publisher tried to publish.
@@ -159,9 +159,9 @@ pub struct PublishStats {
     /// The number of messages whose first attempt was rejected or never acknowledged. A late acknowledgement does not
     /// count as lost.
     pub lost: usize,
-    /// The numbers of the messages that were acknowledged.
+    /// The sequence numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
-    /// The longest time between two acknowledgements.
+    /// The longest time between two JetStream publish acknowledgements.
     pub longest_gap: Duration,
 }
 
@@ -174,7 +174,7 @@ pub struct BackgroundPublisher {
 }
 
 impl BackgroundPublisher {
-    /// Starts publishing. `subject` must belong to a stream.
+    /// Starts publishing numbered messages in the background. `subject` must belong to a stream.
     #[must_use]
     pub fn start(addresses: Vec<SocketAddr>, subject: &'static str) -> Self {
         Self::start_with_timeout(addresses, subject, DEFAULT_ACK_TIMEOUT)

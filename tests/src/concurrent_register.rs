@@ -9,13 +9,14 @@ use forest_core::registry::{
 };
 use forest_core::testing::unique_registration;
 
-/// The forest id of these nodes. It is separate so that other forests do not see them.
+/// The forest id of the nodes in the concurrent registration test. It is separate so that other forests do not see
+/// them.
 pub const CONCURRENT_FOREST_ID: &str = "concurrent";
 
 /// Registers `count` nodes, named with `label` and a number, and returns the time until the last one was registered.
 ///
-/// The nodes coordinate only through the lease. With `group_commit`, they use group commit as agents do: a waiting node
-/// leaves its entry for the lease holder to write.
+/// The nodes coordinate only through the registry's write lease. With `group_commit`, they use group commit as agents
+/// do: a waiting node leaves its entry for the lease holder to write.
 ///
 /// # Panics
 /// Panics if a node cannot register within ten minutes.

@@ -22,26 +22,26 @@ const PORT: u16 = 8481;
 /// A WebDAV server implementation and its configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WebDavImplementation {
-    /// Apache with `mod_dav_fs`.
+    /// The Apache WebDAV server, with `mod_dav_fs`.
     Apache,
     /// lighttpd with `mod_webdav`.
     Lighttpd,
-    /// nginx with its dav and dav-ext modules.
+    /// nginx as a WebDAV server, with its dav and dav-ext modules.
     Nginx,
-    /// WsgiDAV from PyPI, running on cheroot.
+    /// The WebDAV server WsgiDAV from PyPI, running on cheroot.
     WsgiDav,
     /// `rclone serve webdav` with the directory cache disabled.
     Rclone,
     /// `rclone serve webdav` with its default cache, which keeps listings for five minutes.
     RcloneWithCache,
-    /// dufs, built with `cargo install`.
+    /// The WebDAV server dufs, built with `cargo install`.
     Dufs,
-    /// copyparty from PyPI.
+    /// The WebDAV server copyparty from PyPI.
     Copyparty,
 }
 
 impl WebDavImplementation {
-    /// All implementations.
+    /// All WebDAV server implementations that are tested.
     pub const ALL: [Self; 8] = [
         Self::Apache,
         Self::Lighttpd,
@@ -53,7 +53,7 @@ impl WebDavImplementation {
         Self::Copyparty,
     ];
 
-    /// Returns the display name.
+    /// Returns the WebDAV server's display name.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -77,7 +77,7 @@ pub struct WebDavServer {
 }
 
 impl WebDavServer {
-    /// Starts a server.
+    /// Starts a WebDAV server.
     ///
     /// # Panics
     /// Panics if the server is not installed or does not start.
@@ -91,7 +91,7 @@ impl WebDavServer {
         Self { root: server.root(), url: format!("http://{}/", server.address), _server: Box::new(server) }
     }
 
-    /// Returns the directory that the server serves.
+    /// Returns the directory that the WebDAV server serves.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
@@ -103,7 +103,7 @@ impl WebDavServer {
         format!("{}{path}", self.url)
     }
 
-    /// Returns a registry backend with its own client for the directory of the document at `path`.
+    /// Returns a registry backend with its own client for the directory of the WebDAV file at `path`.
     ///
     /// # Panics
     /// Panics if `path` does not name a document, or if the client cannot be created.
@@ -161,7 +161,8 @@ impl WebDavProcess {
         self.child = Some(child);
     }
 
-    /// Builds the server's command. The server exits with the thread that started it, even if the test is killed.
+    /// Builds the command that starts the WebDAV server. The server exits with the thread that started it, even if the
+    /// test is killed.
     fn command(&self, implementation: WebDavImplementation) -> Command {
         let dir = self.dir.path().display().to_string();
         let ip = self.address.ip().to_string();

@@ -8,7 +8,7 @@ use std::process::Command;
 use crate::node::Node;
 use crate::wait::wait_until;
 
-/// Size of the disk, in MiB.
+/// Size of the tmpfs for disk-full tests, in MiB.
 const SIZE_MIB: usize = 96;
 
 /// A mounted tmpfs, which is unmounted on drop.
@@ -19,7 +19,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts a disk that holds the directories `dirs` of `node`. The node must not have been started yet.
+    /// Mounts a small tmpfs that holds the directories `dirs` of `node`. The node must not have been started yet.
     ///
     /// # Panics
     /// Panics if the disk cannot be mounted.
@@ -46,7 +46,8 @@ impl SmallDisk {
         self.mounts.push(mountpoint);
     }
 
-    /// Fills all remaining space. Processes may free some again, for example by removing a partly written file.
+    /// Fills all remaining space on the test disk. Processes may free some again, for example by removing a partly
+    /// written file.
     ///
     /// # Panics
     /// Panics if the filler file cannot be opened.
@@ -61,7 +62,7 @@ impl SmallDisk {
         }
     }
 
-    /// Refills the disk repeatedly until `node` reports that its engine's store is full.
+    /// Refills the test disk repeatedly until `node` reports that its engine's store is full.
     #[track_caller]
     pub fn fill_until_reported(&self, node: &Node) {
         wait_until("check engine:process reports engine_store", || {
@@ -70,7 +71,7 @@ impl SmallDisk {
         });
     }
 
-    /// Frees the space that was filled.
+    /// Frees the space on the test disk by removing the filler file.
     ///
     /// # Panics
     /// Panics if the disk was not filled.

@@ -7,16 +7,17 @@ use std::process::{Child, Command, Stdio};
 
 use crate::node::built_binary;
 
-/// Connections per process, because the clients have a file descriptor limit too.
+/// Maximum connections per process of a connection flood, because the clients have a file descriptor limit too.
 const MAX_CONNECTIONS_PER_PROCESS: usize = 500;
 
-/// The processes that generate the flood, each with its own source address.
+/// The processes that generate a TCP connection flood, each with its own source address.
 #[derive(Debug)]
 pub struct ConnectionFlood(Vec<Child>);
 
 impl ConnectionFlood {
-    /// Starts the flood against `target`, which must be in 127.0.0.0/8. Half of the `connections` send an incomplete
-    /// request, and the others send nothing. Returns once every connection has been established or has failed.
+    /// Starts a TCP connection flood against `target`, which must be in 127.0.0.0/8. Half of the `connections` send an
+    /// incomplete request, and the others send nothing. Returns once every connection has been established or has
+    /// failed.
     ///
     /// # Panics
     /// Panics if a process cannot be started or exits.

@@ -27,7 +27,8 @@ use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 use gate::{FaultGate, FaultMode};
 use mirror::MirrorFs;
 
-/// A mounted file system. On drop, all blocked requests fail with EIO and it is unmounted.
+/// A mounted FUSE file system that tests can make hang or fail. On drop, all blocked requests fail with EIO and it is
+/// unmounted.
 pub struct HangFs {
     mountpoint: PathBuf,
     gate: Arc<FaultGate>,
@@ -73,7 +74,7 @@ impl HangFs {
         &self.mountpoint
     }
 
-    /// Blocks all requests from now on.
+    /// Blocks all requests to the FUSE file system from now on.
     pub fn hang(&self) {
         if self.gate.state() == FaultMode::Hanging {
             return;
@@ -90,7 +91,7 @@ impl HangFs {
         *self.lock() = Some(hold);
     }
 
-    /// Fails all requests with `errno` from now on, including blocked ones.
+    /// Fails all requests to the FUSE file system with `errno` from now on, including blocked ones.
     pub fn fail_with(&self, errno: i32) {
         self.set_state(FaultMode::Failing(errno));
     }
@@ -100,7 +101,7 @@ impl HangFs {
         self.set_state(FaultMode::Vetoing);
     }
 
-    /// Resumes serving requests, including blocked ones.
+    /// Resumes serving file system requests, including blocked ones.
     pub fn resume(&self) {
         self.set_state(FaultMode::Serving);
     }

@@ -1,6 +1,7 @@
 //! Selects the part of an agent's log to show when a test fails.
 
-/// Messages that appear by the dozen at each start or while a peer is down, and would crowd out everything else.
+/// Server log messages that appear by the dozen at each start or while a peer is down, and would crowd out everything
+/// else.
 const NOISY_MESSAGES: [&str; 5] = [
     "connect to route",
     "Route connection",

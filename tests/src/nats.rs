@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 
 use crate::executables;
 
-/// The version of [`server`].
+/// The version of the newest nats-server in the tests, [`server`].
 pub const NEWEST_VERSION: &str = "2.15.1";
-/// The version of [`oldest_supported`].
+/// The version of the oldest supported nats-server in the tests, [`oldest_supported`].
 pub const OLDEST_SUPPORTED_VERSION: &str = "2.12.8";
-/// The version of [`legacy`].
+/// The version of the old, unsupported nats-server in the tests, [`legacy`].
 pub const LEGACY_VERSION: &str = "2.9.10";
-/// The version that [`write_unsupported`] prints. It is the last release below the supported range.
+/// The nats-server version that [`write_unsupported`] prints. It is the last release below the supported range.
 pub const UNSUPPORTED_VERSION: &str = "2.11.11";
 
 /// Returns the path of the newest nats-server. Tests use it unless they need a particular version.
@@ -32,7 +32,8 @@ pub fn oldest_supported() -> PathBuf {
     pinned_binary(OLDEST_SUPPORTED_VERSION, "make test")
 }
 
-/// Returns the path of an unsupported nats-server. Its only use is to write a store for the import test.
+/// Returns the path of an unsupported nats-server. Its only use is to write a store for the test of importing an
+/// existing JetStream store.
 ///
 /// # Panics
 /// Panics if the binary is not installed.

@@ -27,11 +27,11 @@ pub enum ConnectOutcome {
     Open,
     /// The connection was refused, because nothing listens on the port.
     Refused,
-    /// The attempt timed out without any response.
+    /// The connection attempt timed out without any response.
     Dropped,
 }
 
-/// A bridge and the simulated hosts attached to it.
+/// A Linux network bridge and the simulated hosts attached to it.
 #[derive(Debug)]
 pub struct TestNetwork {
     name: String,
@@ -39,7 +39,7 @@ pub struct TestNetwork {
 }
 
 impl TestNetwork {
-    /// Creates a bridge with `hosts` hosts, numbered from 1.
+    /// Creates a Linux network bridge with `hosts` simulated hosts (network namespaces), numbered from 1.
     ///
     /// # Errors
     /// Fails if an `ip` command fails.
@@ -60,7 +60,7 @@ impl TestNetwork {
         Ok(network)
     }
 
-    /// Adds a host and returns its number.
+    /// Adds a simulated host to the test network and returns its number.
     ///
     /// # Errors
     /// Fails if an `ip` command fails.
@@ -70,7 +70,7 @@ impl TestNetwork {
         Ok(n)
     }
 
-    /// Kills all processes on host `n` and removes the host.
+    /// Kills all processes on simulated host `n` and removes the host.
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
@@ -85,7 +85,7 @@ impl TestNetwork {
         run_ip(&["netns", "del", &host]).map(drop)
     }
 
-    /// Adds an address to host `n`. The prefix should cover a network that all hosts are in.
+    /// Adds an IP address to simulated host `n`. The prefix should cover a network that all hosts are in.
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
@@ -94,7 +94,7 @@ impl TestNetwork {
         run_ip(&["-n", &self.namespace(n), "-6", "addr", "add", &address, "dev", "eth0", "nodad"]).map(drop)
     }
 
-    /// Adds a default IPv6 route through the bridge to host `n`.
+    /// Adds a default IPv6 route through the test network's bridge to simulated host `n`.
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
@@ -143,7 +143,7 @@ impl TestNetwork {
         self.in_namespace(n, move || TcpListener::bind(address)).expect("failed to bind the address")
     }
 
-    /// Runs a command on host `n` and returns its stdout.
+    /// Runs a command on simulated host `n` and returns its stdout.
     ///
     /// # Errors
     /// Fails with the command's stderr if it does not succeed.
@@ -171,14 +171,14 @@ impl TestNetwork {
         format!("{}-h{n}", self.name)
     }
 
-    /// Returns the address of host `n`.
+    /// Returns the IPv6 address of simulated host `n`.
     #[must_use]
     pub fn address(&self, n: usize) -> Ipv6Addr {
         let last = u16::try_from(n).unwrap_or(u16::MAX);
         Ipv6Addr::new(0xfd5a, 0xf0e5, 0x7, 0, 0, 0, 0, last)
     }
 
-    /// Disconnects host `n` from the bridge.
+    /// Disconnects simulated host `n` from the test network.
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
@@ -186,7 +186,7 @@ impl TestNetwork {
         run_ip(&["-n", &self.switch_namespace(), "link", "set", &format!("p{n}"), "down"]).map(drop)
     }
 
-    /// Reconnects host `n` to the bridge.
+    /// Reconnects simulated host `n` to the test network.
     ///
     /// # Errors
     /// Fails if the `ip` command fails.
@@ -204,7 +204,7 @@ impl Drop for TestNetwork {
     }
 }
 
-/// Deletes the namespaces left behind by test processes that were killed before they could clean up.
+/// Deletes the network namespaces left behind by test processes that were killed before they could clean up.
 fn remove_stale_namespaces() {
     let listing = run_ip(&["netns", "list"]).unwrap_or_default();
     let names = listing.lines().filter_map(|line| line.split_whitespace().next());

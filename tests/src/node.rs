@@ -47,7 +47,7 @@ pub struct Node {
     binary: PathBuf,
     namespace: Option<String>,
     agent: Option<Child>,
-    /// Reserves the address against other tests.
+    /// A bound socket that keeps other tests from using the node's loopback address.
     _reservation: UdpSocket,
 }
 
@@ -89,7 +89,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets `poll_interval`. The default in tests is 500 ms.
+    /// Sets `poll_interval` in the agent's configuration. The default in tests is 500 ms.
     #[must_use]
     pub fn poll_interval(mut self, interval: &'static str) -> Self {
         self.poll_interval = interval;
@@ -111,8 +111,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the `firewall:` section. Use it only for a node in its own network namespace, or one that cannot find
-    /// `nft`.
+    /// Sets the `firewall:` section of the agent's configuration. Use it only for a node in its own network namespace,
+    /// or one that cannot find `nft`.
     #[must_use]
     pub fn firewall(mut self, firewall: &'static str) -> Self {
         self.firewall = firewall;
@@ -377,13 +377,13 @@ impl Node {
         self.get("/health").map_or(Value::Null, |response| response.json())
     }
 
-    /// Returns the check `key` of the health report, or null.
+    /// Returns the health check `key` from the agent's health report, or null.
     #[must_use]
     pub fn check(&self, key: &str) -> Value {
         self.health()["checks"][key][0].clone()
     }
 
-    /// Waits until the check `key` reports `reason`, and returns the check.
+    /// Waits until the node's health check `key` reports the reason code `reason`, and returns the check.
     ///
     /// For a single-node forest and a reason that `morpheus doctor` can see, also waits until doctor reports it first.
     #[track_caller]

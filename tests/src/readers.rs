@@ -5,36 +5,36 @@ use forest_core::registry::{
 };
 use serde::{Deserialize, Serialize};
 
-/// The number of reads with each outcome.
+/// The number of registry reads with each outcome.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReadStats {
     /// Reads that returned a complete registry.
     pub complete: u32,
-    /// Reads that returned a corrupt document even after retries.
+    /// The number of reads that returned a corrupt registry even after retries.
     pub torn: u32,
     /// Reads that found no registry file.
     pub missing: u32,
-    /// Reads that failed because the directory or the server was not accessible.
+    /// The number of registry reads that failed because the directory or the WebDAV server was not accessible.
     pub failed: u32,
-    /// The message of the last error.
+    /// The message of the last registry read error.
     pub last_error: Option<String>,
 }
 
-/// The outcome of one read.
+/// The outcome of one read of the registry.
 #[derive(Debug)]
 pub enum ReadOutcome {
     /// The read returned a complete registry.
     Complete,
-    /// The document was corrupt. Holds the error message.
+    /// The registry file was corrupt. Holds the error message.
     Torn(String),
     /// The registry file does not exist.
     Missing,
-    /// The backend failed. Holds the error message.
+    /// The registry's storage backend failed. Holds the error message.
     Failed(String),
 }
 
 impl ReadStats {
-    /// Counts the outcome of one read.
+    /// Counts the outcome of one read of the registry.
     pub fn record(&mut self, outcome: ReadOutcome) {
         match outcome {
             ReadOutcome::Complete => self.complete += 1,

@@ -15,7 +15,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// The rogue server's node name, which no test node uses.
+/// The node name of the rogue nats-server that simulates an attacker. No test node uses it.
 const ROGUE_NODE_NAME: &str = "rogue-server";
 
 /// Issues a certificate for a server at `ip`, valid for `lifetime` starting at `not_before`.

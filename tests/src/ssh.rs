@@ -23,7 +23,8 @@ const SSHD_CONFIG: &str = "HostKey /etc/ssh/host_key\nAuthorizedKeysFile /etc/ss
                     KexAlgorithms curve25519-sha256\n\
                     PidFile none\nMaxStartups 100\nSetEnv PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin\n";
 
-/// The boot script. It clears the runtime state in `/run` and starts the agent if it is installed.
+/// The boot script of a simulated machine. It clears the runtime state in `/run` and starts the agent if it is
+/// installed.
 const BOOT_SCRIPT: &str = "mount -t proc proc /proc
 rm -rf /run/units /run/forest-agent
 export PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
@@ -78,7 +79,7 @@ pub struct SshMachines {
 }
 
 impl SshMachines {
-    /// Starts `count` machines with nothing installed.
+    /// Starts `count` simulated SSH machines with nothing installed.
     ///
     /// # Panics
     /// Panics without root, iproute2 or openssh-server.
@@ -136,14 +137,14 @@ impl SshMachines {
         self.home.path().join(name)
     }
 
-    /// Returns the host path of `name` on machine `n`. The top-level directories are `etc`, `opt`, `run`,
+    /// Returns the host path of `name` on simulated machine `n`. The top-level directories are `etc`, `opt`, `run`,
     /// `usr-local-bin`, `var-lib`, `mnt` and `root`.
     #[must_use]
     pub fn disk_path(&self, n: usize, name: &str) -> PathBuf {
         self.machines[n - 1].path(name)
     }
 
-    /// Boots machine `n`, which must be off.
+    /// Boots simulated machine `n`, which must be off.
     pub fn power_on(&mut self, n: usize) {
         let host = self.network.namespace(n + 1);
         let machine = &mut self.machines[n - 1];
@@ -153,7 +154,7 @@ impl SshMachines {
         machine.start(&host, &["--mount", "--pid", "--fork", "--kill-child"], &boot, &[]);
     }
 
-    /// Kills all processes on machine `n` at once.
+    /// Kills all processes on simulated machine `n` at once.
     pub fn power_off(&mut self, n: usize) {
         self.machines[n - 1].kill();
     }

@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use crate::wait::WAIT_TIMEOUT;
 
-/// Returns the numbers of all messages in the stream. Retries failed reads, because a leader election may be in
-/// progress.
+/// Returns the numbers of all numbered test messages in the stream. Retries failed reads, because a leader election may
+/// be in progress.
 ///
 /// # Panics
 /// Panics if the stream cannot be read before the timeout.
@@ -28,7 +28,7 @@ pub async fn stored_numbers(js: &Context, name: &str) -> HashSet<u64> {
     }
 }
 
-/// Returns the info of the stream and its consumers, for the failure message.
+/// Returns the info of the stream and its consumers, for a test's failure message.
 async fn stream_diagnostics(
     js: &Context,
     name: &str,

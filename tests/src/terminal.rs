@@ -24,7 +24,7 @@ pub struct PtySession {
 }
 
 impl PtySession {
-    /// Starts the command.
+    /// Starts the command in a pseudoterminal.
     ///
     /// # Panics
     /// Panics if no pseudoterminal is available or the command cannot be started.
@@ -93,7 +93,7 @@ impl PtySession {
         })
     }
 
-    /// Types `line`, followed by Enter.
+    /// Types `line` into the pseudoterminal, followed by Enter.
     ///
     /// # Panics
     /// Panics if writing to the terminal fails.
@@ -101,7 +101,7 @@ impl PtySession {
         self.press_keys(&format!("{line}\n"));
     }
 
-    /// Types `keys`, without Enter.
+    /// Types `keys` into the pseudoterminal, without Enter.
     ///
     /// # Panics
     /// Panics if writing to the terminal fails.

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, unmount};
 
-/// A simulated volume. It is unmounted and its contents are discarded on drop.
+/// A simulated disk volume. It is unmounted and its contents are discarded on drop.
 #[derive(Debug)]
 pub struct SimulatedVolume {
-    /// The backing tmpfs, which stays mounted.
+    /// The tmpfs that holds the simulated volume's data. It stays mounted while the volume is unmounted.
     disk: PathBuf,
     mountpoint: PathBuf,
 }

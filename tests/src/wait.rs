@@ -4,7 +4,7 @@ use std::fmt::Debug;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// Timeout for every wait. It is far longer than any machine needs, so reaching it means a hang.
+/// Timeout for every wait in the tests. It is far longer than any machine needs, so reaching it means a hang.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The base poll interval.

@@ -8,7 +8,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 static RECEIVED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
-/// Stops these signals from terminating the process, for the rest of its run. The caller must poll [`received`].
+/// Stops interrupt signals such as Ctrl-C from terminating the process, for the rest of its run. The caller must poll
+/// [`received`].
 pub(crate) fn defer() -> anyhow::Result<()> {
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&RECEIVED)).context("failed to handle signals")?;
@@ -16,7 +17,7 @@ pub(crate) fn defer() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns whether a signal has arrived since [`defer`].
+/// Returns whether an interrupt signal has arrived since [`defer`].
 pub(crate) fn received() -> bool {
     RECEIVED.load(Ordering::Relaxed)
 }

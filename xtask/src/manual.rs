@@ -5,7 +5,7 @@ use anyhow::Context as _;
 
 const COMMAND_REFERENCE: &str = "docs/commands.md";
 
-/// Overwrites docs/commands.md.
+/// Overwrites docs/commands.md with the generated command reference.
 #[cfg(feature = "manual")]
 pub(crate) fn write_command_reference() -> anyhow::Result<()> {
     let path = crate::workspace::root().join(COMMAND_REFERENCE);
@@ -27,7 +27,7 @@ fn commands() -> [clap::Command; 2] {
     [morpheus::testing::command_line(), forest_agent::testing::command_line()]
 }
 
-/// Renders all commands as one Markdown document.
+/// Renders the help of all morpheus and forest-agent commands as one Markdown document.
 fn command_reference() -> String {
     let options = clap_markdown::MarkdownOptions::new().show_footer(false).show_table_of_contents(false);
     let parts = commands().map(|command| clap_markdown::help_markdown_command_custom(&command, &options));

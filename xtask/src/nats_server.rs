@@ -23,7 +23,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use forest_core::version::NatsVersion;
 use morpheus::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, ReleaseError};
 
-/// Maximum wait for a connection or a read before the next source is tried.
+/// Maximum wait for a connection or a read before the next nats-server download source is tried.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(8);
 
 const SOURCES: [Source; 3] = [
@@ -38,11 +38,11 @@ const SOURCES: [Source; 3] = [
 /// A nats-server version that the demo or the tests need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PinnedServer {
-    /// The default of the demo and the tests.
+    /// The newest pinned nats-server version, which the demo and the tests use by default.
     Newest,
-    /// The oldest supported minor version, which is also the one that NimsForest embeds.
+    /// The oldest supported nats-server minor version, which is also the one that NimsForest embeds.
     OldestSupported,
-    /// An unsupported version. It only writes the store for the import test.
+    /// An unsupported old nats-server version. It only writes the store for the import test.
     Legacy,
 }
 
@@ -59,13 +59,13 @@ impl PinnedServer {
 /// A place to get nats-server from.
 struct Source {
     name: &'static str,
-    /// Leaves a verified executable in the given empty directory and returns its path.
+    /// Downloads and verifies nats-server into the given empty directory and returns its path.
     fetch: fn(NatsVersion, &Path) -> Result<PathBuf, SourceError>,
 }
 
 #[derive(Debug)]
 enum SourceError {
-    /// The source is unreachable, lacks the version, or needs a tool that is missing.
+    /// The nats-server download source is unreachable, lacks the version, or needs a tool that is missing.
     Unavailable(anyhow::Error),
     /// The download does not match its checksum or signature.
     Verification(anyhow::Error),

@@ -5,7 +5,8 @@ use anyhow::ensure;
 use crate::nats_server::{self, PinnedServer};
 use crate::{system_packages, workspace};
 
-/// Debian builds User-Mode Linux, which runs the virtual machines, only for x86.
+/// Whether VM tests can run on this architecture. Debian builds User-Mode Linux, which runs the virtual machines, only
+/// for x86.
 pub(crate) const IS_SUPPORTED: bool = cfg!(target_arch = "x86_64");
 
 /// The Debian packages for the guest kernel, the guest image and the simulated Storage Box.
@@ -29,7 +30,7 @@ pub(crate) fn build_image() -> anyhow::Result<()> {
     workspace::run("tools/vm-image.sh", &[])
 }
 
-/// Runs the named scenarios, or all regular ones if `scenarios` is empty.
+/// Runs the named VM test scenarios, or all regular ones if `scenarios` is empty.
 ///
 /// # Errors
 /// Fails without root, on another architecture than x86-64, or if a scenario fails twice.

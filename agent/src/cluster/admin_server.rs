@@ -26,11 +26,12 @@ use crate::supervisor::DesiredRun;
 
 /// Name of the admin server's configuration file in `runtime_dir`.
 const CONFIG_FILE_NAME: &str = "admin-server.conf";
-/// Timeout for starting, joining the cluster and getting a response. This normally takes a fraction of a second.
+/// Timeout for the temporary admin nats-server to start, join the cluster and get a response. This normally takes a
+/// fraction of a second.
 const ADMIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Handle for starting an admin server.
+/// Handle for starting a temporary nats-server that joins the cluster to send one system account request.
 #[derive(Debug, Clone)]
 pub struct AdminServer {
     settings: Arc<AgentSettings>,
@@ -38,7 +39,7 @@ pub struct AdminServer {
     supervisor_tx: DesiredRunSender,
 }
 
-/// The cluster that the admin server joins.
+/// The cluster that the temporary admin nats-server joins to send a system account request.
 #[derive(Debug, Clone, Copy)]
 pub struct TargetCluster<'a> {
     /// The cluster name that NimsForest uses.
@@ -49,12 +50,12 @@ pub struct TargetCluster<'a> {
     pub record: &'a ClusterRecord,
 }
 
-/// Guard that stops the admin server when dropped.
+/// Guard that stops the temporary admin nats-server when dropped.
 struct AdminServerGuard<'a>(&'a DesiredRunSender);
 
 impl Drop for AdminServerGuard<'_> {
     fn drop(&mut self) {
-        stop_admin_server(self.0, "the admin request has finished");
+        stop_admin_server(self.0, "the system account request has finished");
     }
 }
 
@@ -64,17 +65,19 @@ fn stop_admin_server(supervisor_tx: &DesiredRunSender, reason: &str) {
 }
 
 impl AdminServer {
-    /// Creates the handle and stops any admin server left by a previous agent run. `binary` is a nats-server.
+    /// Creates the handle for temporary admin servers and stops any that was left by a previous agent run. `binary` is
+    /// a nats-server.
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: Result<PathBuf, Fault>,
         supervisor_tx: DesiredRunSender,
     ) -> Self {
-        stop_admin_server(&supervisor_tx, "no admin request is pending");
+        stop_admin_server(&supervisor_tx, "no system account request is pending");
         Self { settings, binary, supervisor_tx }
     }
 
-    /// Starts an admin server, retries `request` through it until that succeeds, and stops the server.
+    /// Starts a temporary nats-server with a system account user, retries `request` through it until that succeeds, and
+    /// stops the server.
     ///
     /// # Errors
     /// Fails if the server cannot be started. After the timeout, fails with the last connection or request error.

@@ -34,14 +34,17 @@ const GATE_OPEN_CONFIG: &str = "# open\n";
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Retry delay after writing the file or reloading the server has failed.
+/// Retry delay after writing the include file that admits clients or reloading the server has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Maximum wait without a quorum. The server cannot catch up then, but it can serve clients that need no quorum.
+/// Maximum time that clients are kept out of a restarted server while there is no quorum. The server cannot catch up
+/// then, but it can serve clients that need no quorum.
 const NO_QUORUM_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum wait with a quorum. On a very busy machine, catching up took more than ten seconds and messages were lost.
+/// Maximum time that clients are kept out of a restarted server while it catches up with a quorum. On a very busy
+/// machine, catching up took more than ten seconds and messages were lost.
 const QUORUM_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The include file that opens or closes the client gate, and the user that must be able to read it.
+/// The include file that keeps clients out of a restarted nats-server until it has caught up, and the user that must be
+/// able to read it.
 #[derive(Debug, Clone)]
 pub struct ClientGate {
     file: PathBuf,
@@ -50,14 +53,15 @@ pub struct ClientGate {
 }
 
 impl ClientGate {
-    /// Returns the client gate of this node's engine.
+    /// Returns the client gate of this node's engine, which keeps clients out until the server has caught up.
     pub fn new(settings: &AgentSettings) -> Self {
         let file = settings.runtime_dir.join(CLIENT_GATE_FILE_NAME);
         let engine = &settings.engine;
         Self { file, user: engine.user.clone(), data_dir: engine.data_dir.clone() }
     }
 
-    /// Closes the gate before a start, unless the server has never been in a meta group.
+    /// Configures the server to refuse clients (closes the client gate) before a start, unless the server has never
+    /// been in a meta group.
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written, and with `data_dir` if the store cannot be inspected.
@@ -69,8 +73,8 @@ impl ClientGate {
         })
     }
 
-    /// Recreates a missing or damaged file in the open state, because a running server has already admitted its
-    /// clients.
+    /// Recreates a missing or damaged client gate include file so that it admits clients, because a running server has
+    /// already admitted its clients.
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be written.
@@ -88,7 +92,7 @@ impl ClientGate {
     }
 }
 
-/// Opens the gate for each new server process. Runs until the agent exits.
+/// Admits clients (opens the client gate) to each new server process once it has caught up. Runs until the agent exits.
 pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::Receiver<ObservedState>) {
     let server_pid =
         |observed: &ObservedState| observed.engine.pid.filter(|_| observed.runs_nats_server(&settings));
@@ -109,7 +113,7 @@ pub async fn run_client_gate(settings: Arc<AgentSettings>, mut observed: watch::
     }
 }
 
-/// Opens the gate of the server `pid` as soon as that is safe. The gate may already be open.
+/// Admits clients to the server `pid` once it has caught up with the meta group. The client gate may already be open.
 async fn open_when_caught_up(settings: &AgentSettings, pid: u32, observed: &watch::Receiver<ObservedState>) {
     let Ok(monitor) = MonitoringClient::new(REQUEST_TIMEOUT) else { return };
     let gate = ClientGate::new(settings);
@@ -135,9 +139,9 @@ async fn open_when_caught_up(settings: &AgentSettings, pid: u32, observed: &watc
                 };
                 match result {
                     Ok(()) if is_open => return,
-                    Ok(()) => return tracing::info!(pid, after = ?since.elapsed(), "opened the client gate"),
+                    Ok(()) => return tracing::info!(pid, after = ?since.elapsed(), "the server now admits clients"),
                     Err(fault) => {
-                        tracing::warn!(%fault, "failed to open the client gate; retrying");
+                        tracing::warn!(%fault, "failed to make the server admit clients; retrying");
                         sleep(RETRY_DELAY).await;
                     }
                 }
@@ -153,8 +157,8 @@ async fn count_routed_peers(monitor: &MonitoringClient, addr: SocketAddr) -> usi
     routes.into_iter().map(|route| route.remote_id).collect::<BTreeSet<_>>().len()
 }
 
-/// Returns the maximum wait for a server that has routes to `routed_peers` servers in a forest with `peer_count` other
-/// nodes.
+/// Returns the maximum time that clients are kept out of a restarted server that has routes to `routed_peers` servers
+/// in a forest with `peer_count` other nodes.
 fn catch_up_timeout(peer_count: usize, routed_peers: usize) -> Duration {
     if (routed_peers + 1) * 2 > peer_count + 1 { QUORUM_CATCH_UP_TIMEOUT } else { NO_QUORUM_CATCH_UP_TIMEOUT }
 }

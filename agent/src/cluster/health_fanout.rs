@@ -24,14 +24,14 @@ use crate::nats::client::{CachedClient, NatsClient};
 use crate::nats::monitor::RequestError;
 use crate::node::{EventRecord, NodeSnapshot, ObservedState, SystemEndpoint};
 
-/// Timeout for collecting all responses.
+/// Timeout for collecting the health reports of all nodes.
 const FANOUT_TIMEOUT: Duration = Duration::from_secs(1);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Number of recent events that each node includes in its response.
+/// Number of recent events that each node includes in its response to a health request.
 const MAX_RECENT_EVENTS: usize = 30;
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// One agent's side of the health fan-out. It both sends and serves requests.
+/// One agent's side of collecting all nodes' health reports over NATS. It both sends and serves health requests.
 #[derive(Debug, Clone)]
 pub struct HealthFanout {
     settings: Arc<AgentSettings>,

@@ -16,15 +16,15 @@ use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
 use crate::engine::{nats_server, routes};
 use crate::node::JetStreamLimits;
 
-/// Name of the ingress server's configuration file in `runtime_dir`.
+/// Name of the configuration file, in `runtime_dir`, of the ingress nats-server for external clients.
 const CONFIG_FILE_NAME: &str = "ingress.conf";
 
-/// Returns the server name of a node's ingress server.
+/// Returns the server name of a node's ingress server, the nats-server that accepts external clients.
 pub fn ingress_server_name(node: &NodeId) -> String {
     format!("i-{node}")
 }
 
-/// Inputs for the ingress server's command line and configuration.
+/// Inputs for the command line and configuration of the ingress nats-server, which accepts external clients.
 #[derive(Debug, Clone, Copy)]
 pub struct IngressLaunchInputs<'a> {
     pub settings: &'a AgentSettings,

@@ -20,34 +20,36 @@ use crate::engine::store::{self, StoreKind};
 use crate::fault::Fault;
 use crate::node::ObservedState;
 
-/// Data from the share is stale once it is older than this many poll intervals plus the slack below.
+/// Data from the share is stale once it is older than this many poll intervals plus a fixed slack.
 const MAX_FRESH_POLL_INTERVALS: u32 = 3;
 const FRESHNESS_MARGIN: Duration = Duration::from_secs(5);
-/// Maximum time that the founder waits for a bootstrap peer. Starting a witness costs less than waiting longer.
+/// Maximum time that the founder waits for a second node to bootstrap the meta group with. Starting a witness costs
+/// less than waiting longer.
 const BOOTSTRAP_PEER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The membership plan and the inputs that it was derived from.
+/// This node's plan for joining the meta group, and the inputs that the plan was derived from.
 #[derive(Debug, Clone)]
 pub struct MembershipInputs {
-    /// The planned actions.
+    /// The planned actions for this node's engine, witness and meta group membership.
     pub plan: MembershipPlan,
-    /// The cluster record, if it is known.
+    /// The cluster record (the forest's credentials and membership state on the share), if it is known.
     pub record: Option<ClusterRecord>,
     /// The nodes of the forest, except those that were deliberately removed.
     pub nodes: BTreeSet<String>,
     /// Route addresses to put in the server configuration, including this node's own.
     pub routes: Vec<SocketAddr>,
-    /// The founder's route address, if this node is its bootstrap peer.
+    /// The founder's route address, if this node bootstraps the meta group together with the founder.
     pub founder_route: Option<SocketAddr>,
     store: StoreKind,
     has_peers: bool,
 }
 
 impl MembershipInputs {
-    /// Computes the current plan. Reads this node's join marker and inspects its stores.
+    /// Computes the current plan for meta group membership. Reads this node's join progress file and inspects its
+    /// stores.
     ///
     /// # Errors
-    /// Fails if a store or the marker cannot be read, because no decision is safe without them.
+    /// Fails if a store or that file cannot be read, because no decision is safe without them.
     pub fn collect(settings: &AgentSettings, observed: &ObservedState) -> Result<Self, Fault> {
         let stale = observed.join_slot_tracker.expired(Instant::now());
         let record = observed.secrets.as_ref().and_then(|read| read.secrets.record().cloned());
@@ -108,7 +110,8 @@ impl MembershipInputs {
         self.store == StoreKind::Empty && self.plan.is_bootstrapping
     }
 
-    /// Returns whether this is a NimsForest that started standalone and has no peers. It keeps running standalone.
+    /// Returns whether the engine is a NimsForest that started standalone and has no peers. It keeps running
+    /// standalone.
     #[must_use]
     pub fn is_permanently_standalone(&self, settings: &AgentSettings) -> bool {
         let started_standalone = self.store == StoreKind::Standalone && !self.has_peers;
@@ -122,8 +125,8 @@ impl MembershipInputs {
     }
 }
 
-/// Returns whether the wait for a bootstrap peer has timed out. A new machine's clock may jump in either direction,
-/// which also ends the wait.
+/// Returns whether the founder's wait for a second node to bootstrap with has timed out. A new machine's clock may jump
+/// in either direction, which also ends the wait.
 fn is_bootstrap_peer_overdue(record: &ClusterRecord) -> bool {
     record
         .bootstrapped_at

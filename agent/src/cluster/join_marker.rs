@@ -25,7 +25,7 @@ pub enum JoinPhase {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinMarker {
-    /// The bootstrap id from the cluster record.
+    /// The id of the forest's bootstrap, copied from the cluster record on the share.
     pub bootstrap_id: String,
     pub phase: JoinPhase,
 }
@@ -37,7 +37,8 @@ impl Persisted for JoinMarker {
 pub type JoinMarkerFile = StateFile<JoinMarker>;
 
 impl JoinMarkerFile {
-    /// Writes the phase. It is durable when this returns.
+    /// Writes this node's progress towards meta group membership to its state file. The write is durable when this
+    /// returns.
     pub fn write_phase(&self, bootstrap_id: &str, phase: JoinPhase) -> Result<(), Fault> {
         self.write(&JoinMarker { bootstrap_id: bootstrap_id.to_owned(), phase })
     }

@@ -23,9 +23,9 @@ const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 /// The outcome of checking the meta leader's version after an upgrade.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderTransferOutcome {
-    /// No transfer was needed.
+    /// No transfer of meta leadership was needed.
     NotNeeded,
-    /// Leadership moved away from the named older server.
+    /// Meta leadership moved away from the named server, which runs an older version.
     TransferredFrom(String),
 }
 

@@ -37,20 +37,21 @@ pub struct MembershipPlanInputs<'a> {
     pub local_node: &'a str,
     /// The nodes of the forest: its registry entries, except those that were deliberately removed.
     pub nodes: &'a BTreeSet<String>,
-    /// The cluster record, or `None` if it has never been read and is not cached.
+    /// The cluster record from the share, or `None` if it has never been read and is not cached.
     pub record: Option<&'a ClusterRecord>,
     /// Whether `record` and `nodes` were read from the share recently. Otherwise they come from the cache.
     pub is_fresh: bool,
-    /// This node's join marker.
+    /// This node's join marker, the file that records its progress towards meta group membership.
     pub marker: Option<&'a JoinMarker>,
     pub store: StoreKind,
     pub engine_running: bool,
     pub witness: LocalWitnessState,
     /// Whether another node reports a meta leader.
     pub peer_reports_leader: bool,
-    /// Holders of a join slot that have been unreachable for a long time or have held the slot for too long.
+    /// Nodes with a join slot (a turn to join the meta group) that have been unreachable for a long time or have held
+    /// the slot for too long.
     pub stale_slot_holders: &'a BTreeSet<String>,
-    /// Whether the founder's wait for a bootstrap peer has timed out.
+    /// Whether the founder's wait for a second node to bootstrap with has timed out.
     pub bootstrap_peer_overdue: bool,
     /// Whether this node's server reports a meta leader.
     pub local_reports_leader: bool,
@@ -69,14 +70,14 @@ pub struct LocalWitnessState {
 pub struct MembershipPlan {
     pub engine: EnginePlan,
     pub witness: WitnessPlan,
-    /// The phase to write to the join marker before anything is started.
+    /// The join progress to write to this node's state file before any server is started.
     pub phase: Option<JoinPhase>,
-    /// Whether this node has joined and must release its join slot.
+    /// Whether this node has joined the meta group and must release its join slot (its turn to join).
     pub releases_join_slot: bool,
     /// Whether this node is bootstrapping the meta group. Its servers then list no other nodes, except the one in
     /// `bootstrap_founder`.
     pub is_bootstrapping: bool,
-    /// The founder, if this node is its bootstrap peer.
+    /// The founder, if this node bootstraps the meta group together with the founder.
     pub bootstrap_founder: Option<String>,
     /// Number of voters that the engine must expect while it joins.
     pub expected_voters: Option<usize>,
@@ -85,11 +86,13 @@ pub struct MembershipPlan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EnginePlan {
     Run,
-    /// Acquire a join slot before starting, and revoke the slots of the listed nodes.
+    /// Acquire a join slot (a turn to join the meta group) before starting the engine, and revoke the slots of the
+    /// listed nodes.
     AcquireJoinSlot(Vec<String>),
-    /// Become the founder's bootstrap peer before starting.
+    /// Become the node that bootstraps the meta group with the founder, before starting the engine.
     BecomeBootstrapPeer,
-    /// Stop the engine and join later, because it has not joined yet and the named node now holds the join slot.
+    /// Stop the engine and join later, because it has not joined yet and the named node now holds the join slot (the
+    /// turn to join the meta group).
     YieldJoinSlot(String),
     /// Do not start the engine. A running engine is left alone.
     Wait(MembershipWait),
@@ -97,7 +100,7 @@ pub enum EnginePlan {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WitnessPlan {
-    /// Change nothing, because it is unknown which node hosts the witness or whether it is still needed.
+    /// Leave the witness unchanged, because it is unknown which node hosts the witness or whether it is still needed.
     NoChange,
     /// Stop any witness on this node and delete its store.
     Absent,
@@ -106,7 +109,8 @@ pub enum WitnessPlan {
     Wait(MembershipWait),
     /// Assign the witness to this node.
     AssignHere,
-    /// Bootstrap with a witness on this node, because no bootstrap peer arrived or the named one is unreachable.
+    /// Bootstrap with a witness on this node, because no second node arrived to bootstrap with or the named one is
+    /// unreachable.
     BootstrapWithWitness(Option<String>),
     /// Peer-remove the named former witness, which is still a voter but has no server. Only the meta leader's node does
     /// this.
@@ -119,7 +123,7 @@ pub enum WitnessPlan {
     PeerRemove(WitnessAssignment),
     /// Stop the witness, which is no longer in the meta group.
     Stop(WitnessAssignment),
-    /// Delete the stopped witness's assignment, and then its store.
+    /// Delete the stopped witness's assignment from the cluster record, and then its store.
     Unassign(WitnessAssignment),
 }
 
@@ -135,9 +139,9 @@ pub enum MembershipWait {
     NoMetaLeader(String),
     /// This node is the founder, its store is empty and no member reports a meta leader. The forest's data may be lost.
     FounderStoreLost,
-    /// This node is the founder and is waiting for a bootstrap peer.
+    /// This node is the founder and is waiting for a second node to bootstrap the meta group with.
     BootstrapPeer,
-    /// The named node must finish joining first.
+    /// The named node must finish joining the meta group first.
     JoinSlotHeld(String),
     /// The named witness has no store, and the meta group has no leader.
     WitnessStoreLost(String),
@@ -172,7 +176,7 @@ impl MembershipWait {
             Self::BootstrapPeer => {
                 let message = "waiting for three nodes to register before bootstrapping the meta group";
                 return Fault::new(Reason::WaitsForFounder, message).with_remedy(
-                    "wait; if they do not register in time, this node bootstraps with a witness",
+                    "wait; if three nodes do not register in time, this node bootstraps with a witness",
                 );
             }
             Self::JoinSlotHeld(node) => (
@@ -243,7 +247,7 @@ pub fn expected_voter_count(nodes: usize, is_new: bool) -> Option<usize> {
     is_new.then_some(2 * (nodes + 4))
 }
 
-/// Returns the phase in the join marker, if the marker has the current bootstrap id.
+/// Returns this node's recorded join progress, if it was recorded for the forest's current bootstrap.
 fn marker_phase(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<JoinPhase> {
     inputs.marker.filter(|marker| marker.bootstrap_id == record.bootstrap_id).map(|marker| marker.phase)
 }
@@ -253,14 +257,14 @@ fn is_bootstrapping_founder(inputs: &MembershipPlanInputs<'_>, record: &ClusterR
     record.founder == inputs.local_node && marker_phase(inputs, record) == Some(JoinPhase::Bootstrapping)
 }
 
-/// Returns whether this node is the bootstrap peer and has not been observed as a member yet.
+/// Returns whether this node bootstraps the meta group with the founder and has not been observed as a member yet.
 fn is_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
     record.bootstrap_peer() == Some(inputs.local_node)
         && marker_phase(inputs, record) != Some(JoinPhase::Member)
 }
 
-/// Returns whether this node may become the bootstrap peer. That takes three nodes, because two would need a witness
-/// anyway.
+/// Returns whether this node may bootstrap the meta group together with the founder. That takes three nodes, because
+/// two would need a witness anyway.
 fn may_become_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
     let both_registered = inputs.nodes.contains(&record.founder) && inputs.nodes.contains(inputs.local_node);
     let is_new = inputs.marker.is_none();
@@ -271,8 +275,8 @@ fn may_become_bootstrap_peer(inputs: &MembershipPlanInputs<'_>, record: &Cluster
         && inputs.nodes.len() >= MIN_NODES_WITHOUT_WITNESS
 }
 
-/// Returns whether this founder should give up on a bootstrap peer and start a witness. A peer that has voted is a
-/// member of the meta group, and a witness cannot replace it.
+/// Returns whether this founder should give up on a second node to bootstrap with and start a witness. A peer that has
+/// voted is a member of the meta group, and a witness cannot replace it.
 fn should_fall_back_to_witness(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> bool {
     let is_late = record
         .bootstrap_peer()
@@ -309,8 +313,8 @@ fn plan_engine(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Eng
     }
 }
 
-/// Returns the node that holds the join slot if this node's server is still trying to join without one. Two such
-/// servers could form a meta group of their own.
+/// Returns the node that holds the join slot (the turn to join the meta group) if this node's server is still trying to
+/// join without one. Two such servers could form a meta group of their own.
 fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> Option<String> {
     let joining = marker_phase(inputs, record) == Some(JoinPhase::Joining) && !inputs.local_reports_leader;
     let holds_slot = record.join_slots.iter().any(|slot| slot.node == inputs.local_node);
@@ -318,7 +322,8 @@ fn competing_slot_holder(inputs: &MembershipPlanInputs<'_>, record: &ClusterReco
     other.map(|slot| slot.node.clone())
 }
 
-/// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot.
+/// Plans the start of a server on an empty store when a meta leader exists, based on who holds a join slot (a turn to
+/// join).
 fn plan_join(inputs: &MembershipPlanInputs<'_>, record: &ClusterRecord) -> EnginePlan {
     let is_expired = |slot: &JoinSlot| {
         inputs.stale_slot_holders.contains(&slot.node) || !inputs.nodes.contains(&slot.node)
@@ -524,18 +529,19 @@ fn plan_witness_retirement(
 /// The action to take on the cluster record on the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClusterRecordAction {
-    /// Do nothing, because the record exists.
+    /// Do nothing, because the cluster record exists on the share.
     Nothing,
-    /// Restore the record from the local cache.
+    /// Restore the cluster record on the share from the local cache.
     RestoreFromCache,
-    /// Bootstrap the forest by creating the record.
+    /// Bootstrap the forest by creating the cluster record (credentials and membership state) on the share.
     Bootstrap,
-    /// Refuse, because the record is lost but other nodes use its credentials. New credentials would split the forest.
+    /// Refuse to create a cluster record, because the one on the share is lost but other nodes use its credentials. New
+    /// credentials would split the forest.
     Refuse,
 }
 
-/// Decides what to do about the cluster record. `on_share` and `in_cache` say whether the share and the local cache
-/// have one. `has_other_nodes` says whether other nodes are registered.
+/// Decides what to do about the cluster record, which holds the forest's credentials. `on_share` and `in_cache` say
+/// whether the share and the local cache have one. `has_other_nodes` says whether other nodes are registered.
 pub fn plan_cluster_record(on_share: bool, in_cache: bool, has_other_nodes: bool) -> ClusterRecordAction {
     match (on_share, in_cache, has_other_nodes) {
         (true, _, _) => ClusterRecordAction::Nothing,

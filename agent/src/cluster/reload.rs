@@ -12,12 +12,12 @@ use crate::fault::Fault;
 const RELOAD_SUCCEEDED_LOG: &str = "Reloaded server configuration";
 const RELOAD_FAILED_LOG: &str = "Failed to reload server configuration";
 
-/// Timeout for the server to log the result. It normally takes milliseconds.
+/// Timeout for nats-server to log the result of a configuration reload. It normally takes milliseconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Sends SIGHUP to the server `pid` and waits for the result in the log file `log`. The server must already have
-/// responded to a request, because the signal kills a server that is still starting.
+/// Sends SIGHUP to the server `pid` and waits for the result of the configuration reload in the log file `log`. The
+/// server must already have responded to a request, because the signal kills a server that is still starting.
 ///
 /// # Errors
 /// Fails with `engine_reload_refused` and the server's message if it rejects the configuration. Fails with
@@ -51,7 +51,7 @@ pub async fn reload_server(pid: u32, log: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Returns the last reload result in the log text.
+/// Returns the result of the last configuration reload in nats-server's log text.
 fn last_reload_result(text: &str) -> Option<Result<(), String>> {
     text.lines().rev().find_map(|line| {
         if line.contains(RELOAD_SUCCEEDED_LOG) {

@@ -17,10 +17,10 @@ use crate::nats::monitor::{MonitoringClient, RequestError};
 use crate::nats::system;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for the election after a rescue, which normally takes seconds.
+/// Timeout for the meta leader election after a request to restore a lost quorum, which normally takes seconds.
 const RESCUE_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum wait for a normal election. A server starts one 4 to 9 s after its last contact with the leader, and later
-/// on a busy machine.
+/// Maximum wait for a normal meta leader election. A server starts one 4 to 9 s after its last contact with the leader,
+/// and later on a busy machine.
 const NORMAL_ELECTION_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// The error code with which nats-server 2.12 answers a JetStream request that it does not know, if the system account
@@ -64,8 +64,8 @@ pub async fn wait_for_meta_leader(
     .await
 }
 
-/// Polls until there is a leader or the timeout expires. The local server may be restarting, as it does when NimsForest
-/// fails over after a node has died. That downtime does not count as time without a leader.
+/// Polls until there is a meta leader or the timeout expires. The local server may be restarting, as it does when
+/// NimsForest fails over after a node has died. That downtime does not count as time without a leader.
 async fn poll_for_leader(
     query: impl AsyncFn() -> Result<Option<String>, Fault>,
 ) -> Result<Option<String>, Fault> {
@@ -89,7 +89,8 @@ async fn leader_from_jsz(settings: &AgentSettings) -> Result<Option<String>, Fau
     Ok(jsz.meta_cluster.map(|meta| meta.leader).filter(|leader| !leader.is_empty()))
 }
 
-/// Sends a rescue request that lets the local server continue alone, and waits for a meta leader.
+/// Sends a rescue request that lowers the meta group's quorum so that the local server continues alone, and waits for a
+/// meta leader.
 ///
 /// # Errors
 /// Fails if the server is older than 2.15, if it refuses, or if no leader is elected in time.

@@ -11,23 +11,25 @@ use forest_core::cluster_record::JoinSlot;
 
 use crate::nats::system::MetaGroup;
 
-/// Maximum wait for missing members, or for the share, which is needed to acquire a join slot.
+/// Maximum time that an engine restart waits for missing meta group members, or for the share that coordinates
+/// restarts.
 const RESTART_WAIT_TIMEOUT: Duration = Duration::from_secs(600);
-/// Extra wait for each node that precedes this one by name. It covers one restart and the following election.
+/// Extra wait before an engine restart for each node that precedes this one by name. It covers one restart and the
+/// following election.
 const PER_NODE_STAGGER_DELAY: Duration = Duration::from_secs(120);
-/// Length of each node's time slot in seconds. While the registry is unavailable, nodes whose JetStream API is
-/// unreachable restart in turn by wall-clock time.
+/// Length of each node's time slot for restarts, in seconds. While the registry is unavailable, nodes whose JetStream
+/// API is unreachable restart in turn by wall-clock time.
 const TIME_SLOT_SECS: u64 = 30;
-/// Number of seconds at the start of a time slot during which a restart may begin.
+/// Number of seconds at the start of a node's time slot during which its engine restart may begin.
 const RESTART_WINDOW_SECS: u64 = 10;
 
 #[derive(Debug, Clone, Copy)]
 pub struct RestartOrderInputs<'a> {
     pub local_node: &'a str,
     pub nodes: &'a BTreeSet<String>,
-    /// The join slots that are held, whether for joining or for restarting.
+    /// The join slots that are held. Each is one node's turn to join the meta group or to restart.
     pub join_slots: &'a [JoinSlot],
-    /// Nodes that have held their join slot for too long.
+    /// Nodes that have held their join slot (their turn to join or restart) for too long.
     pub stale_slot_holders: &'a BTreeSet<String>,
     /// Whether `join_slots` and `nodes` were read from the share recently.
     pub is_fresh: bool,
@@ -39,7 +41,7 @@ pub struct RestartOrderInputs<'a> {
     pub api_unreachable: bool,
     /// Whether this node's server has a route to every other node.
     pub fully_routed: bool,
-    /// Time for which the restart has been pending.
+    /// Time for which the engine restart has been pending.
     pub waited: Duration,
     /// Unix time in seconds, which all nodes are assumed to agree on.
     pub unix_time: u64,
@@ -47,11 +49,12 @@ pub struct RestartOrderInputs<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RestartOrderAction {
-    /// Restart now.
+    /// Restart this node's engine now.
     Restart,
-    /// Acquire a join slot before restarting, and revoke the slots of the listed nodes.
+    /// Acquire a join slot (this node's turn to restart) before restarting the engine, and revoke the slots of the
+    /// listed nodes.
     AcquireSlot(Vec<String>),
-    /// Wait. The text describes what is being waited for.
+    /// Do not restart the engine yet. The text describes what is being waited for.
     Wait(String),
 }
 
@@ -74,10 +77,10 @@ pub fn next_restart_action(inputs: &RestartOrderInputs<'_>) -> RestartOrderActio
         {
             RestartOrderAction::Restart
         }
-        _ if !is_fresh => RestartOrderAction::Wait("the registry, which coordinates restarts".to_owned()),
-        Some(slot) => RestartOrderAction::Wait(format!("{} to finish joining or restarting", slot.node)),
+        _ if !is_fresh => RestartOrderAction::Wait("the restart is waiting for the registry, which coordinates restarts".to_owned()),
+        Some(slot) => RestartOrderAction::Wait(format!("the restart is waiting for {} to finish joining or restarting", slot.node)),
         _ if !timed_out && !can_restart_safely(inputs) => {
-            RestartOrderAction::Wait("missing meta group members to return".to_owned())
+            RestartOrderAction::Wait("the restart is waiting for missing meta group members to return".to_owned())
         }
         None => RestartOrderAction::AcquireSlot(join_slots.iter().map(|slot| slot.node.clone()).collect()),
     }
@@ -89,7 +92,7 @@ fn is_in_time_slot(node_index: usize, nodes: usize, unix_time: u64) -> bool {
         && usize::try_from(unix_time / TIME_SLOT_SECS).is_ok_and(|time_slot| time_slot % nodes == node_index)
 }
 
-/// Returns whether the other members keep a quorum without this node, or there is no quorum to break.
+/// Returns whether the other meta group members keep a quorum without this node, or there is no quorum to break.
 fn can_restart_safely(inputs: &RestartOrderInputs<'_>) -> bool {
     if !inputs.follows_leader {
         return true;

@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::nats::monitor::dial_address;
 
-/// Maximum wait for the first server to accept routes.
+/// Maximum wait for the first of the two bootstrapping servers to accept routes before the second starts.
 const ROUTE_PORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between attempts to connect to the route port.
 const DIAL_INTERVAL: Duration = Duration::from_millis(10);

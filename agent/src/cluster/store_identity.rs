@@ -40,14 +40,14 @@ mod verify;
 pub use verify::StoreMismatch;
 use verify::{StoreEvidence, verify_store};
 
-/// Name of the store marker in `engine.data_dir`.
+/// Name of the marker file in `engine.data_dir` that says which node the JetStream store belongs to.
 const STORE_MARKER_FILE: &str = "forest-store.json";
 /// Path of the meta group's peer list, relative to a `store_dir`.
 const META_PEERS_PATH: &str = "jetstream/$SYS/_js_/_meta_/peers.idx";
-/// Maximum size of the store marker in bytes.
+/// Maximum size of the store's identity marker file in bytes.
 const MAX_MARKER_BYTES: u64 = 64 << 10;
 
-/// The identity marker inside a store.
+/// The file inside a JetStream store that says which node the store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct StoreMarker {
     id: String,
@@ -56,7 +56,7 @@ struct StoreMarker {
     starts: u64,
 }
 
-/// The node's record of its store, kept in `state_dir`.
+/// The node's record of which JetStream store it uses, kept in `state_dir`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoreRecord {
     id: String,
@@ -82,7 +82,7 @@ struct StoreVolume {
     source: String,
 }
 
-/// The store of this node's engine.
+/// Verifies and records that the JetStream store in the data directory belongs to this node.
 #[derive(Debug, Clone)]
 pub struct StoreIdentity {
     data_dir: PathBuf,
@@ -164,7 +164,8 @@ impl StoreIdentity {
         }))
     }
 
-    /// Counts an engine start in the marker and in `store.json`. Both are durable when this returns.
+    /// Counts an engine start in the store's identity marker file and in `store.json`. Both are durable when this
+    /// returns.
     ///
     /// # Errors
     /// Fails with `data_dir` or `state_dir` if a file cannot be written.
@@ -172,7 +173,8 @@ impl StoreIdentity {
         self.write_identity_files(1)
     }
 
-    /// Restores a lost store marker or `store.json` while the server runs, without counting a start.
+    /// Restores a lost identity marker file in the store or `store.json` while the server runs, without counting a
+    /// start.
     pub fn restore_identity_files(&self) -> Result<(), Fault> {
         self.write_identity_files(0)
     }
@@ -219,19 +221,19 @@ impl StoreIdentity {
         self.join_marker.remove()
     }
 
-    /// Returns when the operator accepted the loss of the previous store, as long as the losses have not been reported
-    /// yet.
+    /// Returns when the operator accepted the loss of the previous store, as long as the resulting data loss has not
+    /// been reported yet.
     pub fn loss_accepted_at(&self) -> Option<Timestamp> {
         self.record_file.read()?.loss_accepted_at
     }
 
-    /// Records that the losses have been reported to the operator.
+    /// Records that the data lost with the previous store has been reported to the operator.
     pub fn mark_loss_reported(&self) -> Result<(), Fault> {
         let Some(record) = self.record_file.read() else { return Ok(()) };
         self.record_file.write(&StoreRecord { loss_accepted_at: None, ..record })
     }
 
-    /// Deletes the record of the store after the store was removed on purpose.
+    /// Deletes `store.json`, the node's record of which store it uses, after the store was removed on purpose.
     pub fn delete_record(&self) -> Result<(), Fault> {
         self.record_file.remove()
     }
@@ -307,7 +309,7 @@ impl StoreIdentity {
     }
 }
 
-/// Remedy for a disk that is really lost.
+/// Advice shown to the operator in case the disk with the JetStream store is permanently lost.
 const LOST_STORE_REMEDY: &str =
     "if the store is permanently lost, run: forest-agent restart --accept-empty-store";
 
@@ -321,8 +323,8 @@ fn write_marker_file(path: &Path, marker: &StoreMarker) -> Result<(), Fault> {
     atomic_file::write_atomic(path, text.as_bytes(), 0o600).map_err(|err| to_fault(&err))
 }
 
-/// Reads the store marker, or returns `None` if it is missing or damaged. The engine's user can write to the directory,
-/// so this neither follows symlinks nor blocks on special files.
+/// Reads the store's identity marker file, or returns `None` if it is missing or damaged. The engine's user can write
+/// to the directory, so this neither follows symlinks nor blocks on special files.
 fn read_marker_file(path: &Path) -> io::Result<Option<StoreMarker>> {
     let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
     let file: File = match OpenOptions::new().read(true).custom_flags(flags).open(path) {

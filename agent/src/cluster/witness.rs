@@ -66,7 +66,7 @@ pub fn allow_store_traversal(settings: &AgentSettings) -> Result<(), FileError> 
 }
 
 /// Returns the witness's binary. In order of preference, this is the configured one, the engine's if that is a
-/// nats-server, the standby server's, or the first `nats-server` in `path`.
+/// nats-server, that of NimsForest's standby server, or the first `nats-server` in `path`.
 ///
 /// # Errors
 /// Fails with `no_witness` if there is none.

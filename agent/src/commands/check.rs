@@ -25,7 +25,7 @@ use crate::node::{JetStreamLimits, ObservedState, RegistrySnapshot};
 use crate::steps::{self, RegistryCache, Step, StepCheck, StepName};
 use crate::supervisor::ChildCommand;
 
-/// Predicted outcome of a step.
+/// Predicted outcome of a reconcile step in the `check` dry run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum PredictedOutcome {
@@ -34,7 +34,7 @@ enum PredictedOutcome {
     WouldFail,
 }
 
-/// One line of the output.
+/// One line of `forest-agent check` output: a reconcile step and its predicted outcome.
 #[derive(Debug, Serialize)]
 struct StepPrediction {
     name: &'static str,
@@ -63,21 +63,22 @@ impl StepPrediction {
 }
 
 impl StepPrediction {
-    /// Downgrades a failure to "would change" if an earlier pending step would provide what is missing.
+    /// Downgrades a predicted failure to "would change" if an earlier pending reconcile step would provide what is
+    /// missing.
     fn account_for_pending_steps(self, earlier: &[Self]) -> Self {
         let provides_missing =
             |line: &&Self| line.status == PredictedOutcome::WouldChange && line.reason == self.reason;
         match earlier.iter().find(provides_missing).filter(|_| self.reason.is_some()) {
             Some(line) if self.status == PredictedOutcome::WouldFail => {
-                let detail = format!("can be checked only after step `{}` is applied", line.name);
+                let detail = format!("this step can be checked only after step `{}` is applied", line.name);
                 Self { status: PredictedOutcome::WouldChange, detail, reason: None, ..self }
             }
             _ => self,
         }
     }
 
-    /// Turns "would change" into a failure if the running agent has already tried the step and its health check reports
-    /// an error. A dry run cannot detect, for example, that a server rejects the password.
+    /// Turns "would change" into a failure if the running agent has already tried the reconcile step and its health
+    /// check reports an error. A dry run cannot detect, for example, that a server rejects the password.
     fn account_for_agent_report(self, agent_check: Option<&HealthCheck>) -> Self {
         let failing_check =
             agent_check.filter(|check| check.status != HealthStatus::Pass).and_then(|check| {
@@ -150,7 +151,7 @@ async fn predict_steps(
             }
             (StepName::Leave | StepName::StoreImport | StepName::Witness, Some(_)) => StepPrediction::new(
                 name.as_str(),
-                Ok(StepCheck::InSync("handled by the running agent".to_owned())),
+                Ok(StepCheck::InSync("this step is handled by the running agent".to_owned())),
             ),
             _ => match blocked_prediction(name, &lines) {
                 Some(line) => line,
@@ -164,13 +165,13 @@ async fn predict_steps(
     lines
 }
 
-/// Returns the predicted outcome of `step` from the lines so far.
+/// Returns the predicted outcome of `step` from the dry run's predictions so far.
 fn outcome_of_step(step: StepName, lines: &[StepPrediction]) -> PredictedOutcome {
     lines.iter().find(|line| line.name == step.as_str()).map_or(PredictedOutcome::Ok, |line| line.status)
 }
 
-/// Returns the line for a step that cannot be checked because one of its dependencies is not in sync, or `None` if it
-/// can be checked.
+/// Returns the dry-run prediction for a reconcile step that cannot be checked because one of its dependencies is not in
+/// sync, or `None` if it can be checked.
 fn blocked_prediction(name: StepName, lines: &[StepPrediction]) -> Option<StepPrediction> {
     let dependency =
         name.dependencies().iter().max_by_key(|dependency| outcome_of_step(**dependency, lines) as u8)?;
@@ -178,7 +179,7 @@ fn blocked_prediction(name: StepName, lines: &[StepPrediction]) -> Option<StepPr
         PredictedOutcome::Ok => None,
         PredictedOutcome::WouldChange => Some(would_change(
             name,
-            &format!("can be checked only after step `{}` is applied", dependency.as_str()),
+            &format!("this step can be checked only after step `{}` is applied", dependency.as_str()),
         )),
         PredictedOutcome::WouldFail => {
             Some(would_fail(name, &format!("blocked because step `{}` would fail", dependency.as_str())))
@@ -186,7 +187,7 @@ fn blocked_prediction(name: StepName, lines: &[StepPrediction]) -> Option<StepPr
     }
 }
 
-/// Returns the running agent's health check that corresponds to a step, if there is one.
+/// Returns the running agent's health check that corresponds to a reconcile step, if there is one.
 fn health_check_for_step(name: StepName, report: &HealthReport) -> Option<&HealthCheck> {
     let checks = &report.checks;
     match name {
@@ -269,9 +270,9 @@ async fn predict_engine(
         return StepPrediction::new(name.as_str(), Err(fault));
     }
     match outcome_of_step(StepName::Binaries, lines) {
-        PredictedOutcome::WouldFail => return would_fail(name, "cannot start without the engine binary"),
+        PredictedOutcome::WouldFail => return would_fail(name, "the engine cannot start without its binary"),
         PredictedOutcome::WouldChange => {
-            return would_change(name, "would start after the engine binary is downloaded");
+            return would_change(name, "the engine would start after its binary is downloaded");
         }
         PredictedOutcome::Ok => {}
     }

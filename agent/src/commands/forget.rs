@@ -33,12 +33,13 @@ use crate::share::ShareDir;
 use crate::share::io_worker::IoWorker;
 use crate::steps::{self, NodeRegistrar, SecretsStore};
 
-/// Interval between progress polls.
+/// Interval between polls of the dead node's removal progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// Timeout for the removal, longer than it normally takes. After it, the agents continue without this command.
+/// Timeout for removing a dead node, longer than that normally takes. Afterwards the agents continue the removal
+/// without the `forget` command.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum wait for the streams after the node is removed. A stream whose only replica was on that node never gets a
-/// leader.
+/// Maximum wait for streams to be scaled down after a dead node is removed. A stream whose only replica was on that
+/// node never gets a leader.
 const STREAM_SCALE_DOWN_TIMEOUT: Duration = Duration::from_secs(20);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -75,7 +76,7 @@ struct ForgetCommand<'a> {
     rescue: bool,
 }
 
-/// Result of the command.
+/// Result of `forest-agent forget`, which removes a dead node.
 #[derive(Default)]
 struct ForgetOutput {
     already_removed: bool,
@@ -187,7 +188,7 @@ impl ForgetCommand<'_> {
         has_tombstone && !is_leaving && self.registry_entry(registry).is_none()
     }
 
-    /// Fails if the node must not be removed now.
+    /// Fails if the supposedly dead node must not be removed from the forest now.
     async fn check_removable(&self, registry: &Registry, record: &ClusterRecord) -> Result<(), CommandError> {
         let Self { settings, node, .. } = self;
         if **node == settings.node {
@@ -225,7 +226,7 @@ impl ForgetCommand<'_> {
         }
     }
 
-    /// Returns which of the node's processes still responds, if any: its agent or its server.
+    /// Returns which of the supposedly dead node's processes still responds, if any: its agent or its server.
     async fn find_live_process(&self, entry: &NodeEntry) -> Option<&'static str> {
         let ip = entry.address()?.ip();
         let agent = client::fetch_identity((ip, entry.health_port()).into()).await;

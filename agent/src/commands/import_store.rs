@@ -83,7 +83,7 @@ fn acquire_import_lock(settings: &AgentSettings) -> Result<InstanceLock, Command
     })
 }
 
-/// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with this command.
+/// Waits for SIGTERM or SIGINT. Handling them lets the temporary server stop together with the `import-store` command.
 async fn wait_for_interrupt() -> CommandError {
     let wait = async {
         let mut term = signal(SignalKind::terminate())?;
@@ -101,9 +101,9 @@ async fn wait_for_interrupt() -> CommandError {
 struct ImportCommand<'a> {
     settings: &'a AgentSettings,
     journal_file: ImportJournalFile,
-    /// Streams that the operator excluded from the import.
+    /// Streams that the operator excluded from the store import.
     excluded: BTreeSet<String>,
-    /// Number of restores that have been undone for a retry.
+    /// Number of stream restores that have been undone for a retry.
     retry_count: Cell<u32>,
 }
 
@@ -112,7 +112,7 @@ impl ImportCommand<'_> {
         self.settings.engine.data_dir.join(SNAPSHOT_DIR_NAME)
     }
 
-    /// Runs the import to completion. Returns `None` if there is nothing to import.
+    /// Runs the import of a standalone server's store to completion. Returns `None` if there is nothing to import.
     async fn run(&self) -> Result<Option<ImportJournal>, CommandError> {
         let mut journal = self.journal_file.read()?;
         let streams = journal.iter().flat_map(|journal| &journal.streams);
@@ -190,7 +190,7 @@ impl ImportCommand<'_> {
         }
     }
 
-    /// Removes the excluded streams from an import that is already restoring.
+    /// Removes the excluded streams from a store import that is already restoring streams.
     fn drop_excluded_streams(&self, journal: Option<&mut ImportJournal>) -> Result<(), CommandError> {
         let Some(journal) = journal.filter(|journal| journal.stage == ImportStage::Restoring) else {
             return Ok(());
@@ -210,7 +210,7 @@ impl ImportCommand<'_> {
         Ok(self.journal_file.write(journal)?)
     }
 
-    /// Builds the error for a conflict that the operator must resolve.
+    /// Builds the error for a store import conflict that the operator must resolve.
     fn conflict_error(&self, action: &ImportAction, journal: Option<&ImportJournal>) -> CommandError {
         let store = self.settings.engine.data_dir.join("jetstream");
         let store = store.display();
@@ -261,7 +261,7 @@ impl ImportCommand<'_> {
         })
     }
 
-    /// Deletes the snapshots.
+    /// Deletes the stream snapshots that were taken for the store import.
     fn delete_snapshots(&self) {
         let dir = self.snapshot_dir();
         if let Err(err) = fs::remove_dir_all(&dir)
@@ -325,7 +325,7 @@ impl ImportCommand<'_> {
         Ok((nats, observed))
     }
 
-    /// Restores and verifies one stream, and returns its resulting state.
+    /// Restores and verifies one stream from its snapshot, and returns its resulting state.
     async fn restore(
         &self,
         nats: &NatsClient,
@@ -353,8 +353,8 @@ impl ImportCommand<'_> {
         Ok(self.journal_file.write(journal)?)
     }
 
-    /// Handles an interrupted restore. Waits for it to complete by itself, and otherwise deletes the stream so that it
-    /// is restored again.
+    /// Handles an interrupted stream restore. Waits for it to complete by itself, and otherwise deletes the stream so
+    /// that it is restored again.
     async fn recover_interrupted_restore(
         &self,
         nats: &NatsClient,
@@ -411,8 +411,8 @@ fn has_new_messages(
     }
 }
 
-/// Checks that the restored stream matches the journal. A stream with `max_age` may have fewer messages, because some
-/// may have expired.
+/// Checks that the restored stream matches its entry in the import journal. A stream with `max_age` may have fewer
+/// messages, because some may have expired.
 fn verify_restored_range(stream: &ImportedStream, restored: &MessageRange) -> Result<(), Fault> {
     let recorded = &stream.range;
     let has_max_age =

@@ -38,10 +38,10 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
         );
     } else {
         let summary = match outcome {
-            InstallOutcome::Unchanged => "up to date, enabled and started",
-            InstallOutcome::Started => "written, enabled and started",
+            InstallOutcome::Unchanged => "the systemd units are up to date, enabled and started",
+            InstallOutcome::Started => "the systemd units were written, enabled and started",
             InstallOutcome::Updated => {
-                "updated; the agent is restarting with the new unit, and the engine keeps running"
+                "the systemd units were updated; the agent is restarting with the new unit, and the engine keeps running"
             }
         };
         print(&format!("{path}: {summary}; see `systemctl status forest-agent`"));
@@ -51,10 +51,10 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, environment: &P
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum InstallOutcome {
-    /// The units were already up to date.
+    /// The systemd units were already up to date.
     Unchanged,
     Started,
-    /// The units changed while an agent was running.
+    /// The systemd units changed while an agent was running.
     Updated,
 }
 

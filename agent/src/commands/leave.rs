@@ -18,7 +18,7 @@ use crate::config::AgentSettings;
 use crate::engine::store::{self, StoreKind};
 use crate::removal_marker::RemovalMarker;
 
-/// Interval between progress polls.
+/// Interval between polls of this node's progress in leaving the forest.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which an unresponsive agent is considered dead. An agent that is being replaced is briefly unresponsive.
 const AGENT_UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -35,8 +35,8 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, force: bool) ->
     Ok(report_success(settings, common, &request))
 }
 
-/// Writes a leave request or joins the one in progress, and returns its id. Returns `None` if the node has already
-/// left.
+/// Writes a request for this node to leave the forest, or joins the one in progress, and returns its id. Returns `None`
+/// if the node has already left.
 fn submit_request(
     settings: &AgentSettings,
     file: &LeaveRequestFile,
@@ -62,7 +62,7 @@ fn already_left_result(settings: &AgentSettings, file: &LeaveRequestFile) -> Lea
     let request = file.read().unwrap_or_else(|| file.new_request(false));
     if store::classify(&settings.engine.data_dir) != Ok(StoreKind::Empty) {
         let dir = settings.engine.data_dir.display();
-        message.push_str(&format!("; it was removed by other nodes, so the data in {dir} was not evacuated"));
+        message.push_str(&format!("; the node was removed by other nodes, so the data in {dir} was not evacuated"));
     }
     LeaveRequest { message, state: LeaveStatus::Left, ..request }
 }
@@ -72,7 +72,7 @@ fn is_evacuated(settings: &AgentSettings, request: &LeaveRequest) -> bool {
     request.evacuated && store::classify(&settings.engine.data_dir) == Ok(StoreKind::Empty)
 }
 
-/// Waits until the request has completed or been refused, and prints progress to stderr.
+/// Waits until the request to leave the forest has completed or been refused, and prints progress to stderr.
 async fn wait_for_completion(
     settings: &AgentSettings,
     file: &LeaveRequestFile,

@@ -58,7 +58,8 @@ pub struct ProcessEnv {
     pub no_colour: bool,
     /// Variables that child processes inherit.
     pub child_env: Vec<(OsString, OsString)>,
-    /// `FOREST_AGENT_ENGINE_USER`, set by the unit: the user that the servers run as if `agent.yaml` names none.
+    /// `FOREST_AGENT_ENGINE_USER`, set by the systemd unit: the user that the servers run as if `agent.yaml` names
+    /// none.
     pub engine_user: Option<String>,
     /// `FOREST_AGENT_SHARE_SOCKET`, set by the unit: the socket of the mount helper. With `None`, the agent mounts the
     /// share itself.
@@ -106,7 +107,7 @@ impl ProcessEnv {
         path.map(|(_, value)| value.as_os_str())
     }
 
-    /// Returns the dependencies needed to construct the steps.
+    /// Returns the dependencies needed to construct the reconcile steps.
     fn step_deps<'a>(&'a self, registry_cache: RegistryCache, versions: &'a VersionCache) -> StepDeps<'a> {
         let timeouts = self.registry_timeouts.clone();
         let search_path = self.search_path();

@@ -19,7 +19,8 @@ use crate::fault::Fault;
 use crate::logging;
 use crate::share::{ShareStep, mount_helper};
 
-/// Idle time after which the helper exits. An agent whose mount failed retries sooner than this.
+/// Idle time after which the helper process that mounts the share exits. An agent whose mount failed retries sooner
+/// than this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(super) fn run(common: &CommonArgs, environment: &ProcessEnv) -> CommandResult {
@@ -63,7 +64,7 @@ fn load_share_settings(common: &CommonArgs) -> Result<ShareSettings, Fault> {
     })
 }
 
-/// Mounts `share`. `cached_step` is reused while the share is unchanged, because the step's I/O workers may
+/// Mounts `share`. `cached_step` is reused while the share is unchanged, because the reconcile step's I/O workers may
 /// still be blocked and must not be duplicated.
 fn mount(
     share: ShareSettings,

@@ -9,16 +9,16 @@ use serde_json::Value;
 
 use super::ProcessEnv;
 
-/// Set if writing a result to stdout has failed.
+/// Set if writing a command's result to stdout has failed.
 static STDOUT_FAILED: AtomicBool = AtomicBool::new(false);
 
-/// Prints a result as text, followed by a newline.
+/// Prints a command's result as text, followed by a newline.
 pub(super) fn print(text: &str) {
     let mut out = io::stdout().lock();
     record_write_result(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
 
-/// Records and reports a failure to write a result, for example on a full disk.
+/// Records and reports a failure to write a command's result to stdout, for example on a full disk.
 pub(super) fn record_write_result(result: io::Result<()>) {
     match result {
         Err(err) if err.kind() != io::ErrorKind::BrokenPipe => {
@@ -29,12 +29,12 @@ pub(super) fn record_write_result(result: io::Result<()>) {
     }
 }
 
-/// Returns `code`, or a failure code if any result could not be written.
+/// Returns `code`, or a failure code if any command output could not be written to stdout.
 pub(super) fn final_exit_code(code: ExitCode) -> ExitCode {
     if STDOUT_FAILED.load(Ordering::Relaxed) { ExitCode::FAILURE } else { code }
 }
 
-/// Prints a result as pretty-printed JSON.
+/// Prints a command's result as pretty-printed JSON.
 pub(super) fn print_json(value: &Value) {
     print(&format!("{value:#}"));
 }

@@ -49,7 +49,7 @@ pub(super) fn check_binary_versions(settings: &AgentSettings, path: Option<&OsSt
     Ok(())
 }
 
-/// Checks that each port in `listen` is free or held by a child of a previous agent.
+/// Checks that each port in `listen` is free or held by a child process of a previous agent.
 pub(super) fn check_ports(settings: &AgentSettings) -> Result<(), Fault> {
     let listen = settings.listen;
     let child_pids = recorded_child_pids(settings);
@@ -72,7 +72,7 @@ fn port_in_use_fault(key: &str, address: SocketAddr, holder: &PortOwner) -> Faul
     Fault::new(Reason::EnginePortTaken, format!("{address} (listen.{key}) is in use by {holder}"))
 }
 
-/// Returns the pids of the children that the last agent recorded.
+/// Returns the pids of the child processes that the last agent recorded.
 fn recorded_child_pids(settings: &AgentSettings) -> BTreeSet<u32> {
     let text = std::fs::read(settings.runtime_dir.join("children.json")).unwrap_or_default();
     let record: serde_json::Value = serde_json::from_slice(&text).unwrap_or_default();

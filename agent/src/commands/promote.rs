@@ -39,7 +39,7 @@ pub(super) fn run(settings: &AgentSettings, common: &CommonArgs, timeout: Durati
     Ok(ExitCode::SUCCESS)
 }
 
-/// Promotes this node and returns how long that took, or `None` if NimsForest already runs here.
+/// Moves NimsForest to this node and returns how long that took, or `None` if NimsForest already runs here.
 async fn promote(settings: &AgentSettings, timeout: Duration) -> Result<Option<Duration>, CommandError> {
     if settings.engine.kind != EngineKind::Nimsforest {
         let message = format!(
@@ -98,7 +98,8 @@ pub(super) fn is_nimsforest_active(report: &HealthReport) -> bool {
     report.role == NimsforestRole::Active && check.status != HealthStatus::Fail && !is_degraded
 }
 
-/// Checks that this node can be promoted, and returns the lease stream to write the request to.
+/// Checks that this node can take over NimsForest, and returns the leader lease's stream, to which the promote request
+/// is written.
 async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault> {
     let local_node = settings.node.as_str();
     let to_fault = |err: RequestError| {
@@ -123,7 +124,7 @@ async fn check_promotable(settings: &AgentSettings) -> Result<LeaseStream, Fault
     let is_lagging = |stream: &&_| has_lagging_replica(stream, local_node);
     if let Some(stream) = stream_state.streams.iter().find(is_lagging) {
         let message = format!("the replica of stream {} on {local_node} is not current", stream.name);
-        return Err(Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when it has caught up"));
+        return Err(Fault::new(Reason::MemberNotCurrent, message).with_remedy("retry when the replica has caught up"));
     }
     if !current.lease.holder.is_empty() {
         print_diagnostic(&format!(
@@ -143,7 +144,7 @@ fn too_few_nodes_fault() -> Fault {
     Fault::new(Reason::NotSupported, message).with_remedy("add nodes with `morpheus grow FOREST --nodes 1`")
 }
 
-/// Builds the error for a promotion that timed out.
+/// Builds the error for a move of NimsForest to this node that timed out.
 async fn timeout_error(
     settings: &AgentSettings,
     lease_stream: &LeaseStream,

@@ -48,12 +48,12 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// The change that was made, or that a dry run would make.
+/// The change that `register` made to this node's registry entry, or that a dry run would make.
 struct RegisterOutput {
     action: &'static str,
     entry: Value,
     diff: String,
-    /// Explanation of how the entry's address was chosen.
+    /// Explanation of how the address in the node's registry entry was chosen.
     address_explanation: String,
     note: Option<String>,
     dry_run: bool,
@@ -79,7 +79,7 @@ impl RegisterOutput {
             (action, true) => {
                 format!("{path}: would {action} the entry of {node} (dry run, nothing was changed)")
             }
-            (action, false) => format!("{path}: {} {node}", describe_action(action)),
+            (action, false) => format!("{path}: {}", describe_action(action, node.as_str())),
         };
         let note = self.note.as_ref().map(|note| format!("\n{note}")).unwrap_or_default();
         let diff = if self.diff.is_empty() { String::new() } else { format!("\n{}", self.diff.trim_end()) };
@@ -87,11 +87,11 @@ impl RegisterOutput {
     }
 }
 
-fn describe_action(action: &str) -> &'static str {
+fn describe_action(action: &str, node: &str) -> String {
     match action {
-        "add" => "added the entry of",
-        "update" => "updated the entry of",
-        _ => "replaced a stale entry with the entry of",
+        "add" => format!("added the entry of {node}"),
+        "update" => format!("updated the entry of {node}"),
+        _ => format!("replaced a stale entry with the entry of {node}"),
     }
 }
 

@@ -29,8 +29,8 @@ use crate::steps::{NodeRegistrar, SecretsStore, read_fault};
 
 /// Interval between polls of the agent.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Overall timeout. It allows for the engine's lame duck period and for the few seconds between the agent's registry
-/// reads.
+/// Overall timeout of `rejoin`. It allows for the engine's lame duck period and for the few seconds between the agent's
+/// registry reads.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) fn run(
@@ -56,7 +56,7 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Readmits the node. Returns `false` if it was never removed.
+/// Readmits this node to the forest. Returns `false` if it was never removed.
 async fn rejoin(settings: &Arc<AgentSettings>, environment: &ProcessEnv) -> Result<bool, CommandError> {
     // The daemon must be running: only it knows when the old engine has stopped, and only it starts the new one.
     status::fetch_report(settings).await?;
@@ -117,7 +117,8 @@ fn is_tearing_down(settings: &AgentSettings, registry: &Registry) -> bool {
     status.and_then(Value::as_str) == Some("removing")
 }
 
-/// Returns whether the other nodes are still removing this one. Until they finish, they would restore the tombstone.
+/// Returns whether the other nodes are still removing this one. Until they finish, they would restore its tombstone in
+/// the registry.
 async fn is_removal_in_progress(
     settings: &AgentSettings,
     cluster_records: &SecretsStore,

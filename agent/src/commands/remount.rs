@@ -33,11 +33,11 @@ const MAX_MOUNT_ATTEMPTS: u32 = 5;
 /// Timeout for reading the registry.
 const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The new account, read from standard input as one JSON object.
+/// The new account for the share, read from standard input as one JSON object.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ShareAccount {
-    /// `//host/share/directory`
+    /// The share's location, as `//host/share/directory`.
     source: String,
     username: String,
     #[serde(deserialize_with = "deserialize_secret")]
@@ -164,8 +164,8 @@ impl RemountCommand<'_> {
         (matches_account && parsed == expected).then_some(new)
     }
 
-    /// Checks that the account gives access to a registry that contains this forest. Uses a temporary mountpoint, and
-    /// first detaches anything that an earlier attempt left there.
+    /// Checks that the new share account gives access to a registry that contains this forest. Uses a temporary
+    /// mountpoint, and first detaches anything that an earlier attempt left there.
     async fn test_account(&self, new: &ShareSettings, password: &Secret) -> Result<(), CommandError> {
         let temp_path = |name: &str| self.settings.runtime_dir.join(name);
         let mountpoint = temp_path("share.trial");
@@ -217,8 +217,8 @@ impl RemountCommand<'_> {
     }
 }
 
-/// Replaces the mount. The old one is detached even if it hangs, and files that are open on it stay open. Retries,
-/// because the mount helper may just have read the old `agent.yaml` and mounted the old share again.
+/// Replaces the share's mount. The old one is detached even if it hangs, and files that are open on it stay open.
+/// Retries, because the mount helper may just have read the old `agent.yaml` and mounted the old share again.
 async fn replace_mount(new: &ShareSettings) -> Result<(), CommandError> {
     let step = ShareStep::new(new.clone());
     for _ in 0..MAX_MOUNT_ATTEMPTS {

@@ -103,8 +103,8 @@ async fn is_any_peer_reachable(
     Ok(is_reachable)
 }
 
-/// Returns the streams whose only replica was in the lost store: the single-replica streams here that were created
-/// before the loss was accepted.
+/// Returns the streams whose only replica was in the lost store: the single-replica streams on this node that were
+/// created before the operator accepted the loss.
 async fn find_lost_streams(
     settings: &AgentSettings,
     accepted_at: Timestamp,

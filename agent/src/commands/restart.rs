@@ -41,14 +41,14 @@ pub(super) fn run(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the `--json` output for a running engine.
+/// Returns the `--json` output that describes the running engine after a restart.
 pub(super) fn format_json(report: &HealthReport) -> Value {
     let version = &report.engine.version;
     let pid = report.engine.pid;
     json!({"node_id": report.node_id, "version": version, "pid": pid, "error": null})
 }
 
-/// Returns the human-readable output for a running engine.
+/// Returns the human-readable output that describes the running engine after a restart.
 pub(super) fn format_text(report: &HealthReport) -> String {
     let version = report.engine.version.as_deref().unwrap_or("(unknown version)");
     format!("{} {version} is running on {}", report.engine.kind, report.node_id)
@@ -143,19 +143,19 @@ fn is_engine_healthy(report: &HealthReport) -> bool {
     required_checks.iter().all(|name| report.checks[*name].is_settled())
 }
 
-/// Rank of a failing check by how well it explains why the engine is not healthy.
+/// Rank of a failing health check by how well it explains why the engine is not healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum CauseRank {
-    /// The problem is transient, or existed before the restart.
+    /// The failing health check's problem is transient, or existed before the restart.
     Transient,
-    /// The problem concerns the running process.
+    /// The failing health check concerns the running engine process.
     RunningProcess,
-    /// The problem is the reason why the engine exited.
+    /// The failing health check explains why the engine exited.
     EngineExit,
 }
 
-/// Returns the first check that does not pass, with its rank. Returns `None` if that check only reports the expected
-/// stop or start.
+/// Returns the first health check that does not pass, ranked by how well it explains the unhealthy engine. Returns
+/// `None` if that check only reports the expected stop or start.
 fn first_failing_check(report: &HealthReport) -> Option<(CauseRank, String)> {
     let (key, check) =
         report.checks.iter().into_iter().find(|(_, check)| check.status != HealthStatus::Pass)?;

@@ -49,7 +49,7 @@ const EXEC_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// that runs every second.
 const BLOCKING_THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Maximum wait at shutdown for a registry update in progress, which holds the lease.
+/// Maximum wait at shutdown for a registry update in progress, which holds the registry's write lease.
 const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn run(
@@ -72,7 +72,7 @@ pub(super) fn run(
     super::require_readable_state(&settings.state_dir)?;
     if let Err(err) = format::record(&settings.state_dir) {
         // A full disk must not keep the agent from starting.
-        tracing::warn!(err = format_chain(&err), "failed to record the state format");
+        tracing::warn!(err = format_chain(&err), "failed to write the state directory's format version");
     }
     loop {
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -271,7 +271,8 @@ fn build_log_filter(settings: &AgentSettings) -> LogFilter {
     LogFilter { redactor, classify: diagnose::classify_line }
 }
 
-/// Restores the observed state that a previous run cached: the registry, the cluster secrets and the removal marker.
+/// Restores the observed state that a previous run cached: the registry, the cluster secrets and the marker that says
+/// that this node was removed.
 fn restore_observed_state(settings: &AgentSettings, cache: &RegistryCache) -> ObservedState {
     ObservedState {
         registry: cache
@@ -316,8 +317,8 @@ fn initial_snapshot(settings: &AgentSettings) -> NodeSnapshot {
     }
 }
 
-/// Returns the check that precedes a reload: the config must load, and the new binary must run and be able to read
-/// the node's state. Otherwise this agent keeps running.
+/// Returns the check that precedes an agent reload (re-exec): the config must load, and the new binary must run and be
+/// able to read the node's state. Otherwise this agent keeps running.
 fn reload_check(config: PathBuf, executable: Option<PathBuf>) -> Arc<ReloadCheck> {
     Arc::new(move || {
         let config = config.clone();

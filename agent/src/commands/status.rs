@@ -20,7 +20,7 @@ use crate::config::AgentSettings;
 use crate::health::client::{self, AgentIdentity, AgentRequestError};
 use crate::steps;
 
-/// Interval between polls while waiting.
+/// Interval between health polls while `status --wait` waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum wait for a running agent to respond. It may be executing a newer binary, or its machine may be busy.
 const AGENT_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -42,8 +42,8 @@ pub(super) fn run(
     Ok(if report.status == HealthStatus::Fail { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Returns the first passing report, or the latest result once there has been no improvement for `wait`. A slow node is
-/// waited for as long as it makes progress.
+/// Returns the first passing health report, or the latest result once there has been no improvement for `wait`. A slow
+/// node is waited for as long as it makes progress.
 async fn wait_for_passing_report(
     settings: &AgentSettings,
     wait: Duration,
@@ -61,14 +61,15 @@ async fn wait_for_passing_report(
     }
 }
 
-/// Progress tracker: the highest number of passing checks so far, and when it was reached.
+/// Progress of `status --wait`: the highest number of passing health checks so far, and when it was reached.
 struct ProgressTracker {
     last_progress_at: Instant,
     most_passing: usize,
 }
 
 impl ProgressTracker {
-    /// Records the current number of passing checks, and returns whether there has been no improvement for `wait`.
+    /// Records the current number of passing health checks, and returns whether there has been no improvement for
+    /// `wait`.
     fn has_stalled(&mut self, passing: usize, wait: Duration, now: Instant) -> bool {
         if passing > self.most_passing {
             *self = Self { last_progress_at: now, most_passing: passing };
@@ -77,7 +78,7 @@ impl ProgressTracker {
     }
 }
 
-/// Returns the number of passing checks.
+/// Returns the number of passing health checks.
 fn count_passing_checks(report: &HealthReport) -> usize {
     report.checks.iter().iter().filter(|(_, check)| check.status == HealthStatus::Pass).count()
 }
@@ -124,7 +125,7 @@ fn wrong_agent_error(address: SocketAddr, identity: &AgentIdentity) -> CommandEr
     CommandError::new("other_agent", error)
 }
 
-/// Formats the report as a headline and a table of checks, followed by the engine's log tail if the node is not
+/// Formats the health report as a headline and a table of checks, followed by the engine's log tail if the node is not
 /// healthy.
 fn render(report: &HealthReport, colour: bool) -> String {
     let mut table = Table::new();

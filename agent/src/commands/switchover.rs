@@ -18,10 +18,11 @@ use crate::nimsforest::streams::{self, HOLDER_MANAGED_STREAMS, NimsforestStreams
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the switchover, which normally takes five to six seconds. If it fails, NimsForest is restarted on this
-/// node.
+/// Timeout for moving NimsForest to another node, which normally takes five to six seconds. If it fails, NimsForest is
+/// restarted on this node.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(45);
-/// Maximum wait for a successor. A replica is briefly not current after it has moved or its server was busy.
+/// Maximum wait for a node that can take over NimsForest. A replica is briefly not current after it has moved or its
+/// server was busy.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Moves NimsForest to another node. Returns `true` if it has left this node, and `false` if no other node took it
@@ -62,7 +63,7 @@ pub(super) async fn switch_over(settings: &AgentSettings, timeout: Duration) -> 
 }
 
 enum SuccessorSearch {
-    /// The named node can take over.
+    /// The named node can take over NimsForest.
     Ready(Box<LeaseStream>, String),
     /// No node has a current replica of every NimsForest stream, or the streams do not respond.
     NotReady,

@@ -23,7 +23,7 @@ use crate::share::ShareStep;
 use crate::steps::remove_firewall_rules;
 use crate::supervisor::{SupervisorFactory, SupervisorLimits};
 
-/// Names of the agent's files in `state_dir`. The next two lists cover `runtime_dir` and `data_dir`. An entry matches a
+/// Names of the agent's files in `state_dir`. Separate lists cover `runtime_dir` and `data_dir`. An entry matches a
 /// file name up to its first dot, or as a prefix if the entry ends with a dash. Nothing else is deleted from the
 /// directories that `agent.yaml` names.
 const STATE_DIR_FILES: &[&str] = &[
@@ -69,7 +69,7 @@ const DATA_DIR_FILES: &[&str] = &["forest-store", "jetstream", "ocsp", "store-im
 /// Directories that belong to the forest and are removed once they are empty.
 const FOREST_DIRS: [&str; 2] = ["/opt/nimsforest", "/var/lib/nimsforest"];
 
-/// Human-readable record of what was removed, what was kept and what failed.
+/// Human-readable record of what `uninstall` removed, kept and failed to remove.
 #[derive(Debug, Default)]
 struct UninstallReport {
     /// Path of the configuration file, which is never deleted.
@@ -116,7 +116,7 @@ pub(super) fn run(
     report.print_summary(common, delete_data)
 }
 
-/// Stops the agent, and with it the engine, and removes the units.
+/// Stops the agent, and with it the engine, and removes the systemd units.
 fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
     let mut units = unit::UNIT_NAMES.map(|name| (name, Path::new(UNIT_DIR).join(name)));
     // Stop the agent first, because it uses the other units.
@@ -136,7 +136,7 @@ fn remove_units(report: &mut UninstallReport) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Checks that no agent is running, and stops any children that a killed agent left running.
+/// Checks that no agent is running, and stops any child processes that a killed agent left running.
 async fn stop_orphaned_children(
     settings: &AgentSettings,
     environment: &ProcessEnv,
@@ -150,7 +150,7 @@ async fn stop_orphaned_children(
         let message = "an agent is running outside systemd";
         CommandError::new(
             "already_running",
-            anyhow!("{message}: {}; stop it and run this command again", format_chain(&err)),
+            anyhow!("{message}: {}; stop that agent and run this command again", format_chain(&err)),
         )
     })?;
     let env = environment.child_env.clone();

@@ -59,7 +59,7 @@ pub(super) fn run(
             "node_id": report.node_id, "agent": report.release_id, "version": version, "pid": pid, "error": null,
         }));
     } else if args.dry_run {
-        print(&format!("{} accepts the upgrade; nothing was changed", report.node_id));
+        print(&format!("node {} passed the upgrade checks; nothing was changed", report.node_id));
     } else {
         let version = version.as_deref().unwrap_or("(unknown version)");
         print(&format!(
@@ -204,8 +204,8 @@ impl UpgradeCommand<'_> {
         Ok(fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default())
     }
 
-    /// Tests a new agent binary and installs it in place of this one. The old binary is kept next to it, at the path in
-    /// the result. Returns `None` if the new binary is already installed and there is nothing to roll back.
+    /// Tests a new agent binary and installs it in place of the current binary. The old binary is kept next to it, at
+    /// the path in the result. Returns `None` if the new binary is already installed and there is nothing to roll back.
     async fn replace_agent(&self, download: &DownloadSource) -> Result<Option<ReplacedBinary>, CommandError> {
         let target = self.executable_path()?;
         let backup = with_suffix(&target, "before");
@@ -417,7 +417,7 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// Returns whether `path` is a binary with the digest of `download`.
+/// Returns whether `path` is a binary with the SHA-256 of `download`.
 async fn has_digest(path: &Path, download: &DownloadSource) -> Result<bool, CommandError> {
     let path = path.to_owned();
     let sha256 = download.sha256;
@@ -458,12 +458,12 @@ async fn verify_agent_binary(path: &Path) -> Result<(), CommandError> {
         }
         Ok(Ok(output)) => {
             format!(
-                "--version printed {}",
+                "the binary's --version printed {}",
                 String::from_utf8_lossy(&output.stdout).lines().next().unwrap_or("nothing")
             )
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("--version timed out after {} s", RESPONSE_TIMEOUT.as_secs()),
+        Err(_) => format!("the binary's --version timed out after {} s", RESPONSE_TIMEOUT.as_secs()),
     };
     let _ = fs::remove_file(path);
     Err(agent_update_error(&format!(

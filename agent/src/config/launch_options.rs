@@ -17,7 +17,7 @@ const FOREST_CONFIG_VAR: &str = "FOREST_CONFIG";
 /// The arguments allowed for nats-server. Everything else is set in the configuration file that the agent writes.
 const ALLOWED_NATS_SERVER_ARGS: [&str; 7] = ["-D", "-V", "-VV", "-DV", "-DVV", "--debug", "--trace"];
 
-/// Validates `env`, `env_file`, `secrets`, `args` and `files`.
+/// Validates the engine's launch options in agent.yaml: `env`, `env_file`, `secrets`, `args` and `files`.
 pub(super) fn parse_launch_options(
     table: &ConfigTable<'_>,
     kind: EngineKind,
@@ -44,7 +44,7 @@ fn parse_env(field: &ConfigField<'_>) -> Result<Vec<(String, Secret)>, ConfigPro
     pairs.iter().map(|(name, value)| Ok((parse_variable_name(value, name)?, value.text()?.into()))).collect()
 }
 
-/// Parses a list of variable names. Their values are in the forest's secrets.
+/// Parses a list of environment variable names. Their values are in the forest's secrets.
 fn parse_secret_names(field: &ConfigField<'_>) -> Result<Vec<String>, ConfigProblem> {
     field.list()?.iter().map(|item| parse_variable_name(item, item.text()?)).collect()
 }
@@ -76,7 +76,7 @@ fn parse_args(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<String>, 
 fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFileEntry>, ConfigProblem> {
     if kind == EngineKind::NatsServer {
         return Err(field.problem(
-            "is not supported for nats-server, which reads only the configuration that the agent generates",
+            "extra files are not supported for nats-server, which reads only the configuration that the agent generates",
             "remove engine.files, or set engine.kind to nimsforest",
         ));
     }
@@ -93,7 +93,7 @@ fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFi
         if files.iter().any(|other| other.path.starts_with(&file.path) || file.path.starts_with(&other.path))
         {
             return Err(
-                path.problem("conflicts with the path of another file", "give each file a distinct path")
+                path.problem("the path conflicts with that of another engine file", "give each file a distinct path")
             );
         }
         files.push(file);
@@ -101,7 +101,7 @@ fn parse_files(field: &ConfigField<'_>, kind: EngineKind) -> Result<Vec<EngineFi
     match files.is_empty() || files.iter().any(|file| file.path == Path::new(FOREST_YAML)) {
         true => Ok(files),
         false => Err(field.problem(
-            "does not include forest.yaml, which NimsForest needs to find the other files",
+            "the list does not include forest.yaml, which NimsForest needs to find the other files",
             "add a file with `path: forest.yaml`; paths inside it are relative to its directory",
         )),
     }

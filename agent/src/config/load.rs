@@ -7,8 +7,8 @@ use forest_core::yaml::{self, ConfigError, raw};
 use super::{AgentSettings, validate};
 
 impl AgentSettings {
-    /// Reads and validates the file at `path`. It neither reads the environment nor checks that the configured paths
-    /// exist.
+    /// Reads and validates the agent.yaml at `path`. It neither reads the environment nor checks that the configured
+    /// paths exist.
     ///
     /// # Errors
     /// Returns [`ConfigError`] if the file cannot be read, is not YAML, or has an invalid value.
@@ -16,7 +16,7 @@ impl AgentSettings {
         Self::parse(&yaml::load(path)?, path)
     }
 
-    /// Parses and validates `text`. `path` is used only in error messages.
+    /// Parses and validates `text` as agent.yaml. `path` is used only in error messages.
     ///
     /// # Errors
     /// Returns [`ConfigError`] if the text is not YAML or has an invalid value.

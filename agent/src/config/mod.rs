@@ -35,7 +35,7 @@ pub struct AgentSettings {
     pub address: AddressSetting,
     /// Path of registry.json. With a share, it is below the mountpoint.
     pub registry: PathBuf,
-    /// Interval between reconcile passes.
+    /// Interval between reconcile passes of the agent.
     pub poll_interval: Duration,
     /// Time without a response after which a running engine counts as hung and is restarted. Zero disables this.
     pub hung_after: Duration,
@@ -47,7 +47,7 @@ pub struct AgentSettings {
     pub engine: EngineSettings,
     /// The small second nats-server that a forest with fewer than three nodes needs.
     pub witness: WitnessSettings,
-    /// Addresses to listen on.
+    /// Addresses on which the node's NATS server and agent listen.
     pub listen: ListenAddresses,
     /// Listen addresses of the ingress server for external clients, or `None` for the default ports.
     pub ingress: Option<AuxServerAddresses>,
@@ -65,7 +65,7 @@ pub struct AgentSettings {
 const DEFAULT_NATS_SERVER_PATH: &str = "/opt/nimsforest/bin/nats-server";
 
 impl BinarySettings {
-    /// Builds the value from the `binary` and `download` keys. Returns `None` if neither is set.
+    /// Builds a server binary's settings from the `binary` and `download` keys. Returns `None` if neither is set.
     #[must_use]
     fn from_keys(binary: Option<PathBuf>, download: Option<DownloadSource>) -> Option<Self> {
         let is_configured = binary.is_some() || download.is_some();
@@ -106,7 +106,7 @@ impl AgentSettings {
 /// `address:` of agent.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AddressSetting {
-    /// The best address of this machine's interfaces.
+    /// The agent selects the best address of this machine's interfaces.
     Auto,
     /// An explicitly configured address.
     Explicit(NodeAddress),
@@ -117,15 +117,16 @@ pub enum AddressSetting {
 pub struct ShareSettings {
     /// Host part of `//host/share/dir`: a name or an IP literal (IPv6 without brackets).
     pub host: String,
-    /// The share name and any directories below it, without a leading slash.
+    /// The SMB share's name and any directories below it, without a leading slash.
     pub path: String,
     /// The directory on which the share is mounted.
     pub mountpoint: PathBuf,
     /// SMB user.
     pub username: String,
-    /// File with the password, 0600.
+    /// Path of the file that contains the SMB password, mode 0600.
     pub password_file: PathBuf,
-    /// The configured or default mount options. They never include `username`, `password`, `ip`, `unc` or `prefixpath`.
+    /// The configured or default CIFS mount options. They never include `username`, `password`, `ip`, `unc` or
+    /// `prefixpath`.
     pub options: Vec<String>,
 }
 
@@ -136,7 +137,7 @@ pub struct EngineSettings {
     pub kind: EngineKind,
     /// Path of the engine binary.
     pub binary: PathBuf,
-    /// Download source, used if the binary is missing.
+    /// Download source of the engine, used if the binary is missing.
     pub download: Option<DownloadSource>,
     /// Binary of the standby nats-server for NimsForest, or `None` to use the witness's binary.
     pub server: Option<BinarySettings>,
@@ -153,58 +154,58 @@ pub struct EngineSettings {
 /// are never passed to a nats-server.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LaunchSettings {
-    /// `env`: environment variables.
+    /// `env`: environment variables for the engine.
     pub env: Vec<(String, Secret)>,
-    /// `env_file`: a file with more variables, mode 0600.
+    /// `env_file`: a file with more environment variables for the engine, mode 0600.
     pub env_file: Option<PathBuf>,
-    /// `secrets`: names of variables whose values come from the forest's secrets.
+    /// `secrets`: names of environment variables whose values come from the forest's secrets.
     pub secrets: Vec<String>,
-    /// `args`: command-line arguments. Every user on the machine can read them.
+    /// `args`: command-line arguments for the engine. Every user on the machine can read them.
     pub args: Vec<String>,
-    /// `files`: forest.yaml and the files that it references.
+    /// `files`: NimsForest's forest.yaml and the files that it references.
     pub files: Vec<EngineFileEntry>,
 }
 
 /// A binary for which a path or a download source is configured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BinarySettings {
-    /// Path of the binary.
+    /// Path of the server binary.
     pub path: PathBuf,
-    /// Download source, used if the binary is missing.
+    /// Download source of the server binary, used if the binary is missing.
     pub download: Option<DownloadSource>,
 }
 
 /// `witness:` of agent.yaml. It applies only while this node runs the witness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WitnessSettings {
-    /// Path of a nats-server binary. Defaults to the engine's binary if that is nats-server, or else to the one in
-    /// `PATH`.
+    /// Path of a nats-server binary for the witness. Defaults to the engine's binary if that is nats-server, or else to
+    /// the one in `PATH`.
     pub binary: Option<PathBuf>,
-    /// Download source, used if the binary is missing.
+    /// Download source of the witness's nats-server, used if the binary is missing.
     pub download: Option<DownloadSource>,
-    /// Client and cluster addresses. Defaults to ports 4223 and 6223 on the hosts of `listen`.
+    /// Client and cluster listen addresses of the witness. Defaults to ports 4223 and 6223 on the hosts of `listen`.
     pub listen: Option<AuxServerAddresses>,
 }
 
 /// Listen addresses of an auxiliary server: the witness (`witness.listen`) or the ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AuxServerAddresses {
-    /// Client connections.
+    /// Listen address for NATS client connections.
     pub client: SocketAddr,
-    /// Routes.
+    /// Listen address for NATS routes.
     pub cluster: SocketAddr,
 }
 
 /// `listen:` of agent.yaml.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListenAddresses {
-    /// NATS clients.
+    /// Listen address for NATS clients.
     pub client: SocketAddr,
-    /// NATS routes.
+    /// Listen address for NATS routes.
     pub cluster: SocketAddr,
-    /// NATS monitoring.
+    /// Listen address for NATS monitoring.
     pub monitor: SocketAddr,
-    /// The agent's HTTP server.
+    /// Listen address of the agent's HTTP server.
     pub health: SocketAddr,
 }
 
@@ -218,13 +219,14 @@ pub struct FirewallSettings {
     pub monitoring_from: AllowedSources,
 }
 
-/// The allowed sources of connections.
+/// The sources from which the firewall allows connections to a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AllowedSources {
-    /// Any source.
+    /// The firewall allows any source address.
     Any,
-    /// Only these networks. A single address is a network with one host.
+    /// The firewall allows only these networks. A single address is a network with one host.
     Nets(Vec<IpNet>),
-    /// Only peers and these networks for the engine's monitoring port, and any source for the agent's health port.
+    /// The firewall allows only peers and these networks for the engine's monitoring port, and any source for the
+    /// agent's health port.
     Peers(Vec<IpNet>),
 }

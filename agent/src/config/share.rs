@@ -25,7 +25,7 @@ const DEFAULT_MOUNT_OPTIONS: [&str; 8] = [
     "dir_mode=0700",
 ];
 
-/// Options that the agent sets itself, each with the key that provides its value.
+/// Mount options that the agent sets itself, each with the agent.yaml key that provides its value.
 const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [
     ("username", "share.username"),
     ("user", "share.username"),
@@ -44,7 +44,7 @@ const RESERVED_MOUNT_OPTIONS: [(&str, &str); 15] = [
     ("prefix", "share.source"),
 ];
 
-/// Validates the `share` section.
+/// Validates the `share` section of agent.yaml.
 pub(super) fn parse_share(field: ConfigField<'_>) -> Result<ShareSettings, ConfigProblem> {
     let table = field.table()?;
     let (host, path) = parse_source(&table.require("source", "//host/share")?)?;
@@ -67,7 +67,7 @@ fn parse_mountpoint(field: &ConfigField<'_>) -> Result<PathBuf, ConfigProblem> {
     let path = value::parse_absolute_path(field)?;
     match path.parent() {
         Some(_) => Ok(path),
-        None => Err(field.problem("is the root directory", "use a dedicated directory, such as /mnt/forest")),
+        None => Err(field.problem("the mountpoint is the root directory", "use a dedicated directory, such as /mnt/forest")),
     }
 }
 
@@ -78,21 +78,21 @@ fn parse_source(field: &ConfigField<'_>) -> Result<(String, String), ConfigProbl
         |message: &str| field.problem(message, "use the form //host/share or //host/share/directory");
     let text = field.text()?;
     if text.contains('\\') {
-        return Err(invalid("contains backslashes"));
+        return Err(invalid("the share path contains backslashes"));
     }
-    let rest = text.strip_prefix("//").ok_or_else(|| invalid("does not begin with two slashes"))?;
+    let rest = text.strip_prefix("//").ok_or_else(|| invalid("the share path does not begin with two slashes"))?;
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let path = path.strip_suffix('/').unwrap_or(path);
     if host.contains('@') {
-        return Err(invalid("contains a user name, which belongs in share.username"));
+        return Err(invalid("the share path contains a user name, which belongs in share.username"));
     }
     if path.is_empty() {
-        return Err(invalid("has no share name"));
+        return Err(invalid("the share path has no share name"));
     }
     if path.split('/').any(|part| matches!(part, "" | "." | "..")) {
-        return Err(invalid("has an empty component, `.` or `..` in its path"));
+        return Err(invalid("the share path has an empty component, `.` or `..`"));
     }
-    let host = parse_host(host).ok_or_else(|| invalid("has no valid host name or IP address"))?;
+    let host = parse_host(host).ok_or_else(|| invalid("the share path has no valid host name or IP address"))?;
     Ok((host, path.to_owned()))
 }
 
@@ -106,12 +106,12 @@ fn parse_host(text: &str) -> Option<String> {
     ((1..=253).contains(&text.len()) && text.chars().all(is_allowed)).then(|| text.to_owned())
 }
 
-/// Validates the user name. It is passed verbatim in the mount options, where the kernel cannot escape a comma.
+/// Validates the SMB user name. It is passed verbatim in the mount options, where the kernel cannot escape a comma.
 fn parse_username(field: &ConfigField<'_>) -> Result<String, ConfigProblem> {
     let text = field.text()?;
     if text.contains([',', '%']) {
         return Err(field.problem(
-            "contains a comma or a percent sign, which cannot be passed as a mount option",
+            "the user name contains a comma or a percent sign, which cannot be passed as a mount option",
             "give only the user name; the password belongs in share.password_file",
         ));
     }
@@ -126,15 +126,15 @@ fn parse_mount_option(field: &ConfigField<'_>) -> Result<String, ConfigProblem> 
         RESERVED_MOUNT_OPTIONS.iter().find(|(reserved, _)| reserved.eq_ignore_ascii_case(name))
     {
         return Err(field.problem(
-            format!("the option `{reserved}` is set by the agent from {key}"),
+            format!("the mount option `{reserved}` is set by the agent from {key}"),
             "remove it from the list",
         ));
     }
     if text.contains(',') {
-        return Err(field.problem("an option contains a comma", "make each option a separate list item"));
+        return Err(field.problem("a mount option contains a comma", "make each option a separate list item"));
     }
     if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
-        return Err(field.problem("an option has an invalid name", "use the form name or name=value"));
+        return Err(field.problem("a mount option has an invalid name", "use the form name or name=value"));
     }
     Ok(text.to_owned())
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use super::{launch_options, reserved_ports, share, value};
 
-/// Validates the whole file, stopping at the first problem.
+/// Validates all of agent.yaml, stopping at the first problem.
 pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigProblem> {
     let root = ConfigTable::root(node, &KEY_SCHEMA)?;
     let share = root.get("share").map(share::parse_share).transpose()?;
@@ -63,7 +63,7 @@ pub(super) fn parse_settings(node: &YamlNode) -> Result<AgentSettings, ConfigPro
     Ok(settings)
 }
 
-/// Returns the path at `key`, or the default.
+/// Returns the path configured at `key`, or the default.
 pub(super) fn path_or(
     table: &ConfigTable<'_>,
     key: &'static str,
@@ -79,7 +79,7 @@ fn parse_address(field: &ConfigField<'_>) -> Result<AddressSetting, ConfigProble
     }
 }
 
-/// Parses the `engine` section. The default binary depends on the kind.
+/// Parses the `engine` section of agent.yaml. The default binary depends on the kind.
 fn parse_engine(table: &ConfigTable<'_>) -> Result<EngineSettings, ConfigProblem> {
     let kind = table.get("kind").map_or(Ok(EngineKind::NatsServer), |field| parse_engine_kind(&field))?;
     let binary = match kind {
@@ -122,7 +122,7 @@ fn parse_engine_kind(field: &ConfigField<'_>) -> Result<EngineKind, ConfigProble
     })
 }
 
-/// Parses a download source. The digest is mandatory, because the file is executed as root.
+/// Parses a download source. The SHA-256 digest is mandatory, because the file is executed as root.
 fn parse_download(field: ConfigField<'_>) -> Result<DownloadSource, ConfigProblem> {
     let table = field.table()?;
     Ok(DownloadSource {
@@ -131,7 +131,7 @@ fn parse_download(field: ConfigField<'_>) -> Result<DownloadSource, ConfigProble
     })
 }
 
-/// Parses the `witness` section. Omitted values are derived later from the engine and `listen`.
+/// Parses the `witness` section of agent.yaml. Omitted values are derived later from the engine and `listen`.
 fn parse_witness(table: &ConfigTable<'_>) -> Result<WitnessSettings, ConfigProblem> {
     Ok(WitnessSettings {
         binary: table.get("binary").map(|field| value::parse_absolute_path(&field)).transpose()?,
@@ -152,11 +152,11 @@ fn check_witness_download(root: &ConfigTable<'_>, settings: &AgentSettings) -> R
     {
         return Ok(());
     }
-    let message = "would overwrite the engine's binary, which the witness also uses";
+    let message = "the download would overwrite the engine's binary, which the witness also uses";
     Err(root.problem(
         "witness.download",
         message,
-        "move it to engine.download, or set a separate witness.binary",
+        "move witness.download to engine.download, or set a separate witness.binary",
     ))
 }
 
@@ -169,7 +169,7 @@ fn check_standby_server(root: &ConfigTable<'_>, settings: &AgentSettings) -> Res
         return Err(root.problem(
             "engine.server",
             message,
-            "remove it, and set the nats-server path in engine.binary",
+            "remove engine.server, and set the nats-server path in engine.binary",
         ));
     }
     match settings.witness.configured_binary() {
@@ -183,7 +183,7 @@ fn check_standby_server(root: &ConfigTable<'_>, settings: &AgentSettings) -> Res
             Err(root.problem(
                 "engine.server.download",
                 message,
-                "remove one of them; both servers use the same binary",
+                "remove one of the two downloads; the witness and the standby server use the same binary",
             ))
         }
         _ => Ok(()),
@@ -214,7 +214,7 @@ fn parse_listen(table: &ConfigTable<'_>) -> Result<ListenAddresses, ConfigProble
     })
 }
 
-/// Parses the `firewall` section. An empty `monitoring_from` is valid and allows only peers.
+/// Parses the `firewall` section of agent.yaml. An empty `monitoring_from` is valid and allows only peers.
 fn parse_firewall(table: &ConfigTable<'_>) -> Result<FirewallSettings, ConfigProblem> {
     Ok(FirewallSettings {
         manage: table.get("manage").map_or(Ok(true), |field| field.as_bool())?,
@@ -234,7 +234,7 @@ fn parse_allowed_sources(field: &ConfigField<'_>) -> Result<AllowedSources, Conf
     Ok(items.into_iter().collect::<Option<Vec<_>>>().map_or(AllowedSources::Any, nets))
 }
 
-/// Checks that no two listen addresses conflict. The error names a key that the file sets in preference to a default.
+/// Checks that no two listen addresses conflict. The error names a key that agent.yaml sets in preference to a default.
 fn check_port_conflicts(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     let ListenAddresses { client, cluster, monitor, health } = settings.listen;
     let witness = settings.witness_listen();
@@ -273,7 +273,7 @@ pub(super) fn addresses_conflict(a: SocketAddr, b: SocketAddr) -> bool {
 }
 
 /// Checks that the state and runtime directories differ, that the registry is on the share if there is one, and that no
-/// node-local path is. Errors do not show the mountpoint, because it comes from another line.
+/// node-local path is. Errors do not show the mountpoint, because it comes from another line of agent.yaml.
 fn check_paths(root: &ConfigTable<'_>, settings: &AgentSettings) -> Result<(), ConfigProblem> {
     if settings.state_dir == settings.runtime_dir {
         let key = if root.find("runtime_dir").is_some() { "runtime_dir" } else { "state_dir" };

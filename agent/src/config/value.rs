@@ -91,7 +91,8 @@ pub(super) fn parse_listen_address(field: &ConfigField<'_>) -> Result<SocketAddr
     Ok(address)
 }
 
-/// Parses an allowed source: an address, or a network with its host bits cleared. Returns `None` for `any`.
+/// Parses an allowed source for the firewall: an address, or a network with its host bits cleared. Returns `None` for
+/// `any`.
 pub(super) fn parse_network(field: &ConfigField<'_>) -> Result<Option<IpNet>, ConfigProblem> {
     let text = field.text()?;
     let remedy = "use `any`, `peers`, an IP address, or a network such as 10.0.0.0/8";

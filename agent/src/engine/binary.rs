@@ -15,17 +15,17 @@ use crate::fault::Fault;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BinaryState {
     Present,
-    /// The path does not exist.
+    /// The binary's path does not exist.
     Missing,
-    /// The path is not a regular file. The string describes it, for example as a directory.
+    /// The binary's path is not a regular file. The string describes it, for example as a directory.
     NotAFile(&'static str),
-    /// Execution is not permitted, because of the file mode or a `noexec` mount.
+    /// Executing the binary is not permitted, because of the file mode or a `noexec` mount.
     NotExecutable,
-    /// Neither an ELF file nor a script.
+    /// The binary is neither an ELF file nor a script.
     UnknownFormat,
-    /// An ELF file for another architecture, which the string names.
+    /// The binary is an ELF file for another architecture, which the string names.
     WrongArchitecture(String),
-    /// The file has this digest, which differs from the configured one.
+    /// The binary has this SHA-256, which differs from the configured one.
     DigestMismatch(Sha256),
     Unreadable(String),
 }
@@ -61,7 +61,7 @@ impl BinaryState {
     }
 }
 
-/// Inspects binaries and caches the digest until the file changes.
+/// Inspects binaries and caches each SHA-256 until the file changes.
 #[derive(Debug, Default)]
 pub struct BinaryInspector {
     cached_digest: Option<(FileFingerprint, Sha256)>,
@@ -88,7 +88,8 @@ impl FileFingerprint {
 }
 
 impl BinaryInspector {
-    /// Inspects `path` and compares its digest with `expected`, if given. Blocks while a changed file is hashed.
+    /// Inspects the binary at `path` and compares its SHA-256 with `expected`, if given. Blocks while a changed file is
+    /// hashed.
     pub fn inspect(&mut self, path: &Path, expected: Option<Sha256>) -> BinaryState {
         match self.try_inspect(path, expected) {
             Ok(state) => state,
@@ -137,7 +138,7 @@ impl BinaryInspector {
     }
 }
 
-/// Number of leading bytes needed to identify the format and architecture.
+/// Number of leading bytes needed to identify an executable's format and architecture.
 const HEADER_BYTES: usize = 20;
 
 /// ELF `e_machine` value of this host, or `None` on an unsupported architecture, where no ELF file matches.
@@ -179,7 +180,7 @@ fn architecture_name(machine: u16) -> String {
         62 => "x86_64".to_owned(),
         183 => "aarch64".to_owned(),
         243 => "riscv64".to_owned(),
-        other => format!("machine type {other}"),
+        other => format!("ELF machine type {other}"),
     }
 }
 
@@ -217,7 +218,7 @@ mod tests {
         assert_eq!(inspect_content(b"", 0o755, None), BinaryState::UnknownFormat);
         assert_eq!(
             inspect_content(&elf(8), 0o755, None),
-            BinaryState::WrongArchitecture("machine type 8".to_owned())
+            BinaryState::WrongArchitecture("ELF machine type 8".to_owned())
         );
     }
 

@@ -23,7 +23,7 @@ use crate::fault::Fault;
 use crate::node::NodeAddresses;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 
-/// Names of the PEM files in `runtime_dir` that the servers read.
+/// Names of the TLS PEM files in `runtime_dir` that the servers read.
 const CERT_FILE_NAME: &str = "routes.pem";
 const CA_FILE_NAME: &str = "routes-ca.pem";
 
@@ -32,12 +32,12 @@ pub fn cert_path(settings: &AgentSettings) -> PathBuf {
     settings.runtime_dir.join(CERT_FILE_NAME)
 }
 
-/// The persisted certificate, with its key and metadata.
+/// The node's persisted TLS certificate, with its key and metadata.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredCertificate {
     /// Fingerprint of the issuing CA.
     ca_fingerprint: String,
-    /// The node's address.
+    /// The node address for which the certificate was issued.
     address: IpAddr,
     /// Additional addresses at which external clients may reach the node.
     extra_addresses: Vec<IpAddr>,
@@ -73,12 +73,13 @@ pub struct TlsFiles {
     pub cert_and_key: (PathBuf, Secret),
     /// Certificates of the trusted CAs.
     pub ca_bundle: (PathBuf, Secret),
-    /// Value that changes when a server must reload: on a new certificate, or when an old CA is no longer trusted.
+    /// Hash of the TLS files that changes when a server must reload: on a new certificate, or when an old CA is no
+    /// longer trusted.
     pub digest: String,
 }
 
 impl TlsFiles {
-    /// Returns the path and contents of both files.
+    /// Returns the path and contents of the certificate file and the CA bundle.
     pub fn files(&self) -> Vec<(PathBuf, Secret)> {
         vec![self.cert_and_key.clone(), self.ca_bundle.clone()]
     }
@@ -92,7 +93,7 @@ pub struct CertificateManager {
 }
 
 impl CertificateManager {
-    /// Creates an empty cache. The persisted certificate is loaded on first use.
+    /// Creates a certificate manager with an empty cache. The persisted certificate is loaded on first use.
     pub fn new(settings: Arc<AgentSettings>) -> Self {
         Self { settings, cached: Arc::default() }
     }

@@ -12,17 +12,19 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::engine::log_cursor::LogCursor;
 
-/// Maximum wait for the server to exit. Closing a large store takes time.
+/// Maximum wait for a nats-server in lame duck mode to exit. Closing a large store takes time.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval for resending the signal. A server that is still starting ignores it (measured on 2.15.1).
+/// Interval for resending the lame duck signal. A server that is still starting ignores it (measured on 2.15.1).
 const SIGNAL_RESEND_INTERVAL: Duration = Duration::from_millis(500);
-/// Log line that confirms receipt of the signal.
+/// Log line that confirms receipt of the lame duck signal.
 const LAME_DUCK_LOG_LINE: &str = "Entering lame duck mode";
-/// Log lines at the start and end of closing the store. A server that was a leader starts closing it a second later.
+/// Log lines at the start and end of closing the JetStream store. A server that was a leader starts closing it a second
+/// later.
 const SHUTDOWN_STARTED_LOG_LINE: &str = "Initiating JetStream Shutdown";
 const SHUTDOWN_DONE_LOG_LINE: &str = "JetStream Shutdown\n";
-/// Maximum wait for those lines. They never appear if JetStream is disabled or the log is on a full disk.
+/// Maximum wait for the JetStream shutdown lines in the server's log. The lines never appear if JetStream is disabled
+/// or the log is on a full disk.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Puts the server `pid` into lame duck mode, resending the signal until `log` confirms it. Stops the server once it
@@ -93,7 +95,7 @@ pub fn terminate(pid: u32) {
     if let Some(target) = i32::try_from(pid).ok().and_then(Pid::from_raw)
         && let Err(err) = kill_process(target, Signal::TERM)
     {
-        tracing::warn!(pid, %err, "failed to send SIGTERM");
+        tracing::warn!(pid, %err, "failed to send SIGTERM to the server process");
     }
 }
 

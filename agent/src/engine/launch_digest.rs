@@ -9,7 +9,8 @@ use crate::fault::Fault;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 use crate::supervisor::ChildCommand;
 
-/// The launch digest of the current configuration, and the file that records the digest of the running engine.
+/// A hash of the configured engine settings that a reload cannot change, and the file that records the same hash for
+/// the running engine.
 #[derive(Debug, Clone)]
 pub struct LaunchDigest {
     file: StateFile<LaunchDigestRecord>,
@@ -43,14 +44,14 @@ impl LaunchDigest {
         Self { file: StateFile::new(settings), digest: Sha256::digest(text).to_string() }
     }
 
-    /// Returns whether the process `pid` was started with the current configuration. A process without a record is
-    /// assumed to match.
+    /// Returns whether the engine process `pid` was started with the current configuration. A process without a
+    /// recorded config hash is assumed to match.
     pub fn matches_process(&self, pid: u32) -> Result<bool, Fault> {
         let recorded = self.file.try_read()?.filter(|recorded| recorded.pid == pid);
         Ok(recorded.is_none_or(|recorded| recorded.digest == self.digest))
     }
 
-    /// Records that the process `pid` was started with the current configuration.
+    /// Records that the engine process `pid` was started with the current configuration.
     pub fn record(&self, pid: u32) -> Result<(), Fault> {
         self.file.write(&LaunchDigestRecord { pid, digest: self.digest.clone() })
     }

@@ -13,7 +13,7 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::supervisor::{ChildCommand, LaunchOptions};
 
-/// Maximum size of the env file, in bytes.
+/// Maximum size of the engine's environment variable file, in bytes.
 const MAX_ENV_FILE_BYTES: usize = 64 << 10;
 /// NimsForest's main config file, through which it finds its other files.
 const FOREST_YAML: &str = "forest.yaml";

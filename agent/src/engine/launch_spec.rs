@@ -19,14 +19,15 @@ pub struct LaunchSpec {
     pub command: ChildCommand,
     /// Path of nats-server's config file or of NimsForest's registry view.
     pub config_path: PathBuf,
-    /// Desired contents of that file.
+    /// Desired contents of the server's config file.
     pub config: RenderedConfig,
     /// Paths and contents of the additional files that the config refers to.
     pub extra_files: Vec<(PathBuf, Secret)>,
 }
 
 impl LaunchSpec {
-    /// Returns whether all files have the desired contents and are readable by the server's user.
+    /// Returns whether all of the server's config files have the desired contents and are readable by the server's
+    /// user.
     pub fn is_written(&self) -> bool {
         self.has_contents(&self.config_path, &self.config.text())
             && self.extra_files.iter().all(|(file, text)| self.has_contents(file, text.expose()))
@@ -56,8 +57,8 @@ impl LaunchSpec {
         Timestamp::new(metadata.ctime(), nanos).ok()
     }
 
-    /// Writes the files and creates their directory if necessary. The mode is 0600, or 0640 with the service user's
-    /// group if the server runs as another user. Unchanged files are not rewritten.
+    /// Writes the server's config files and creates their directory if necessary. The mode is 0600, or 0640 with the
+    /// service user's group if the server runs as another user. Unchanged files are not rewritten.
     ///
     /// # Errors
     /// Fails with `state_dir` if a file cannot be written, and with `engine_user` if the user does not exist.

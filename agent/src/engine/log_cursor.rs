@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tokio::fs::File;
 use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
-/// Maximum number of bytes to read.
+/// Maximum number of bytes to read from a server's log at once.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// A position in a log file.

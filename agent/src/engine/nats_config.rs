@@ -37,7 +37,7 @@ pub enum ServerRole<'a> {
     /// A node's engine, tagged for stream placement.
     Engine {
         monitor: SocketAddr,
-        /// Whether new streams may be placed here. A leaving node loses its placement tag.
+        /// Whether new streams may be placed on this server. A leaving node loses its placement tag.
         accepts_streams: bool,
         /// Whether the config includes the client gate file, which controls whether clients are admitted.
         has_client_gate: bool,
@@ -46,14 +46,15 @@ pub enum ServerRole<'a> {
     Witness,
     /// The admin server, which has no JetStream and only relays administrative requests.
     Admin,
-    /// The ingress server, which has no JetStream. It accepts only these external users and presents this certificate.
+    /// The ingress server, which has no JetStream. It accepts only the external users in `users` and presents the `tls`
+    /// certificate.
     Ingress { users: &'a [ExternalUser], tls: &'a TlsFiles },
 }
 
 /// Credentials with which a server connects to its peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RouteDialCredentials<'a> {
-    /// User and password.
+    /// User and password for outgoing routes.
     pub credentials: &'a Credentials,
     /// Suffix of the route URL. A different suffix makes the server treat the URL as new.
     pub url_suffix: &'static str,
@@ -83,13 +84,13 @@ pub struct ClusterConfig<'a> {
     pub tls: Option<&'a TlsFiles>,
 }
 
-/// A rendered configuration. The routes are kept separately, because a server handles each one individually on reload.
-/// The type has no `Debug`, because it contains passwords.
+/// A rendered nats-server configuration. The routes are kept separately, because a server handles each one individually
+/// on reload. The type has no `Debug`, because it contains passwords.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RenderedConfig {
-    /// The text before and after the route list.
+    /// The nats-server config text before and after the route list.
     pub(crate) without_routes: (String, String),
-    /// The routes, in the order in which they are listed.
+    /// The routes, in the order in which the nats-server config lists them.
     pub routes: Vec<RouteUrl>,
 }
 
@@ -114,7 +115,7 @@ impl RenderedConfig {
     }
 }
 
-/// Wraps a text that has no routes.
+/// Wraps a config text that has no routes.
 impl From<String> for RenderedConfig {
     fn from(text: String) -> Self {
         Self { without_routes: (text, String::new()), routes: Vec::new() }
@@ -122,7 +123,7 @@ impl From<String> for RenderedConfig {
 }
 
 impl NatsConfig<'_> {
-    /// Renders the configuration. The output is deterministic.
+    /// Renders the nats-server configuration. The output is deterministic.
     pub fn render(&self) -> RenderedConfig {
         let mut text = ConfigWriter::default();
         text.comment("written by forest-agent; changes are overwritten");
@@ -240,7 +241,7 @@ fn quoted_path((path, _): &(PathBuf, Secret)) -> String {
 }
 
 /// Renders the users and TLS settings for external clients. There are no other users, because nothing else sends
-/// requests to this server.
+/// requests to the ingress server.
 fn render_external_clients(text: &mut ConfigWriter, users: &[ExternalUser], tls: &TlsFiles) {
     text.block("authorization", |block| {
         block.line("users: [");
@@ -286,7 +287,7 @@ fn render_credentials(credentials: &Credentials) -> String {
 struct ConfigWriter {
     text: String,
     depth: usize,
-    /// Byte offset at which the routes are inserted.
+    /// Byte offset in the config text at which the routes are inserted.
     routes_offset: Option<usize>,
 }
 

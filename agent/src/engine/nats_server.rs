@@ -16,7 +16,7 @@ use crate::fault::Fault;
 use crate::service_user::ServiceUser;
 use crate::supervisor::ChildCommand;
 
-/// Name of the config file in `runtime_dir`.
+/// Name of nats-server's config file in `runtime_dir`.
 pub const CONFIG_FILE_NAME: &str = "nats-server.conf";
 
 /// Name of the client gate file, which the config includes from the same directory. It controls whether clients are

@@ -21,7 +21,7 @@ use crate::fault::Fault;
 use crate::network::netlink;
 use crate::supervisor::ChildCommand;
 
-/// File name of the registry view in `runtime_dir`.
+/// Name of the file in `runtime_dir` that lists this node and its peers for NimsForest.
 pub const REGISTRY_VIEW_FILE_NAME: &str = "registry.json";
 
 /// Paths that are passed to NimsForest.
@@ -45,7 +45,7 @@ pub fn command(paths: NimsforestPaths<'_>) -> ChildCommand {
     env.into_iter().fold(command, |command, (name, path)| command.env(name, path))
 }
 
-/// Whether a node without peers opens its cluster port.
+/// Whether a NimsForest node without peers opens its cluster port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SingleNodeMode {
     /// Start without the cluster port. This is required while no other server can form a quorum with it, because a
@@ -55,8 +55,8 @@ pub enum SingleNodeMode {
     OpenClusterPort,
 }
 
-/// Renders the registry view for `node` and its `peers`. `own_address` is the node's address in the registry, and
-/// `first_address` is the address that NimsForest takes as its own (see `first_ipv6`).
+/// Renders the registry view (NimsForest's peer list file) for `node` and its `peers`. `own_address` is the node's
+/// address in the registry, and `first_address` is the address that NimsForest takes as its own (see `first_ipv6`).
 ///
 /// Peers keep their order, and their addresses are normalized. A peer with one of this node's addresses is stale and is
 /// omitted, because NimsForest would connect to itself.
@@ -94,7 +94,7 @@ pub fn first_ipv6(addresses: impl IntoIterator<Item = IpAddr>) -> Option<Ipv6Add
     })
 }
 
-/// Returns `first_ipv6` of this host's addresses.
+/// Returns this host's first non-loopback IPv6 address, which NimsForest takes as its own.
 ///
 /// # Errors
 /// Fails with [`Reason::NimsforestNoAddress`] if there is no such address or the interfaces cannot be listed.

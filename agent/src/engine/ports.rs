@@ -12,13 +12,13 @@ use procfs::process::{FDInfo, FDTarget, Process, all_processes};
 /// The process that listens on a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortOwner {
-    /// An identified process.
+    /// The port is held by a process whose pid and name are known.
     Process {
         pid: u32,
         /// The kernel's name for the process, at most 15 bytes before escaping.
         name: String,
     },
-    /// A process that the agent has no permission to identify.
+    /// The port is held by a process that the agent has no permission to identify.
     Unidentified,
 }
 

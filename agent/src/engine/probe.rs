@@ -15,9 +15,9 @@ use crate::node::EngineProbeResult;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProbeTarget {
     pub node: NodeId,
-    /// Monitoring address. An unspecified address is probed on loopback.
+    /// The engine's HTTP monitoring address. An unspecified address is probed on loopback.
     pub monitor: SocketAddr,
-    /// Client address. With `None` it is taken from `/varz`, because NimsForest picks a random port.
+    /// The engine's client address. With `None` it is taken from `/varz`, because NimsForest picks a random port.
     pub client: Option<SocketAddr>,
 }
 
@@ -26,7 +26,7 @@ pub struct ProbeTarget {
 pub struct EngineProbe {
     monitor: MonitoringClient,
     nats_client: CachedClient,
-    /// Last known client address.
+    /// Last known client address of the engine.
     client_address: Option<SocketAddr>,
     /// Pid of the probed process.
     pid: Option<u32>,
@@ -43,12 +43,12 @@ impl EngineProbe {
         Ok(Self { monitor, nats_client, client_address: None, pid: None, discovered_port: None })
     }
 
-    /// Sets the pid that the next probe refers to.
+    /// Sets the pid of the engine process that the next health probe checks.
     pub fn set_pid(&mut self, pid: Option<u32>) {
         self.pid = pid;
     }
 
-    /// Runs all requests and returns their results. Cancel safe.
+    /// Sends all health probe requests to the engine and returns their results. Cancel safe.
     ///
     /// `/varz` is requested only once the server listens, because the server caches the client port of its first
     /// response. Other callers may still have requested it too early.
@@ -138,8 +138,8 @@ impl EngineProbe {
     }
 }
 
-/// Returns the client address. Returns `None` unless the expected server responded, because the port is otherwise
-/// unknown or belongs to another server.
+/// Returns the engine's client address. Returns `None` unless the expected server responded, because the port is
+/// otherwise unknown or belongs to another server.
 fn resolve_client_address(target: &ProbeTarget, varz: &Result<Varz, RequestError>) -> Option<SocketAddr> {
     let varz = varz.as_ref().ok().filter(|varz| varz.server_name == target.node.as_str())?;
     Some(target.client.unwrap_or_else(|| {
@@ -155,13 +155,13 @@ fn starting_error(error: &str) -> RequestError {
 fn no_leader_error() -> RequestError {
     RequestError {
         request: "$JS.API".to_owned(),
-        cause: "skipped because /jsz reports no meta leader".to_owned(),
+        cause: "probe skipped because /jsz reports no meta leader".to_owned(),
     }
 }
 
 fn skipped_error() -> RequestError {
     RequestError {
         request: "client round trip".to_owned(),
-        cause: "skipped because this node's server did not respond on the monitoring port".to_owned(),
+        cause: "probe skipped because this node's server did not respond on the monitoring port".to_owned(),
     }
 }

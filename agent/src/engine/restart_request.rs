@@ -6,10 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 
-/// The processes to restart.
+/// The engine and witness processes that the operator has asked to restart.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestartRequest {
-    /// Pid of the engine.
+    /// Pid of the engine process to restart.
     pub engine: u32,
     /// Pid of the witness, which is restarted once the new engine is healthy.
     pub witness: Option<u32>,

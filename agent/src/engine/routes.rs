@@ -22,8 +22,8 @@ use forest_core::cluster_record::{ClusterRecord, Credentials};
 
 use crate::engine::nats_config::{RenderedConfig, RouteDialCredentials, RouteUrl};
 
-/// Suffix of URLs with the new credentials while the old ones are still listed. It is an empty path and has no other
-/// effect.
+/// Suffix of route URLs with the new credentials during a password rotation, while the old ones are still listed. It is
+/// an empty path and has no other effect.
 const NEW_URL_SUFFIX: &str = "/";
 
 /// Returns the credentials for an engine's routes. `new_password_only` means that a route was missing after the old
@@ -55,8 +55,8 @@ fn route_targets(config: &RenderedConfig) -> BTreeSet<SocketAddr> {
     config.routes.iter().map(|route| route.target).collect()
 }
 
-/// Returns whether a server that has loaded `loaded` must reload to get `desired`. `all_routes_up` is whether it has a
-/// route to every node.
+/// Returns whether a server that has loaded the config `loaded` must reload to get the config `desired`.
+/// `all_routes_up` is whether it has a route to every node.
 pub fn needs_reload(loaded: &RenderedConfig, desired: &RenderedConfig, all_routes_up: bool) -> bool {
     let differs_only_in_urls = loaded.without_routes() == desired.without_routes()
         && route_targets(loaded) == route_targets(desired);

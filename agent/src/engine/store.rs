@@ -15,22 +15,22 @@ use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 
-/// Subdirectory that a server creates in its `store_dir`.
+/// Subdirectory that a nats-server creates in its `store_dir`.
 const STORE_SUBDIR: &str = "jetstream";
 /// Location of the meta group's data, relative to `store_dir`.
 const META_GROUP_SUBDIR: &str = "jetstream/$SYS/_js_/_meta_";
 
-/// The kind of data in a store.
+/// The kind of data in a JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreKind {
-    /// No streams and no meta group data.
+    /// The JetStream store has no streams and no meta group data.
     Empty,
-    /// Initialized by a server in cluster mode, but with no meta group log or snapshot. The server never joined, or a
-    /// power cut lost its last writes.
+    /// The store was initialized by a server in cluster mode, but with no meta group log or snapshot. The server never
+    /// joined, or a power cut lost its last writes.
     NeverJoined,
     /// The store of a meta group member.
     Clustered,
-    /// Streams of a standalone server. A clustered server would delete them.
+    /// The store holds the streams of a standalone server. A clustered server would delete them.
     Standalone,
 }
 
@@ -59,7 +59,7 @@ pub fn move_aside(dir: &Path, label: &str) -> Result<Option<PathBuf>, Fault> {
     Ok(Some(destination))
 }
 
-/// Returns an unused path to which a store can be moved.
+/// Returns an unused path to which a JetStream store can be moved.
 pub fn unused_path(dir: &Path, label: &str) -> PathBuf {
     let names = (0..).map(|n| dir.join(format!("{STORE_SUBDIR}.{label}-{n}")));
     names.into_iter().find(|path| !path.exists()).unwrap_or_default()
@@ -107,7 +107,7 @@ pub fn disk_usage(dir: &Path) -> Result<u64, Fault> {
     Ok(bytes)
 }
 
-/// Returns whether `dir` contains a non-empty log block or snapshot.
+/// Returns whether `dir` contains a non-empty Raft log block or snapshot.
 fn has_raft_data(dir: &Path) -> Result<bool, Fault> {
     for path in list_dir(dir)? {
         let is_raft_file =

@@ -20,9 +20,9 @@ use crate::fault::Fault;
 use crate::signals::with_signals_unblocked;
 use crate::supervisor::PreStartHook;
 
-/// Timeout of `--version`, which takes milliseconds on a healthy host.
+/// Timeout of running a server binary with `--version`, which takes milliseconds on a healthy host.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of the version line, in bytes.
+/// Maximum length of the line that a server binary prints for `--version`, in bytes.
 const MAX_VERSION_LINE_BYTES: u64 = 200;
 
 /// Cache of binary versions. An entry is valid until its file changes. Clones share the cache.
@@ -119,8 +119,8 @@ fn query_version(binary: &Path) -> Result<Option<NatsVersion>, Fault> {
     }
 }
 
-/// Reads the first line on a separate thread, because pipe reads have no timeout. The thread ends at the latest when
-/// the last writer closes the pipe.
+/// Reads the first line of a child's output on a separate thread, because pipe reads have no timeout. The thread ends
+/// at the latest when the last writer closes the pipe.
 fn read_first_line(mut reader: impl io::BufRead + Send + 'static) -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {

@@ -11,13 +11,13 @@ use super::policy::{FirewallPolicy, PortAccess};
 use super::simulate::{BaseChain, NftRuleset, PacketVerdict, SimulatedPacket};
 use super::table;
 
-/// A third-party chain that drops traffic which the policy allows.
+/// A third-party nftables chain that drops traffic which the agent's firewall policy allows.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BlockingChain {
     pub family: String,
     pub table: String,
     pub chain: String,
-    /// The TCP ports that the chain blocks.
+    /// The TCP ports that the third-party nftables chain blocks.
     pub ports: BTreeSet<u16>,
 }
 
@@ -57,8 +57,8 @@ fn blocked_ports_of(
     }
 }
 
-/// Returns the packets that must be accepted: from each peer on restricted ports, and from an unknown source on open
-/// ports.
+/// Returns the simulated packets that the firewall must accept: from each peer on restricted ports, and from an unknown
+/// source on open ports.
 fn required_packets(policy: &FirewallPolicy, own_ip: Option<IpAddr>) -> Vec<SimulatedPacket> {
     let from_peers = policy.peers.iter().map(|ip| (ip.is_ipv6(), Some(*ip)));
     let unknown_source = own_ip.map(|own_ip| (own_ip.is_ipv6(), None));

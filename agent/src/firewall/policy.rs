@@ -17,7 +17,7 @@ const MAX_EXTRA_PEER_ADDRESSES: usize = 1024;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PortAccess {
     Any,
-    /// The forest's other nodes, plus these networks.
+    /// The firewall admits the forest's other nodes, plus these networks.
     PeersAndNetworks(Vec<IpNet>),
     LoopbackOnly,
 }
@@ -25,7 +25,7 @@ pub enum PortAccess {
 /// A set of ports and the sources that may connect to them. Each port is in at most one set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortRule {
-    /// The purpose of the ports, used as the comment on the generated rules.
+    /// The purpose of the ports, used as the comment on the generated firewall rules.
     pub name: &'static str,
     pub ports: BTreeSet<u16>,
     pub sources: PortAccess,
@@ -40,8 +40,8 @@ pub struct FirewallPolicy {
 }
 
 impl FirewallPolicy {
-    /// Builds this node's policy, with the peers listed in `registry`. `engine_port` is the client port that the engine
-    /// reports.
+    /// Builds this node's firewall policy, with the peers listed in `registry`. `engine_port` is the client port that
+    /// the engine reports.
     pub fn for_node(settings: &AgentSettings, registry: Option<&Registry>, engine_port: Option<u16>) -> Self {
         let listen = settings.listen;
         let witness = settings.witness_listen();
@@ -81,8 +81,8 @@ impl FirewallPolicy {
         }
     }
 
-    /// Adds the ports of the ingress server. External clients may connect from the networks in `from`, or from anywhere
-    /// if it is `None`.
+    /// Adds the ports of the ingress server to the firewall policy. External clients may connect from the networks in
+    /// `from`, or from anywhere if it is `None`.
     pub fn with_ingress(mut self, ingress: AuxServerAddresses, from: Option<&[String]>) -> Self {
         let network =
             |text: &String| text.parse().ok().or_else(|| Some(IpNet::from(text.parse::<IpAddr>().ok()?)));
@@ -101,14 +101,14 @@ impl FirewallPolicy {
         self
     }
 
-    /// Returns every port that the policy covers.
+    /// Returns every port that the firewall policy covers.
     #[cfg(test)]
     pub fn ports(&self) -> BTreeSet<u16> {
         self.rules.iter().flat_map(|rule| rule.ports.iter().copied()).collect()
     }
 }
 
-/// Assigns each port to the first rule that lists it, because servers on different addresses may share a port.
+/// Assigns each port to the first firewall rule that lists it, because servers on different addresses may share a port.
 fn dedup_ports<const N: usize>(rules: [(&'static str, BTreeSet<u16>, PortAccess); N]) -> Vec<PortRule> {
     let mut taken = BTreeSet::new();
     let keep_unassigned = |(name, mut ports, sources): (_, BTreeSet<u16>, _)| {

@@ -10,38 +10,38 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde_json::Value;
 
-/// The kernel's maximum depth of nested jumps.
+/// The kernel's maximum depth of nested jumps between nftables chains.
 const MAX_JUMP_DEPTH: usize = 16;
 
 /// The first packet of a TCP connection from another machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SimulatedPacket {
-    /// The destination port.
+    /// The destination port of the simulated packet.
     pub port: u16,
-    /// Whether the packet is IPv6.
+    /// Whether the simulated packet is IPv6.
     pub v6: bool,
-    /// The source address, or `None` if it is unknown.
+    /// The simulated packet's source address, or `None` if it is unknown.
     pub from: Option<IpAddr>,
 }
 
-/// The set of possible verdicts for a packet. More than one flag is set if the outcome is uncertain.
+/// The set of possible firewall verdicts for a packet. More than one flag is set if the outcome is uncertain.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PacketVerdict {
-    /// The packet may be accepted.
+    /// The firewall may accept the packet.
     pub accepted: bool,
-    /// The packet may be dropped or rejected.
+    /// The firewall may drop or reject the packet.
     pub dropped: bool,
-    /// The packet may continue to the next rule.
+    /// The packet may continue to the next nftables rule.
     passed: bool,
-    /// The packet may return to the calling chain.
+    /// The packet may return to the calling nftables chain.
     returned: bool,
 }
 
 impl PacketVerdict {
     const NONE: Self = Self { accepted: false, dropped: false, passed: false, returned: false };
-    /// The packet is certain to be dropped.
+    /// The firewall is certain to drop the packet.
     pub const DROPPED: Self = Self { dropped: true, ..Self::NONE };
-    /// The packet is certain to be accepted.
+    /// The firewall is certain to accept the packet.
     pub const ACCEPTED: Self = Self { accepted: true, ..Self::NONE };
     const PASSED: Self = Self { passed: true, ..Self::NONE };
     const RETURNED: Self = Self { returned: true, ..Self::NONE };
@@ -56,24 +56,24 @@ impl PacketVerdict {
         }
     }
 
-    /// Combines this verdict with that of the next rule, if the packet can reach it.
+    /// Combines one nftables rule's verdict with that of the next rule, if the packet can reach it.
     fn then(self, next: Self) -> Self {
         if self.passed { Self { passed: false, ..self }.union(next) } else { self }
     }
 
-    /// Converts the verdict of a whole chain into the verdict of the rule that jumped to it.
+    /// Converts the verdict of a whole nftables chain into the verdict of the rule that jumped to it.
     fn after_chain(self) -> Self {
         Self { passed: self.passed || self.returned, returned: false, ..self }
     }
 }
 
-/// Whether a condition matches, or `None` if that cannot be determined.
+/// Whether an nftables rule's condition matches a packet, or `None` if that cannot be determined.
 type MatchResult = Option<bool>;
 
-/// A chain that is attached to a netfilter hook.
+/// An nftables chain that is attached to a netfilter hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseChain<'a> {
-    /// The address family: `inet`, `ip` or `ip6`.
+    /// The nftables chain's address family: `inet`, `ip` or `ip6`.
     pub family: &'a str,
     pub table: &'a str,
     pub name: &'a str,
@@ -91,7 +91,7 @@ pub struct NftRuleset<'a> {
 }
 
 impl<'a> NftRuleset<'a> {
-    /// Builds the index from the objects of the listing's `nftables` array.
+    /// Indexes a ruleset, given the objects of the `nftables` array that `nft -j list ruleset` prints.
     pub fn from_objects(objects: impl IntoIterator<Item = &'a Value>) -> Self {
         let mut ruleset = Self::default();
         for object in objects {
@@ -118,7 +118,7 @@ impl<'a> NftRuleset<'a> {
         ruleset
     }
 
-    /// Returns the filter chains on the input hook.
+    /// Returns the nftables filter chains on the input hook.
     pub fn input_chains(&self) -> &[BaseChain<'a>] {
         &self.input_chains
     }
@@ -158,7 +158,7 @@ impl<'a> NftRuleset<'a> {
         result.after_chain()
     }
 
-    /// Evaluates one rule's statements from left to right, until one does not match or gives a verdict.
+    /// Evaluates one nftables rule's statements from left to right, until one does not match or gives a verdict.
     fn evaluate_rule(
         &self,
         chain_key: ObjectKey<'a>,
@@ -212,7 +212,7 @@ impl<'a> NftRuleset<'a> {
         PacketVerdict::PASSED
     }
 
-    /// Evaluates a verdict map.
+    /// Evaluates an nftables verdict map for a simulated packet.
     fn evaluate_verdict_map(
         &self,
         chain_key: ObjectKey<'a>,
@@ -287,7 +287,7 @@ impl<'a> NftRuleset<'a> {
         }
     }
 
-    /// Returns whether any value in `right` passes `test`.
+    /// Returns whether any value on the right-hand side of an nftables match passes `test`.
     fn any_element_matches(
         &self,
         chain_key: ObjectKey<'a>,

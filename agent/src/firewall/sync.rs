@@ -21,7 +21,7 @@ pub struct FirewallSync {
     listing_mismatch: Arc<Mutex<Option<ListingMismatch>>>,
 }
 
-/// A mismatch between the table that was written and how nft then listed it. Other nft versions may list it
+/// A mismatch between the nftables table that was written and how nft then listed it. Other nft versions may list it
 /// differently.
 ///
 /// A single mismatch could also be a concurrent change by another process. If the next write gives the same mismatch,
@@ -34,7 +34,8 @@ struct ListingMismatch {
 }
 
 impl ListingMismatch {
-    /// Returns the mismatch after `written` was written and then listed as `listed`, or `None` if the two are equal.
+    /// Returns the mismatch after the nftables table `written` was written and then listed as `listed`, or `None` if
+    /// the two are equal.
     fn detect(last: Option<&Self>, written: NftTable, listed: NftTable) -> Option<Self> {
         let repeated = last.is_some_and(|last| last.written == written && last.listed == listed);
         (written != listed).then_some(Self { written, listed, repeated })
@@ -66,7 +67,7 @@ impl FirewallDiff {
         self.observed.as_ref().map_or(0, NftTable::rule_count) + self.ufw_rules
     }
 
-    /// Describes the changes that applying the policy would make.
+    /// Describes the changes that applying the firewall policy would make.
     pub fn describe_changes(&self, tag: &str) -> String {
         let mut changes = Vec::new();
         match &self.observed {
@@ -83,8 +84,8 @@ impl FirewallDiff {
                 };
                 let allowed = list(self.desired.peers(), &observed.peers());
                 let blocked = list(observed.peers(), &self.desired.peers());
-                changes.extend((!allowed.is_empty()).then(|| format!("would allow {allowed}")));
-                changes.extend((!blocked.is_empty()).then(|| format!("would block {blocked}")));
+                changes.extend((!allowed.is_empty()).then(|| format!("the firewall would allow {allowed}")));
+                changes.extend((!blocked.is_empty()).then(|| format!("the firewall would block {blocked}")));
                 if changes.is_empty() {
                     changes.push(format!("table {TABLE_FAMILY} {tag} has drifted; would replace its rules"));
                 }
@@ -104,12 +105,12 @@ impl FirewallSync {
         Self { tag: tag.into(), tools, listing_mismatch: Arc::default() }
     }
 
-    /// Returns the tag that identifies the agent's rules.
+    /// Returns the tag that identifies the agent's firewall rules.
     pub fn tag(&self) -> &str {
         &self.tag
     }
 
-    /// Compares the observed rules with the rules that `policy` requires.
+    /// Compares the machine's firewall rules with the rules that `policy` requires.
     pub async fn compare(&self, policy: &FirewallPolicy) -> Result<FirewallDiff, Fault> {
         let desired = NftTable::from_policy(&self.tag, policy);
         let observed = self.read_table().await?;
@@ -126,7 +127,7 @@ impl FirewallSync {
         Ok(FirewallDiff { desired, observed, table_in_sync, ufw, ufw_rules })
     }
 
-    /// Applies `policy` where the rules have drifted, and returns a one-line summary.
+    /// Applies `policy` where the firewall rules have drifted, and returns a one-line summary.
     pub async fn apply(&self, policy: &FirewallPolicy) -> Result<String, Fault> {
         let diff = self.compare(policy).await?;
         if !diff.table_in_sync {
@@ -141,7 +142,7 @@ impl FirewallSync {
         Ok(format!("{} rules active in table {TABLE_FAMILY} {}", diff.desired.rule_count(), self.tag))
     }
 
-    /// Removes all of the agent's rules and no others. Returns whether there was anything to remove.
+    /// Removes all of the agent's firewall rules and no others. Returns whether there was anything to remove.
     pub async fn remove_rules(&self) -> Result<bool, Fault> {
         let table_exists = self.read_table().await?.is_some();
         if table_exists {
@@ -152,12 +153,12 @@ impl FirewallSync {
         Ok(table_exists || !plan.is_empty())
     }
 
-    /// Returns whether the agent's table or any of its ufw rules exists.
+    /// Returns whether the agent's nftables table or any of its ufw rules exists.
     pub async fn has_rules(&self) -> Result<bool, Fault> {
         Ok(self.read_table().await?.is_some() || !self.read_ufw()?.1.managed.is_empty())
     }
 
-    /// Checks that no third-party chain drops traffic which `policy` allows.
+    /// Checks that no third-party nftables chain drops traffic which `policy` allows.
     ///
     /// # Errors
     /// Fails with `firewall_blocked_by_other` and the name of the chain if one does. Also fails if the rule set cannot

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::policy::{FirewallPolicy, PortAccess, PortRule};
 
-/// The table's family: both IPv4 and IPv6.
+/// The address family of the agent's nftables table: both IPv4 and IPv6.
 pub const TABLE_FAMILY: &str = "inet";
 /// Address and port of the cloud metadata service. It serves the machine's user data, which contains secrets.
 const METADATA_ENDPOINT: (&str, u16) = ("169.254.169.254", 80);
@@ -24,7 +24,7 @@ pub struct NftTable {
 }
 
 impl NftTable {
-    /// Builds the table `name` that enforces `policy`.
+    /// Builds the nftables table `name` that enforces `policy`.
     pub fn from_policy(name: &str, policy: &FirewallPolicy) -> Self {
         let mut objects =
             vec![peer_set(name, "peers4", policy, false), peer_set(name, "peers6", policy, true)];
@@ -69,18 +69,18 @@ impl NftTable {
         Ok(found.then(|| Self { name: name.to_owned(), objects: normalize_objects(objects) }))
     }
 
-    /// Returns the number of rules in the table.
+    /// Returns the number of rules in the nftables table.
     pub fn rule_count(&self) -> usize {
         self.objects.iter().filter(|object| object.get("rule").is_some()).count()
     }
 
-    /// Returns the addresses in the table's peer sets.
+    /// Returns the addresses in the nftables table's peer sets.
     pub fn peers(&self) -> BTreeSet<&str> {
         let sets = self.objects.iter().filter_map(|object| object["set"]["elem"].as_array());
         sets.flatten().filter_map(Value::as_str).collect()
     }
 
-    /// Returns a transaction that atomically replaces any table of the same name with this one.
+    /// Returns an nftables transaction that atomically replaces any table of the same name with this one.
     pub fn replace_transaction(&self) -> String {
         let objects = self.objects.iter().map(|object| json!({"add": object}));
         let commands: Vec<_> =
@@ -89,12 +89,12 @@ impl NftTable {
     }
 }
 
-/// Returns a transaction that deletes the table `name`. It also succeeds if the table does not exist.
+/// Returns an nftables transaction that deletes the table `name`. It also succeeds if the table does not exist.
 pub fn delete_transaction(name: &str) -> String {
     json!({"nftables": delete_commands(name)}).to_string()
 }
 
-/// Returns the commands that delete a table. They add it first, because deleting a missing table fails.
+/// Returns the nftables commands that delete a table. They add it first, because deleting a missing table fails.
 fn delete_commands(name: &str) -> [Value; 2] {
     [add_table(name), json!({"delete": {"table": {"family": TABLE_FAMILY, "name": name}}})]
 }
@@ -114,8 +114,8 @@ fn peer_set(table: &str, name: &str, policy: &FirewallPolicy, v6: bool) -> Value
     json!({"set": set})
 }
 
-/// Returns the rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open to all
-/// get no rules.
+/// Returns the nftables rules for one set of ports: accept the allowed sources, then drop the rest. Ports that are open
+/// to all get no rules.
 fn render_port_rule(table: &str, port_rule: &PortRule) -> Vec<Value> {
     let ports = || match_expr("==", &payload("tcp", "dport"), &json!({"set": port_rule.ports}));
     let rule = |source: Option<Value>, verdict| {
@@ -159,8 +159,8 @@ fn match_expr(op: &str, left: &Value, right: &Value) -> Value {
     json!({"match": {"op": op, "left": left, "right": right}})
 }
 
-/// Normalizes the objects and sorts them: sets, chains, rules, then any other kind. Rules keep their order within a
-/// chain.
+/// Normalizes nftables JSON objects and sorts them: sets, chains, rules, then any other kind. Rules keep their order
+/// within a chain.
 fn normalize_objects(objects: Vec<Value>) -> Vec<Value> {
     let mut objects: Vec<Value> = objects.into_iter().map(normalize_value).collect();
     objects.sort_by_cached_key(|object| {
@@ -172,7 +172,7 @@ fn normalize_objects(objects: Vec<Value>) -> Vec<Value> {
     objects
 }
 
-/// Normalizes a value: removes handles, sorts unordered lists and rewrites addresses in canonical form.
+/// Normalizes an nftables JSON value: removes handles, sorts unordered lists and rewrites addresses in canonical form.
 fn normalize_value(value: Value) -> Value {
     match value {
         Value::Object(map) => {

@@ -24,23 +24,23 @@ const UFW_RULES_PATHS: [&str; 2] = ["/etc/ufw/user.rules", "/etc/ufw/user6.rules
 /// A failure to run `nft` or `ufw`.
 #[derive(Debug, thiserror::Error)]
 pub enum FirewallToolError {
-    /// The binary is not in `PATH`.
+    /// The `nft` or `ufw` binary is not in `PATH`.
     #[error("{binary} is not installed")]
     Missing { binary: &'static str },
-    /// The binary could not be run.
+    /// The `nft` or `ufw` binary could not be run.
     #[error("failed to run {}", path.display())]
     Run { path: PathBuf, source: io::Error },
-    /// The command timed out.
+    /// The `nft` or `ufw` command timed out.
     #[error("`{binary} {args}` timed out after {} s", COMMAND_TIMEOUT.as_secs())]
     TimedOut {
         binary: &'static str,
-        /// The command's arguments.
+        /// The arguments of the firewall command that timed out.
         args: String,
     },
     #[error("`{binary} {args}` failed: {stderr}")]
     Failed {
         binary: &'static str,
-        /// The command's arguments.
+        /// The arguments of the firewall command that failed.
         args: String,
         /// The first non-empty line of the command's stderr.
         stderr: String,
@@ -48,7 +48,7 @@ pub enum FirewallToolError {
 }
 
 impl FirewallToolError {
-    /// Returns whether the command failed because the requested object does not exist.
+    /// Returns whether the `nft` command failed because the requested object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Failed { stderr, .. } if stderr.contains("No such file or directory"))
     }
@@ -70,7 +70,8 @@ impl FirewallToolError {
 }
 
 impl From<FirewallToolError> for Fault {
-    /// Hides the message from untrusted callers, because it may contain the addresses of other nodes.
+    /// Converts a firewall tool error to a fault and hides its message from untrusted callers, because it may contain
+    /// the addresses of other nodes.
     fn from(err: FirewallToolError) -> Self {
         let reason = err.reason();
         Self::new(reason, format_chain(&err)).with_public_message(reason.meaning().trim())
@@ -100,7 +101,7 @@ pub struct SystemFirewallTools {
 }
 
 impl SystemFirewallTools {
-    /// Creates an instance that looks up binaries in `path`, a value of the `PATH` variable.
+    /// Creates a runner for `nft` and `ufw` that looks up binaries in `path`, a value of the `PATH` variable.
     pub fn new(path: Option<&OsStr>) -> Self {
         Self { path: path.map(ToOwned::to_owned) }
     }
@@ -185,7 +186,7 @@ fn read_optional(path: &Path) -> Result<Option<String>, Fault> {
 /// Returns the first non-empty line of `stderr`, without nft's location and `Error:` prefixes.
 fn first_error_line(stderr: &[u8]) -> String {
     let text = String::from_utf8_lossy(stderr);
-    let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("no error output");
+    let line = text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or("the command printed no error output");
     line.trim_start_matches("internal:0:0-0: ").trim_start_matches("Error: ").to_owned()
 }
 
@@ -193,7 +194,7 @@ fn first_error_line(stderr: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    /// The messages are real output of nft 1.0.6.
+    /// The error messages in this test are real output of nft 1.0.6.
     #[test]
     fn nft_error_messages_map_to_reason_codes() {
         for (stderr, reason) in [

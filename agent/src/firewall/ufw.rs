@@ -14,7 +14,7 @@ use super::policy::{FirewallPolicy, PortAccess};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct UfwRule {
     pub ports: BTreeSet<u16>,
-    /// The source network, or `None` for any source.
+    /// The source network that the ufw rule allows, or `None` for any source.
     pub from: Option<IpNet>,
 }
 
@@ -22,16 +22,16 @@ pub struct UfwRule {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UfwPlan {
     pub add: BTreeSet<UfwRule>,
-    /// The agent's rules that must be deleted.
+    /// The agent's ufw rules that must be deleted.
     pub delete: BTreeSet<UfwRule>,
 }
 
 /// The current rules of ufw.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UfwRules {
-    /// Rules that have the agent's comment.
+    /// The ufw rules that the agent created, recognized by their comment.
     pub managed: BTreeSet<UfwRule>,
-    /// Rules that do not have the agent's comment.
+    /// The ufw rules that lack the agent's comment and so belong to someone else.
     pub unmanaged: BTreeSet<UfwRule>,
 }
 
@@ -54,7 +54,7 @@ impl UfwRules {
         observed
     }
 
-    /// Returns the changes that add the missing rules of `desired` and delete all other rules of the agent.
+    /// Returns the changes that add the missing ufw rules of `desired` and delete all other rules of the agent.
     pub fn plan(&self, desired: &BTreeSet<UfwRule>) -> UfwPlan {
         let add =
             desired.iter().filter(|rule| !self.managed.contains(rule) && !self.unmanaged.contains(rule));
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     const TAG: &str = "forest_agent_ab";
-    /// A rule file as written by ufw 0.36.2.
+    /// A firewall rule file as written by ufw 0.36.2.
     const RULES_FILE: &str = "*filter
 ### RULES ###
 
@@ -176,7 +176,7 @@ mod tests {
     }
 
     proptest! {
-        /// The rules allow only TCP to the forest's ports, and every peer can reach the route port.
+        /// The generated ufw rules allow only TCP to the forest's ports, and every peer can reach the route port.
         #[test]
         fn desired_rules_cover_only_forest_ports_and_allow_every_peer(peers in proptest::collection::btree_set(any::<IpAddr>(), 0..6)) {
             let nodes: Vec<_> =

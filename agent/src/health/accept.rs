@@ -34,7 +34,7 @@ const LISTEN_BACKLOG: u32 = 4096;
 /// Delay after an accept error that may be a temporary shortage of resources.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Connection limits and timeouts of the port.
+/// Connection limits and timeouts of the health endpoint's HTTP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ListenerLimits {
     connections: ConnLimits,
@@ -42,8 +42,8 @@ pub(super) struct ListenerLimits {
 }
 
 impl ListenerLimits {
-    /// Returns the limits for a process that may open `descriptors` descriptors. At least half are reserved for the
-    /// engine, the share and the registry, however many clients request `/health`.
+    /// Returns the health port's connection limits for a process that may open `descriptors` descriptors. At least half
+    /// are reserved for the engine, the share and the registry, however many clients request `/health`.
     fn for_descriptor_limit(descriptors: u64) -> Self {
         let half = usize::try_from(descriptors / 2).unwrap_or(usize::MAX);
         Self {
@@ -52,7 +52,7 @@ impl ListenerLimits {
         }
     }
 
-    /// Returns the limits for this process's descriptor limit.
+    /// Returns the health port's connection limits for this process's file descriptor limit.
     pub(super) fn for_process() -> Self {
         // `None` means unlimited.
         Self::for_descriptor_limit(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
@@ -97,7 +97,7 @@ fn is_client_disconnect(err: &io::Error) -> bool {
     matches!(err.kind(), ConnectionAborted | ConnectionRefused | ConnectionReset)
 }
 
-/// The open connections and the tasks that serve them.
+/// The open connections to the health port and the tasks that serve them.
 struct ConnectionTasks {
     limiter: ConnLimiter<Id>,
     handles: HashMap<Id, AbortHandle>,
@@ -113,7 +113,7 @@ impl ConnectionTasks {
         Self { limiter, handles: HashMap::new(), tasks: JoinSet::new(), limits, app, tls }
     }
 
-    /// Serves a new connection, closing another one if a limit is reached.
+    /// Serves a new connection, closing another one if a connection limit is reached.
     async fn admit(&mut self, stream: TcpStream, peer: SocketAddr) {
         while let Some(finished) = self.tasks.try_join_next_with_id() {
             self.remove_finished(finished);

@@ -14,7 +14,7 @@ use crate::nats::monitor::install_crypto_provider;
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 const GET_REQUEST: &[u8] = b"GET / HTTP/1.1\r\nHost: x\r\n\r\n";
 
-/// A test server with configurable limits and timeouts.
+/// A HTTP server for health port tests, with configurable connection limits and timeouts.
 struct TestServer {
     address: SocketAddr,
     task: tokio::task::JoinHandle<Infallible>,
@@ -25,7 +25,7 @@ impl TestServer {
         Self::with_certificate(max_total, max_per_address, timeouts, "/nowhere".into()).await
     }
 
-    /// Starts a server that uses the certificate in the given file.
+    /// Starts a test HTTP server that uses the certificate in the given file.
     async fn with_certificate(
         max_total: usize,
         max_per_address: usize,

@@ -9,7 +9,7 @@ use serde::Deserialize;
 
 use crate::node::EventRecord;
 
-/// Request timeout. It is short because the agent responds from memory.
+/// Timeout of an HTTP request to an agent. It is short because the agent responds from memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum response size in bytes. Any server could be listening at the address in a registry entry.
 const MAX_RESPONSE_BYTES: usize = 1 << 20;

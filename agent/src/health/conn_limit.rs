@@ -16,20 +16,20 @@ pub(super) struct ConnLimits {
     pub(super) max_per_address: usize,
 }
 
-/// The open connections, oldest first. `K` identifies a connection.
+/// The open connections to the health port, oldest first. `K` identifies a connection.
 #[derive(Debug)]
 pub(super) struct ConnLimiter<K> {
     limits: ConnLimits,
     connections: Vec<(K, IpAddr)>,
-    /// Number of connections per network.
+    /// Number of connections per client network (an IPv4 address or an IPv6 /64).
     networks: HashMap<IpAddr, usize>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AdmitDecision<K> {
-    /// No limit is reached.
+    /// The new connection is admitted, because no connection limit is reached.
     Admit,
-    /// This connection must be closed first.
+    /// The given connection must be closed to make room for the new one.
     Evict(K),
 }
 

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::health::ForestHealthSource;
 use crate::node::EventRecord;
 
-/// Time for which the result of a query is reused.
+/// Time for which the result of querying every node's health is reused.
 const CACHE_TTL: Duration = Duration::from_secs(1);
 
 /// One node's health report and events.
@@ -26,10 +26,10 @@ pub struct NodeHealth {
 /// The response of each node by name, as returned by [`ForestHealthSource::query_all_nodes`].
 pub(super) type HealthByNode = Arc<BTreeMap<String, Option<NodeHealth>>>;
 
-/// A shared query that resolves to its completion time and result.
+/// A shared query of every node's health that resolves to its completion time and result.
 type SharedQuery = Shared<BoxFuture<'static, (Instant, HealthByNode)>>;
 
-/// Cache that shares one forest query among concurrent callers.
+/// Cache that shares one query of every node's health among concurrent callers.
 pub(super) struct ForestHealthCache {
     forest: Arc<dyn ForestHealthSource>,
     last_query: Mutex<Option<SharedQuery>>,
@@ -40,7 +40,8 @@ impl ForestHealthCache {
         Self { forest, last_query: Mutex::default() }
     }
 
-    /// Returns the result of the query that is in progress or has just completed, or else starts a new one.
+    /// Returns the result of the forest health query that is in progress or has just completed, or else starts a new
+    /// one.
     pub(super) async fn get(&self) -> HealthByNode {
         let requested_at = Instant::now();
         loop {
@@ -64,7 +65,7 @@ impl ForestHealthCache {
         }
     }
 
-    /// Starts a query in its own task, because the caller may disconnect before it completes.
+    /// Starts a query of every node's health in its own task, because the caller may disconnect before it completes.
     fn start_query(&self) -> SharedQuery {
         let future = self.forest.query_all_nodes();
         let task = tokio::spawn(async move {

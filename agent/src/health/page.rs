@@ -14,18 +14,18 @@ use crate::node::EventRecord;
 
 const STYLE: &str = include_str!("page/style.css");
 const SCRIPT: &str = include_str!("page/live.js");
-/// Centre of the diagram.
+/// Centre of the status page's diagram of nodes.
 const DIAGRAM_CENTRE: (f64, f64) = (160.0, 120.0);
-/// Horizontal and vertical radius of the ring of nodes.
+/// Horizontal and vertical radius of the ring of nodes in the status page's diagram.
 const RING_RADII: (f64, f64) = (110.0, 78.0);
 const NODE_RADIUS: f64 = 14.0;
-/// Maximum number of nodes for which routes are labelled with their latency, because more labels would overlap. Also
-/// limits the latencies listed per node.
+/// Maximum number of nodes for which routes on the status page are labelled with their latency, because more labels
+/// would overlap. Also limits the latencies listed per node.
 const MAX_LATENCY_LABELS: usize = 5;
-/// Number of events shown, newest first.
+/// Number of events shown on the status page, newest first.
 const MAX_EVENTS: usize = 30;
 
-/// Column headings of the node table.
+/// Column headings of the status page's node table.
 const NODE_TABLE_HEADINGS: [&str; 9] = [
     "node",
     "health",
@@ -38,10 +38,10 @@ const NODE_TABLE_HEADINGS: [&str; 9] = [
     "certificate expires",
 ];
 
-/// The data that the page shows.
+/// The data that the HTML status page shows.
 pub(super) struct StatusPage<'a> {
     pub(super) forest: &'a str,
-    /// The node that serves the page.
+    /// The node that serves the status page.
     pub(super) node: &'a str,
     pub(super) status: HealthStatus,
     /// Health report of each node, or `None` if the node did not respond in time.
@@ -51,7 +51,7 @@ pub(super) struct StatusPage<'a> {
 }
 
 impl StatusPage<'_> {
-    /// Renders the document. `nonce` is the Content Security Policy nonce for the inline style and script.
+    /// Renders the status page as HTML. `nonce` is the Content Security Policy nonce for the inline style and script.
     pub(super) fn render(&self, nonce: &str) -> Markup {
         let label = status_label(Some(self.status));
         html! {
@@ -127,7 +127,8 @@ impl StatusPage<'_> {
         }
     }
 
-    /// Returns one route per pair of nodes. A route is up unless either node reports it down.
+    /// Returns one route per pair of nodes, for the status page's diagram. A route is up unless either node reports it
+    /// down.
     fn routes(&self) -> Vec<RouteEdge<'_>> {
         let mut routes = BTreeMap::new();
         for (node, report) in self.nodes {
@@ -181,7 +182,7 @@ impl StatusPage<'_> {
         }
     }
 
-    /// Renders all checks of a node. The section is expanded unless the node passes.
+    /// Renders all health checks of a node on the status page. The section is expanded unless the node passes.
     fn render_checks(&self, node: &str, report: Option<&HealthReport>) -> Markup {
         let status = report.map(|report| report.status);
         html! {
@@ -236,7 +237,7 @@ struct RouteEdge<'a> {
     rtt_ms: Option<f64>,
 }
 
-/// Renders a node's roles in parentheses.
+/// Renders a node's roles, such as meta leader, in parentheses.
 fn render_roles(report: Option<&HealthReport>, is_leader: bool) -> Markup {
     let roles = health::role_labels(report, is_leader);
     html! { @if !roles.is_empty() { " " span .muted { "(" (roles.join(", ")) ")" } } }
@@ -258,7 +259,7 @@ fn format_millis(rtt: f64) -> String {
     if rtt < 0.05 { "<0.1 ms".to_owned() } else { format!("{rtt:.1} ms") }
 }
 
-/// Returns the position of the `n`th of `count` nodes. The first is at the top.
+/// Returns the position of the `n`th of `count` nodes on the status diagram's ring. The first is at the top.
 fn node_position(n: usize, count: usize) -> (f64, f64) {
     if count < 2 {
         return DIAGRAM_CENTRE;
@@ -301,7 +302,7 @@ fn short_node_name<'a>(node: &'a str, forest: &str) -> &'a str {
     node.strip_prefix(forest).and_then(|rest| rest.strip_prefix('-')).unwrap_or(node)
 }
 
-/// Returns the label of a status, which is also its CSS class.
+/// Returns the label of a health status, which is also its CSS class.
 fn status_label(status: Option<HealthStatus>) -> &'static str {
     match status {
         Some(HealthStatus::Pass) => "pass",

@@ -23,17 +23,18 @@ const CERTIFICATE_EXPIRY_THRESHOLD: SignedDuration = SignedDuration::from_hours(
 /// take.
 const STALE_INTERVALS_THRESHOLD: u32 = 3;
 
-/// Trust level of the caller.
+/// Trust level of an HTTP caller of the health endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CallerTrust {
-    /// This host or a peer, which sees the full report.
+    /// The caller is this host or a peer, and sees the full health report.
     Trusted,
-    /// Any other caller. It sees no log lines, pids, paths or hosts, and only the names of other nodes.
+    /// A caller that is neither this host nor a peer. It sees no log lines, pids, paths or hosts, and only the names of
+    /// other nodes.
     Untrusted,
 }
 
 impl CallerTrust {
-    /// Classifies `ip` by the node's own address and the peers in `snapshot`.
+    /// Classifies the caller's `ip` as trusted or untrusted, using the node's own address and the peers in `snapshot`.
     #[must_use]
     pub fn for_address(ip: IpAddr, snapshot: &NodeSnapshot) -> Self {
         let ip = ip.to_canonical();
@@ -87,19 +88,19 @@ fn build_notes(snapshot: &NodeSnapshot) -> Vec<HealthNote> {
     if snapshot.peer_ips.is_empty() {
         return Vec::new();
     }
-    let cause = if snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
-        "NimsForest supports neither TLS nor a route password, so only the firewall protects them"
+    let output = if snapshot.engine.kind == EngineKind::Nimsforest.as_str() {
+        "the routes to other nodes are not encrypted; NimsForest supports neither TLS nor a route password, \
+         so only the firewall protects them"
     } else if snapshot.routes_encrypted == Some(false) {
-        "they require a password, but the forest has no CA for TLS"
+        "the routes to other nodes are not encrypted; they require a password, but the forest has no CA for TLS"
     } else {
         return Vec::new();
     };
-    let output = format!("the routes to other nodes are not encrypted; {cause}");
-    vec![HealthNote { reason: Reason::RoutesUnencrypted.into(), output }]
+    vec![HealthNote { reason: Reason::RoutesUnencrypted.into(), output: output.to_owned() }]
 }
 
-/// Redacts another node's full report for a caller. An untrusted caller gets the generic description of each reason
-/// code, because only the originating node knows which parts of its messages are public.
+/// Redacts another node's full health report for a caller. An untrusted caller gets the generic description of each
+/// reason code, because only the originating node knows which parts of its messages are public.
 #[must_use]
 pub fn redact_peer_report(report: HealthReport, trust: CallerTrust) -> HealthReport {
     if trust == CallerTrust::Trusted {
@@ -113,7 +114,7 @@ pub fn redact_peer_report(report: HealthReport, trust: CallerTrust) -> HealthRep
     report
 }
 
-/// Removes log lines, pids, stream names and the addresses of other nodes.
+/// Removes log lines, pids, stream names and the addresses of other nodes from a health report.
 fn strip_private_fields(mut report: HealthReport) -> HealthReport {
     report.engine.log_tail.clear();
     report.engine.pid = None;

@@ -10,10 +10,11 @@ use jiff::Timestamp;
 use crate::health::{CallerTrust, build_report};
 use crate::node::NodeSnapshot;
 
-/// Lifetime of a cached body. For a given snapshot only the ages change, and they are reported in whole seconds.
+/// Lifetime of a cached `/health` body. For a given node snapshot only the ages change, and they are reported in whole
+/// seconds.
 const CACHE_TTL: Duration = Duration::from_millis(100);
 
-/// The most recent response for each trust level.
+/// The most recent `/health` response for trusted and for untrusted callers.
 #[derive(Default)]
 pub(super) struct ReportCache {
     trusted: Mutex<Option<CachedReport>>,
@@ -27,7 +28,8 @@ struct CachedReport {
 }
 
 impl ReportCache {
-    /// Returns the overall status and the JSON report. A cached response is used only for the same snapshot.
+    /// Returns the overall status and the JSON health report. A cached response is used only while the node's snapshot
+    /// is unchanged.
     pub(super) fn get_or_render(
         &self,
         snapshot: &Arc<NodeSnapshot>,

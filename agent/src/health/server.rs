@@ -41,7 +41,7 @@ pub trait ForestHealthSource: Send + Sync {
     fn query_all_nodes(&self) -> BoxFuture<'static, BTreeMap<String, Option<NodeHealth>>>;
 }
 
-/// State shared by the request handlers.
+/// State shared by the health server's request handlers.
 #[derive(Clone)]
 struct HandlerState {
     snapshots: SnapshotReceiver,
@@ -60,7 +60,7 @@ const SSE_KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// Time without a reconciler heartbeat after which `/livez` fails. The heartbeat comes every second.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The running server.
+/// The running HTTP server for the health endpoints.
 #[derive(Debug)]
 pub struct HealthServer {
     task: tokio::task::JoinHandle<()>,
@@ -92,7 +92,7 @@ impl HealthServer {
     }
 }
 
-/// Serves forever, retrying with backoff while the port cannot be bound.
+/// Serves the health endpoints forever, retrying with backoff while the port cannot be bound.
 async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
     let backoff = ExponentialBuilder::default()
         .with_max_delay(Duration::from_secs(30))
@@ -111,7 +111,7 @@ async fn serve(address: SocketAddr, app: Router, tls: TlsAcceptorCache) {
     }
 }
 
-/// Builds the router. The handlers require [`SocketAddr`] connect info.
+/// Builds the HTTP router of the health endpoints. The handlers require [`SocketAddr`] connect info.
 pub fn router(snapshots: SnapshotReceiver, forest: Arc<dyn ForestHealthSource>) -> Router {
     let forest_cache = Arc::new(ForestHealthCache::new(forest));
     Router::new()

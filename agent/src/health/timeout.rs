@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-/// Timeouts of a connection.
+/// Timeouts of an HTTP connection to the health port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ConnTimeouts {
     /// Maximum time from the first byte of a request to the first byte of its response.
@@ -23,7 +23,7 @@ pub(super) struct ConnTimeouts {
 pub(super) struct TimeoutStream<S> {
     stream: S,
     timeouts: ConnTimeouts,
-    /// Whether a request has started and has no response yet.
+    /// Whether an HTTP request has started and has no response yet.
     is_request_pending: bool,
     deadline: Pin<Box<Sleep>>,
 }

@@ -14,7 +14,7 @@ use tokio_rustls::TlsAcceptor;
 /// First byte of a TLS handshake. No HTTP request starts with it.
 pub(super) const TLS_HANDSHAKE_BYTE: u8 = 0x16;
 
-/// Identifies a version of the file: inode, and ctime in seconds and nanoseconds.
+/// Identifies a version of the certificate file: inode, and ctime in seconds and nanoseconds.
 type FileVersion = (u64, i64, i64);
 
 /// Source of TLS acceptors. Reloads the certificate when its file changes.

@@ -36,12 +36,12 @@ enum NoResponseCause {
     TimedOut,
 }
 
-/// A connection to a server. Clones share it. It reconnects by itself.
+/// A connection to a NATS server. Clones share it. It reconnects by itself.
 #[derive(Debug, Clone)]
 pub struct NatsClient {
     client: Client,
     addr: SocketAddr,
-    /// Reference count of the clones. Reconnecting stops when it reaches zero.
+    /// Reference count of the NATS client's clones. Reconnecting stops when it reaches zero.
     _owners: Arc<()>,
     /// Set when a request has timed out.
     had_timeout: Arc<AtomicBool>,
@@ -100,7 +100,7 @@ impl NatsClient {
         }
     }
 
-    /// Returns the underlying client, for subscribing and publishing.
+    /// Returns the underlying async-nats client, for subscribing and publishing.
     pub fn client(&self) -> &Client {
         &self.client
     }
@@ -160,7 +160,7 @@ impl NatsClient {
         }
     }
 
-    /// Works like [`Self::request`], but returns a response with an `error` field as `Ok`.
+    /// Sends a NATS request like [`Self::request`], but returns a JSON response with an `error` field as `Ok`.
     pub async fn request_allowing_api_error(
         &self,
         subject: &str,

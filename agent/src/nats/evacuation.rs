@@ -21,11 +21,11 @@ pub struct StreamStatus {
     /// Configured number of replicas.
     pub replicas: usize,
     pub leader: Option<String>,
-    /// The other replicas, and whether each is current.
+    /// The stream's replicas other than the leader, and whether each is current.
     pub followers: Vec<(String, bool)>,
     /// Whether a change of the replica set is in progress (the server reports `cluster.desired`).
     pub is_reconfiguring: bool,
-    /// Sequence number of the last message. It never decreases.
+    /// Sequence number of the stream's last message. It never decreases.
     pub last_seq: u64,
 }
 
@@ -69,12 +69,12 @@ impl StreamStatus {
         self.leader.as_deref() == Some(node) || self.followers.iter().any(|(other, _)| other == node)
     }
 
-    /// Returns the configured placement, or null if there is none.
+    /// Returns the stream's configured placement, or null if there is none.
     pub fn placement(&self) -> Value {
         self.config.get("placement").cloned().unwrap_or_default()
     }
 
-    /// Returns the configuration with `key` set to `value`. A null value removes the key.
+    /// Returns the stream's configuration with `key` set to `value`. A null value removes the key.
     pub fn config_with(&self, key: &str, value: Value) -> Value {
         let mut config = self.config.clone();
         if let Some(config) = config.as_object_mut() {
@@ -88,26 +88,26 @@ impl StreamStatus {
     }
 }
 
-/// The next step in evacuating a stream.
+/// The next step in moving a stream off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EvacuationStep {
     /// Nothing is left to do: the stream no longer depends on the leaving node.
     Done,
-    /// Wait, because a change or an election is in progress or a replica is catching up.
+    /// Wait, because a change of the stream or an election of its leader is in progress or a replica is catching up.
     Wait,
     /// Make the stream leader step down.
     StepDown,
-    /// Transfer leadership to the replica on the named node.
+    /// Transfer stream leadership to the replica on the named node.
     TransferLeader(String),
-    /// Temporarily scale up to this many replicas, so that another node gets one.
+    /// Temporarily scale the stream up to this many replicas, so that another node gets one.
     ScaleUp(usize),
-    /// Scale down to this many replicas, because too few nodes remain.
+    /// Scale the stream down to this many replicas, because too few nodes remain.
     ScaleDown(usize),
     /// Peer-remove the replica on the leaving node. The server moves it to a free node if there is one.
     PeerRemove,
     /// Move the only replica to the named node by setting a placement.
     PinToNode(String),
-    /// Restore the configuration from before the move.
+    /// Restore the configuration that the stream had before it was moved.
     RestoreConfig,
 }
 
@@ -115,13 +115,13 @@ pub enum EvacuationStep {
 #[derive(Debug, Clone, Copy)]
 pub struct EvacuationContext<'a> {
     pub leaving_node: &'a str,
-    /// Number of nodes that remain.
+    /// Number of nodes that remain after the leaving node has left.
     pub remaining_count: usize,
     /// The remaining nodes that are current in the meta group.
     pub current_nodes: &'a [String],
     /// Whether the agent has temporarily reconfigured this stream to move it.
     pub pinned: bool,
-    /// Whether the last request for this stream was refused.
+    /// Whether the last evacuation request for this stream was refused.
     pub last_refused: bool,
     /// A number that varies by stream and attempt, used to spread streams over the target nodes.
     pub spread_index: usize,

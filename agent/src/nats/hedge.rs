@@ -8,11 +8,11 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use tokio::time::timeout;
 
-/// Delay before the second attempt. It doubles for each further attempt.
+/// Delay before an unanswered request is sent a second time. It doubles for each further attempt.
 const INITIAL_HEDGE_DELAY: Duration = Duration::from_millis(150);
 
-/// Calls `send` repeatedly and returns the first result. `send` has its own timeout, so the first call limits the total
-/// time.
+/// Hedges a request: calls `send` again while earlier calls are pending, and returns the first result. `send` has its
+/// own timeout, so the first call limits the total time.
 pub async fn hedge_request<F: Future>(send: impl Fn() -> F) -> F::Output {
     let mut attempts = FuturesUnordered::new();
     let mut delay = INITIAL_HEDGE_DELAY;

@@ -9,7 +9,8 @@ use crate::nats::evacuation::{EvacuationStep, StreamStatus};
 use crate::nats::hedge::hedge_request;
 use crate::nats::monitor::RequestError;
 
-/// Timeout for one API request. It allows for list requests, where the servers wait for each other's partial results.
+/// Timeout for one JetStream API request. It allows for list requests, where the servers wait for each other's partial
+/// results.
 const API_REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Prefix of the server tag that every node has and the witness lacks. Streams are placed with one replica per tag.
@@ -56,7 +57,7 @@ impl NatsClient {
         Ok(names.iter().filter_map(Value::as_str).map(str::to_owned).collect())
     }
 
-    /// Fetches every page of a paginated list and returns the items found under `key`.
+    /// Fetches every page of a paginated JetStream API list and returns the items found under `key`.
     pub async fn fetch_all_pages(&self, subject: &str, key: &str) -> Result<Vec<Value>, RequestError> {
         let mut collected = Vec::new();
         loop {

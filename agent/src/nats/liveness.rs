@@ -14,7 +14,7 @@ use tokio::time::timeout;
 pub enum PortStatus {
     /// The connection was neither established nor refused. The cause may be in the network, such as a firewall.
     Unreachable,
-    /// Connections are refused.
+    /// TCP connections to the server are refused.
     Refused,
     /// The kernel accepts the connection, but the server sends nothing.
     Unresponsive,
@@ -22,7 +22,7 @@ pub enum PortStatus {
     Responding,
 }
 
-/// The result of one liveness probe.
+/// The result of one liveness probe of a NATS server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Liveness {
     /// Status of the server's ports.
@@ -31,7 +31,7 @@ pub struct Liveness {
     pub jetstream_available: Option<bool>,
 }
 
-/// Probes the monitoring port and, if known, the client port, and returns the better status. Takes at most twice
+/// Probes a server's monitoring port and, if known, the client port, and returns the better status. Takes at most twice
 /// `request_timeout`.
 pub async fn probe_ports(
     monitor: SocketAddr,

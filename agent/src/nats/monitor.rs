@@ -25,16 +25,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const MAX_HEALTHZ_ATTEMPTS: usize = 5;
 const ROUTEZ_PATH: &str = "/routez";
 const JSZ_STREAMS_WITH_CONFIG_PATH: &str = "/jsz?accounts=true&streams=true&config=true";
-/// Stream details without the stream configurations, which make up half of the response.
+/// The `/jsz` URL path for stream details without the stream configurations, which make up half of the response.
 const JSZ_STREAMS_PATH: &str = "/jsz?accounts=true&streams=true";
 
 /// A request that failed or got an unusable response.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{request}: {cause}")]
 pub struct RequestError {
-    /// The request, including the address it was sent to.
+    /// Description of the failed request, including the address it was sent to.
     pub request: String,
-    /// The cause of the failure.
+    /// The cause of the request's failure.
     pub cause: String,
 }
 
@@ -53,7 +53,7 @@ pub struct Varz {
     /// Time of the last configuration load, in RFC 3339 format.
     #[serde(default)]
     pub config_load_time: String,
-    /// Cluster information. A standalone server has the default value.
+    /// Cluster information from `/varz`. A standalone server has the default value.
     #[serde(default)]
     pub cluster: VarzCluster,
     /// CPU usage in percent of one core.
@@ -62,7 +62,7 @@ pub struct Varz {
     /// Number of CPU cores on the machine.
     #[serde(default)]
     pub cores: u32,
-    /// Resident memory, bytes.
+    /// Resident memory of the server process in bytes.
     #[serde(default)]
     pub mem: u64,
     #[serde(default)]
@@ -84,9 +84,9 @@ pub struct VarzCluster {
 /// The `/healthz` response: the server's own health check.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Healthz {
-    /// `ok`, or an error status.
+    /// The status that `/healthz` reports: `ok`, or an error status.
     pub status: String,
-    /// Description of the error. Empty if the server is healthy.
+    /// Description of the error that `/healthz` reports. Empty if the server is healthy.
     #[serde(default)]
     pub error: String,
 }
@@ -97,7 +97,7 @@ impl Healthz {
         self.status != "ok" && self.error.contains("ready for connections")
     }
 
-    /// Returns whether the response is inconclusive.
+    /// Returns whether the `/healthz` response is inconclusive.
     ///
     /// The server allows one millisecond for checking its listeners. On a busy machine that can expire before the check
     /// has run. A healthy server then returns an error that names no listener (seen with 2.15.1).
@@ -135,9 +135,9 @@ impl Jsz {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct JszConfig {
-    /// Limit for memory streams.
+    /// The server's limit for memory streams, in bytes.
     pub max_memory: u64,
-    /// Limit for file streams.
+    /// The server's limit for file streams, in bytes.
     pub max_storage: u64,
 }
 
@@ -146,7 +146,7 @@ pub struct JszConfig {
 pub struct HostedStream {
     /// The stream name, or `ACCOUNT/STREAM` for a stream outside the global account.
     pub name: String,
-    /// Configured number of replicas, or 0 if the configuration was not requested.
+    /// Configured number of stream replicas, or 0 if the configuration was not requested.
     pub replicas: u64,
     /// Creation time of the stream.
     pub created: Option<Timestamp>,
@@ -160,9 +160,9 @@ pub struct HostedStream {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct StreamRaftGroup {
-    /// Name of the leader; empty while there is none.
+    /// Name of the stream leader; empty while there is none.
     pub leader: String,
-    /// The other replicas. Only the leader knows their state.
+    /// The stream's replicas on other servers. Only the leader knows their state.
     pub replicas: Vec<StreamReplica>,
 }
 
@@ -220,11 +220,11 @@ struct JszStreamConfig {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct MetaCluster {
-    /// Name of the leader; empty while there is none.
+    /// Name of the meta leader; empty while there is none.
     pub leader: String,
     /// Number of servers in the meta group.
     pub cluster_size: u64,
-    /// The other members. Only the leader reports them.
+    /// The meta group members other than the reporting server. Only the leader reports them.
     pub replicas: Vec<MetaReplica>,
 }
 
@@ -235,9 +235,9 @@ pub struct MetaReplica {
     pub name: String,
     /// Id of the raft peer.
     pub peer: String,
-    /// Whether the member has caught up with the leader.
+    /// Whether the meta group member has caught up with the leader.
     pub current: bool,
-    /// Whether the member has been unreachable for minutes.
+    /// Whether the meta group member has been unreachable for minutes.
     pub offline: bool,
 }
 
@@ -248,7 +248,7 @@ pub struct Routez {
     pub routes: Vec<RoutezEntry>,
 }
 
-/// One connection to a peer.
+/// One route connection to a peer server, as listed by `/routez`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct RoutezEntry {
@@ -256,12 +256,12 @@ pub struct RoutezEntry {
     pub remote_id: String,
     /// server_name of the peer.
     pub remote_name: String,
-    /// Round-trip time in Go's duration format, such as `1.234ms`.
+    /// The route's round-trip time in Go's duration format, such as `1.234ms`.
     pub rtt: String,
 }
 
 impl RoutezEntry {
-    /// Returns the round-trip time, or `None` if it has not been measured yet.
+    /// Returns the route's round-trip time, or `None` if it has not been measured yet.
     pub fn round_trip(&self) -> Option<Duration> {
         self.rtt.parse::<SignedDuration>().ok()?.try_into().ok()
     }
@@ -292,7 +292,7 @@ pub struct MonitoringClient {
 }
 
 impl MonitoringClient {
-    /// Creates a client that uses `request_timeout` as the timeout for each request.
+    /// Creates an HTTP client for the monitoring port that uses `request_timeout` as the timeout for each request.
     pub fn new(request_timeout: Duration) -> Result<Self, reqwest::Error> {
         install_crypto_provider();
         let http = Client::builder()

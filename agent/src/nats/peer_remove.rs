@@ -11,13 +11,13 @@ use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
 use crate::nats::system;
 
-/// Error text that the leader returns while it considers a membership change to be pending.
+/// Error text that the meta leader returns while it considers a membership change to be pending.
 const CHANGE_IN_PROGRESS_ERROR: &str = "member change is in progress";
-/// Time for which a leader must keep refusing to count as stuck. A real change takes one round of votes, and a leader
-/// that gets no votes for this long steps down by itself.
+/// Time for which a meta leader must keep refusing peer-removes to count as stuck. A real change takes one round of
+/// votes, and a leader that gets no votes for this long steps down by itself.
 const STUCK_LEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Age at which a refusal is discarded. Failed attempts are retried sooner, so an older refusal belongs to another
-/// removal.
+/// Age at which the meta leader's refusal of a peer-remove is forgotten. Failed attempts are retried sooner, so an
+/// older refusal belongs to another removal.
 const REFUSAL_TTL: Duration = Duration::from_secs(120);
 
 /// Sends peer-remove requests and tracks the leader's refusals across attempts. Clones share that state.
@@ -34,7 +34,8 @@ impl Default for PeerRemover {
 }
 
 impl PeerRemover {
-    /// Creates a remover that treats a leader as stuck once it has refused for `stuck_timeout`.
+    /// Creates a sender of peer-remove requests that treats a meta leader as stuck once it has refused for
+    /// `stuck_timeout`.
     #[must_use]
     pub fn new(stuck_timeout: Duration) -> Self {
         Self { stuck_timeout, refusals: Arc::default() }
@@ -76,13 +77,13 @@ impl PeerRemover {
     }
 }
 
-/// The leader that has refused every recent attempt, and the time of its first refusal.
+/// The meta leader that has refused every recent peer-remove, and the time of its first refusal.
 #[derive(Debug, Default)]
 struct RefusalTracker(Option<(String, Instant)>);
 
 impl RefusalTracker {
-    /// Records an attempt and returns whether the leader is stuck, which resets the timer. `refusing_leader` is the
-    /// leader that refused because of a pending membership change, if any. Pure.
+    /// Records a peer-remove attempt and returns whether the meta leader is stuck, which resets the timer.
+    /// `refusing_leader` is the leader that refused because of a pending membership change, if any. Pure.
     fn record_and_check_stuck(
         &mut self,
         refusing_leader: Option<&str>,
@@ -109,7 +110,7 @@ impl RefusalTracker {
 mod tests {
     use super::*;
 
-    /// Returns the times, in seconds, of the attempts after which the leader is asked to step down.
+    /// Returns the times, in seconds, of the peer-remove attempts after which the meta leader is asked to step down.
     fn step_down_times(attempts: &[(u64, Option<&str>)]) -> Vec<u64> {
         let started_at = Instant::now();
         let mut refusals = RefusalTracker::default();

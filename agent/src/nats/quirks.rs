@@ -2,7 +2,7 @@
 
 use forest_core::version::{MIN_SUPPORTED_VERSION, NatsVersion};
 
-/// First version in which a restarted server does not acknowledge messages that are then lost.
+/// First nats-server version in which a restarted server does not acknowledge messages that are then lost.
 const FIRST_RESTART_SAFE_VERSION: NatsVersion = NatsVersion::new(2, 15, 0);
 
 /// Returns whether a server of this version must catch up with its peers before it accepts clients.

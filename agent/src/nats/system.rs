@@ -21,7 +21,7 @@ const META_STEP_DOWN_SUBJECT: &str = "$JS.API.META.LEADER.STEPDOWN";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MetaGroup {
     pub leader: String,
-    /// All voters, including the leader.
+    /// All voters of the meta group, including the leader.
     pub members: Vec<MetaGroupMember>,
 }
 
@@ -29,7 +29,7 @@ pub struct MetaGroup {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct MetaGroupMember {
     pub name: String,
-    /// Whether the member is online and has caught up with the leader.
+    /// Whether the meta group member is online and has caught up with the leader.
     pub current: bool,
 }
 

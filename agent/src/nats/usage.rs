@@ -6,7 +6,8 @@ use forest_core::health::{JetStreamReport, ReplicaReport, StreamReport};
 
 use crate::nats::monitor::{HostedStream, Jsz};
 
-/// Builds the report from the `/jsz` response of the server `node` and the streams that it has a replica of.
+/// Builds the JetStream usage report from the `/jsz` response of the server `node` and the streams that it has a
+/// replica of.
 pub fn usage_report(node: &str, jsz: &Jsz, hosted: &[HostedStream]) -> JetStreamReport {
     let mut details: Vec<_> = hosted.iter().map(|stream| stream_report(node, stream)).collect();
     let leaderless = details.iter().filter(|stream| stream.leader.is_none()).count();

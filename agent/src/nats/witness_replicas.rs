@@ -88,7 +88,7 @@ pub async fn move_off_witness(
         )
     };
     if account != GLOBAL_ACCOUNT {
-        return Err(to_fault(format!("only a user of its account {account} can move it")));
+        return Err(to_fault(format!("only a user of account {account} can move the stream")));
     }
     let deadline = Instant::now() + MOVE_TIMEOUT;
     let mut original_config = None;
@@ -101,7 +101,7 @@ pub async fn move_off_witness(
                 let step = next_step_off_witness(&info, witness, nodes, original_config.is_some(), refused);
                 if step == EvacuationStep::Done {
                     let summary = if completed_steps.is_empty() {
-                        "no change was needed".to_owned()
+                        "the stream needed no change".to_owned()
                     } else {
                         completed_steps.join(", ")
                     };
@@ -164,7 +164,7 @@ fn next_step_off_witness(
 fn describe_step(stream: &StreamStatus, step: &EvacuationStep) -> Option<String> {
     match step {
         EvacuationStep::StepDown | EvacuationStep::TransferLeader(_) => {
-            Some("transferred leadership to a node".to_owned())
+            Some("transferred stream leadership from the witness to a node".to_owned())
         }
         EvacuationStep::PeerRemove => Some("peer-removed the witness from the stream".to_owned()),
         EvacuationStep::ScaleDown(count) | EvacuationStep::ScaleUp(count) => {

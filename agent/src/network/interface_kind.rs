@@ -9,7 +9,7 @@ use super::{HostNetwork, InterfaceAddress, NetworkInterface};
 pub(super) enum InterfaceClass {
     /// The interface of the default route for the address's family.
     Uplink,
-    /// Another interface that is attached to a network.
+    /// An interface that is attached to a network but does not carry the default route.
     Attached,
     /// One end of a virtual pair whose other end is in another namespace. In a container it leads out, and on a host it
     /// leads into a container.
@@ -29,13 +29,13 @@ impl InterfaceClass {
     }
 }
 
-/// Type of an interface, regardless of routing.
+/// Type of a network interface, regardless of routing.
 enum InterfaceKind {
     /// Hardware, or a virtual interface on top of hardware.
     Physical,
     VethPair,
     Tunnel,
-    /// Internal to this host. Holds a description for messages.
+    /// The network interface is internal to this host. Holds a description for messages.
     HostInternal(&'static str),
 }
 

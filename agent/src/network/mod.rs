@@ -56,7 +56,7 @@ pub struct NetworkInterface {
 pub struct InterfaceAddress {
     pub address: NodeAddress,
     pub link: u32,
-    /// Creation time, on a kernel clock.
+    /// Creation time of the IP address, on a kernel clock.
     pub created_at: u32,
     /// Whether this is a short-lived IPv6 privacy address (RFC 8981).
     pub temporary: bool,

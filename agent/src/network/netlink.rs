@@ -27,11 +27,11 @@ const INTERNET_PROBE_ADDRESSES: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::new(0x2001, 0x503, 0xba3e, 0, 0, 0, 2, 0x30)),
     IpAddr::V4(Ipv4Addr::new(198, 41, 0, 4)),
 ];
-/// Receive timeout. The kernel normally responds within microseconds.
+/// Receive timeout of the netlink socket. The kernel normally responds within microseconds.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Receive buffer size in bytes, larger than any single netlink response.
 const RECEIVE_BUFFER_BYTES: usize = 64 << 10;
-/// Maximum attempts at a dump that is interrupted by concurrent changes.
+/// Maximum attempts at a netlink dump that is interrupted by concurrent changes.
 const MAX_DUMP_ATTEMPTS: usize = 5;
 /// Length of `struct nlmsghdr`.
 const NLMSG_HEADER_BYTES: usize = 16;
@@ -80,7 +80,7 @@ impl NetlinkSocket {
         Ok(Self { socket, sequence: 0, buffer: vec![0; RECEIVE_BUFFER_BYTES] })
     }
 
-    /// Requests a dump, and retries if concurrent changes made it inconsistent.
+    /// Requests a netlink dump, and retries if concurrent changes made it inconsistent.
     fn dump(&mut self, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
         for _ in 1..MAX_DUMP_ATTEMPTS {
             if let (messages, true) = self.send_request(kind, NLM_F_DUMP, request)? {
@@ -105,8 +105,8 @@ impl NetlinkSocket {
         parse_route(self.send_request(libc::RTM_GETROUTE, 0, &request).ok()?.0.first()?)
     }
 
-    /// Sends a request and returns the payloads of the response messages. The flag is `false` if a concurrent change
-    /// interrupted the dump.
+    /// Sends a netlink request and returns the payloads of the response messages. The flag is `false` if a concurrent
+    /// change interrupted the dump.
     fn send_request(&mut self, kind: u16, flags: u16, request: &[u8]) -> io::Result<(Vec<Vec<u8>>, bool)> {
         self.sequence += 1;
         let length = u32::try_from(NLMSG_HEADER_BYTES + request.len()).map_err(io::Error::other)?;
@@ -150,7 +150,7 @@ fn parse_error(payload: &[u8]) -> io::Error {
     io::Error::from_raw_os_error(code.saturating_neg())
 }
 
-/// Parses a link message. Its header is `struct ifinfomsg`: family, type, index, flags, change.
+/// Parses a netlink link message. Its header is `struct ifinfomsg`: family, type, index, flags, change.
 fn parse_link(message: &[u8]) -> Option<NetworkInterface> {
     let (header, attributes) = message.split_at_checked(16)?;
     let flags = read_u32(header, 8)?;
@@ -182,7 +182,7 @@ fn parse_link_kind(info: &NlaBuffer<'_>) -> Option<String> {
     parse_string(kind.value()).ok()
 }
 
-/// Parses an address message. Its header is `struct ifaddrmsg`: family, prefix length, flags, scope, index.
+/// Parses a netlink address message. Its header is `struct ifaddrmsg`: family, prefix length, flags, scope, index.
 fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split_at_checked(8)?;
     let mut flags = u32::from(header[2]);
@@ -214,7 +214,7 @@ fn parse_address(message: &[u8]) -> Option<InterfaceAddress> {
     })
 }
 
-/// Parses a route message. The `struct rtmsg` header is skipped because only the attributes are needed.
+/// Parses a netlink route message. The `struct rtmsg` header is skipped because only the attributes are needed.
 fn parse_route(message: &[u8]) -> Option<KernelRoute> {
     let mut link = None;
     let mut source = None;

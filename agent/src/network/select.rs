@@ -8,7 +8,7 @@ use forest_core::address::{AddressClass, NodeAddress};
 use super::interface_kind::{InterfaceClass, classify_interface};
 use super::{HostNetwork, InterfaceAddress};
 
-/// Maximum number of rejected addresses that an explanation lists.
+/// Maximum number of rejected addresses that the explanation of the node's address selection lists.
 const MAX_LISTED_ADDRESSES: usize = 8;
 
 /// The address selected for the node.
@@ -26,7 +26,8 @@ pub(super) struct AddressRank {
     pub(super) is_last_resort: bool,
     interface_class: InterfaceClass,
     class: AddressClass,
-    /// Creation time. Older addresses win because later ones, such as floating IPs, may disappear again.
+    /// Creation time of the IP address. Older addresses win because later ones, such as floating IPs, may disappear
+    /// again.
     created_at: u32,
     address: NodeAddress,
 }
@@ -36,7 +37,7 @@ pub(super) struct AddressRank {
 pub(super) enum AddressRejection {
     /// Duplicate address detection is still running.
     Tentative,
-    /// A transient condition that may clear soon.
+    /// The address is unusable because of a transient condition that may clear soon.
     Transient(&'static str),
     /// Only hosts on the same tunnel can reach the address. It is never selected automatically, but a node that already
     /// uses it keeps it.
@@ -82,7 +83,7 @@ impl fmt::Display for NoUsableAddress {
     }
 }
 
-/// Returns the rank of an address, or the reason why it is unusable.
+/// Returns the rank of a candidate for the node's address, or the reason why it is unusable.
 pub(super) fn rank_address(
     network: &HostNetwork,
     assigned: &InterfaceAddress,
@@ -124,7 +125,7 @@ pub(super) fn explain_selection(network: &HostNetwork, address: NodeAddress, rat
     format!("{address}{interface_note}: {rationale}{others}")
 }
 
-/// Lists the other addresses that an operator might have expected, each with its flaw if it has one.
+/// Lists the unselected host addresses that an operator might have expected, each with its flaw if it has one.
 fn describe_others(network: &HostNetwork, selected: Option<NodeAddress>) -> String {
     let expected = |assigned: &&InterfaceAddress| {
         Some(assigned.address) != selected

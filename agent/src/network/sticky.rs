@@ -13,7 +13,7 @@ use super::select::{
 };
 use super::{HostNetwork, InterfaceAddress};
 
-/// Maximum wait for a missing address to return before falling back to another.
+/// Maximum wait for the node's missing IP address to return before falling back to another.
 const ADDRESS_RETURN_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time without the original address after which the fallback becomes the node's permanent address.
 const ORIGINAL_ADDRESS_TTL: Duration = Duration::from_secs(3600);
@@ -27,22 +27,22 @@ pub struct StickyAddress {
     fallback: Option<NodeAddress>,
 }
 
-/// State of the address in use.
+/// State of the IP address that the node currently advertises.
 enum AddressStatus {
     Valid,
-    /// The address is missing, superseded or disconnected, and may return.
+    /// The node's IP address is missing, superseded or disconnected, and may return.
     Unavailable,
     /// The address is unsuitable for peers, regardless of how it was chosen.
     Unsuitable,
 }
 
 impl StickyAddress {
-    /// Creates the state from the node's previous address, if it had one.
+    /// Creates the address selector from the node's previous address, if it had one.
     pub fn new(address: Option<NodeAddress>) -> Self {
         Self { return_timeout: ADDRESS_RETURN_TIMEOUT, address, missing_since: None, fallback: None }
     }
 
-    /// Creates the state for a one-shot caller, which does not wait for a missing address to return.
+    /// Creates the address selector for a one-shot caller, which does not wait for a missing address to return.
     pub fn one_shot(address: Option<NodeAddress>) -> Self {
         Self { return_timeout: Duration::ZERO, ..Self::new(address) }
     }
@@ -70,7 +70,7 @@ impl StickyAddress {
         match address_status(network, current) {
             AddressStatus::Valid => {
                 self.reset_to(Some(current));
-                Ok(keep_address(network, current, "already in use and still valid"))
+                Ok(keep_address(network, current, "the node already uses this address, and it is still valid"))
             }
             AddressStatus::Unsuitable => {
                 self.reset_to(None);
@@ -91,7 +91,7 @@ impl StickyAddress {
             return Ok(keep_address(
                 network,
                 current,
-                "in use but currently unavailable; waiting for it to return",
+                "the node's address is currently unavailable; waiting for it to return",
             ));
         }
         if let Some(fallback) = self.fallback
@@ -103,7 +103,7 @@ impl StickyAddress {
             return Ok(keep_address(
                 network,
                 fallback,
-                &format!("in use as a fallback because {current} is unavailable"),
+                &format!("fallback address, because the node's address {current} is unavailable"),
             ));
         }
         let choice = select_best(network)?;

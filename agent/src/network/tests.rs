@@ -10,8 +10,8 @@ use super::source_addresses::source_addresses;
 use super::sticky::StickyAddress;
 use super::*;
 
-/// Builds a network from one line per interface: its name, its properties and its addresses. A `!` adds a kernel flag
-/// to an address.
+/// Builds a fake host network from one line per interface: its name, its properties and its addresses. A `!` adds a
+/// kernel flag to an address.
 fn host_network(lines: &[&str]) -> HostNetwork {
     let mut network = HostNetwork::default();
     let names: Vec<_> = lines.iter().map(|line| line.split(' ').next().unwrap()).collect();

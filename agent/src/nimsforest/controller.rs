@@ -31,12 +31,13 @@ use crate::nats::system::MetaGroup;
 use crate::node::{ClusterView, DesiredRole, DesiredRunSender, FailoverStatus, ObservedState};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Poll interval while this node prepares a start, when the next action may be due immediately.
+/// Poll interval while this node prepares to start NimsForest, when the next failover action may be due immediately.
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Timeout of an action. A slower one continues in the next iteration, so that it does not delay renewals.
+/// Timeout of one failover action. A slower one continues in the next iteration, so that it does not delay lease
+/// renewals.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after which a server that is not current is presumed down. A restart takes less.
+/// Time after which a server that is not current in the meta group is presumed down. A restart takes less.
 const NODE_DOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between deleting NimsForest's consumers and a planned stop, in which it finishes the messages that it has
 /// received.
@@ -45,17 +46,18 @@ const DRAIN_DELAY: Duration = Duration::from_secs(1);
 const STORE_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum wait for meta leadership to move off a server that is about to stop.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Age at which a promote request expires. A waiting command repeats its request, so an older one was left by a killed
-/// command.
+/// Age at which an operator's request to move NimsForest to another node expires. A waiting command repeats its
+/// request, so an older one was left by a killed command.
 const PROMOTE_REQUEST_TTL: Duration = Duration::from_secs(20);
-/// File in `runtime_dir` that persists the held lease for a later run of the agent during the same boot.
+/// File in `runtime_dir` that persists the NimsForest leader lease that this node holds, for a later run of the agent
+/// during the same boot.
 const HELD_LEASE_FILE_NAME: &str = "lease.json";
 
 struct FailoverController {
     settings: Arc<AgentSettings>,
     supervisor_tx: DesiredRunSender,
     role_tx: watch::Sender<FailoverStatus>,
-    /// Sends the fence the time at which NimsForest must stop.
+    /// Sends the leader lease's expiry time to the task that stops NimsForest if the lease is not renewed.
     lease_expiry_tx: watch::Sender<Option<Duration>>,
     tracker: LeaseTracker,
     cached_client: CachedClient,
@@ -63,9 +65,10 @@ struct FailoverController {
     last_renewal: Duration,
     /// Nodes that are down, each with the time since when and whether the local routes to it have been closed.
     down_nodes: BTreeMap<String, (Duration, bool)>,
-    /// Sequence number of the last promote request, and the time at which it was first seen.
+    /// Sequence number of the last request to move NimsForest to another node, and the time at which it was first seen.
     last_promote_request: Option<(u64, Duration)>,
-    /// Nodes that must become meta leader once. See [`LeaderLease::requested_meta_leader`].
+    /// Nodes that must become meta leader once, so that they snapshot the meta group's state. See
+    /// [`LeaderLease::requested_meta_leader`].
     pending_leaders: PendingLeaders,
     /// Whether every stream had three or more replicas at the last check.
     is_fully_replicated: bool,
@@ -75,15 +78,15 @@ struct FailoverController {
     last_action: Option<FailoverAction>,
 }
 
-/// The forest's membership, as seen in one iteration.
+/// The forest's membership, as seen in one iteration of the NimsForest failover controller.
 struct ForestMembers {
-    /// All nodes except one that is leaving.
+    /// All nodes of the forest except one that is leaving.
     remaining: BTreeSet<String>,
-    /// See [`FailoverInputs::leaving_node`].
+    /// The node that is leaving the forest, while it may still hold data that must be moved.
     leaving_node: Option<String>,
-    /// Whether failover from this node is disabled, because it is one of fewer than three remaining nodes.
+    /// Whether NimsForest failover from this node is disabled, because it is one of fewer than three remaining nodes.
     failover_disabled: bool,
-    /// Whether the founder runs NimsForest as long as no lease exists.
+    /// Whether the founder runs NimsForest as long as no leader lease exists.
     founder_runs_by_default: bool,
 }
 
@@ -111,8 +114,8 @@ impl ForestMembers {
     }
 }
 
-/// Runs the controller and the fence for the lifetime of the agent. Returns immediately unless the engine is
-/// NimsForest.
+/// Runs the failover controller, and the task that stops NimsForest when its lease expires, for the lifetime of the
+/// agent. Returns immediately unless the engine is NimsForest.
 pub async fn run_failover_controller(
     settings: Arc<AgentSettings>,
     observed: watch::Receiver<ObservedState>,
@@ -277,7 +280,8 @@ impl FailoverController {
         self.persist_held_lease();
     }
 
-    /// Returns the node named in an unexpired promote request. The lease holder withdraws an expired request.
+    /// Returns the node named in an unexpired request to move NimsForest to another node. The lease holder withdraws an
+    /// expired request.
     async fn active_promote_request(
         &mut self,
         lease_stream: &LeaseStream,
@@ -294,15 +298,15 @@ impl FailoverController {
             return Some(node);
         }
         if holds_lease {
-            tracing::info!(node, "withdrawing expired promote request");
+            tracing::info!(node, "withdrawing an expired request to move NimsForest");
             // A failed request is retried in the next iteration.
             let _ = lease_stream.publish_promote_request("").await;
         }
         None
     }
 
-    /// Refreshes the meta leader in `observed` if the next decision depends on it. The observed value may be a poll
-    /// interval old.
+    /// Refreshes the meta leader in `observed` if the next failover decision depends on it. The observed value may be a
+    /// poll interval old.
     async fn refresh_meta_leader(&self, observed: &mut ObservedState) {
         let (Some(group), Some(monitor)) = (&observed.view.meta_group, &self.monitor) else { return };
         let lease = self.tracker.last_lease().map(|stored| &stored.lease);
@@ -317,8 +321,8 @@ impl FailoverController {
         }
     }
 
-    /// Decides the next action and publishes the desired role for the engine step. Also stops NimsForest if it has lost
-    /// the lease.
+    /// Decides the next failover action and tells the reconciler whether to run NimsForest or the standby server. Also
+    /// stops NimsForest if it has lost the lease.
     fn decide_role(
         &mut self,
         observed: &ObservedState,
@@ -534,8 +538,8 @@ impl FailoverController {
         Ok(())
     }
 
-    /// Closes leftover routes to the current or previous lease holder if that node is down. They would keep it from
-    /// reconnecting, and would keep its consumer bound for more than a minute.
+    /// Closes leftover routes to the current or previous holder of NimsForest's leader lease if that node is down. They
+    /// would keep it from reconnecting, and would keep its consumer bound for more than a minute.
     async fn close_routes_to_dead_holders(&mut self, observed: &ObservedState) {
         let (Some(stored), Some(group)) = (self.tracker.last_lease(), &observed.view.meta_group) else {
             return;

@@ -11,14 +11,14 @@ use tokio::time::sleep;
 use crate::node::{ChildName, DesiredRunSender, ObservedState};
 use crate::supervisor::DesiredRun;
 
-/// Poll interval, far shorter than the lease's safety margin. The boot-time clock is polled because timers do not
-/// advance while the host is suspended.
+/// Interval for checking whether NimsForest's leader lease has expired, far shorter than the lease's safety margin. The
+/// boot-time clock is polled because timers do not advance while the host is suspended.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Delay between SIGTERM and SIGKILL, shorter than the lease's safety margin.
+/// Delay between SIGTERM and SIGKILL when NimsForest has lost its leader lease, shorter than the lease's safety margin.
 pub(super) const KILL_DELAY: Duration = Duration::from_secs(2);
 
-/// Runs the fence indefinitely. `lease_expiry` carries the time since boot at which NimsForest must stop, if there is
-/// one.
+/// Stops NimsForest whenever its leader lease expires. Runs indefinitely. `lease_expiry` carries the time since boot at
+/// which NimsForest must stop, if there is one.
 pub(super) async fn run_fence(
     lease_expiry: watch::Receiver<Option<Duration>>,
     observed: watch::Receiver<ObservedState>,
@@ -42,8 +42,8 @@ pub(super) fn nimsforest_pid(observed: &ObservedState) -> Option<u32> {
     observed.nimsforest_runs.pid().filter(|pid| observed.engine.pid == Some(*pid))
 }
 
-/// Asks the supervisor to replace the process `pid` with the standby server, and kills it if it still runs after
-/// `kill_delay`.
+/// Asks the supervisor to replace the NimsForest process `pid` with the standby nats-server, and kills it if it still
+/// runs after `kill_delay`.
 pub(super) fn stop_nimsforest(supervisor_tx: &DesiredRunSender, pid: u32, kill_delay: Duration) {
     // Open a pidfd before the process exits, because its pid may be reused by the time of the SIGKILL.
     let process = i32::try_from(pid).ok().and_then(Pid::from_raw);

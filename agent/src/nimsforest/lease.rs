@@ -19,31 +19,31 @@ use serde::{Deserialize, Serialize};
 
 pub mod stream;
 
-/// Lease duration: the time without a renewal after which another node may acquire the lease.
+/// Duration of NimsForest's leader lease: the time without a renewal after which another node may acquire the lease.
 pub const LEASE_TTL: Duration = Duration::from_secs(20);
 /// Safety margin: the holder stops NimsForest this long before the lease expires.
 pub const LEASE_SAFETY_MARGIN: Duration = Duration::from_secs(5);
-/// Interval between renewals.
+/// Interval between renewals of NimsForest's leader lease.
 pub const LEASE_RENEWAL_INTERVAL: Duration = Duration::from_secs(2);
-/// Age after which a lease that was read counts as unknown.
+/// Age after which the last read of NimsForest's leader lease is too old to rely on.
 const LEASE_READ_TTL: Duration = Duration::from_secs(6);
 
-/// The leader lease as it is stored in the stream.
+/// The leader lease, which says which node may run NimsForest, as stored in a JetStream stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaderLease {
     /// The node that may run NimsForest. It is empty if the lease was released.
     pub holder: String,
-    /// Incremented each time the lease is acquired.
+    /// Incremented each time NimsForest's leader lease is acquired.
     pub term: u64,
-    /// The previous holder, if it was another node. Leftover connections to it are closed.
+    /// The previous holder of the leader lease, if it was another node. Leftover connections to it are closed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub previous_holder: String,
-    /// The successor that should acquire a released lease.
+    /// The node that should acquire NimsForest's leader lease after its release.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub successor: String,
-    /// Disables failover: the lease does not expire while the holder is a node of the forest. It is set with fewer than
-    /// three nodes, because they cannot distinguish a dead holder from a network partition.
+    /// Disables NimsForest failover: the leader lease does not expire while the holder is a node of the forest. It is
+    /// set with fewer than three nodes, because they cannot distinguish a dead holder from a network partition.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub failover_disabled: bool,
     /// A node that the others should make meta leader once, because a new leader snapshots the meta group's state.
@@ -51,80 +51,80 @@ pub struct LeaderLease {
     pub requested_meta_leader: String,
 }
 
-/// A lease that was read, with its stream sequence number.
+/// NimsForest's leader lease as read from its stream, with its stream sequence number.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredLease {
     pub lease: LeaderLease,
-    /// Stream sequence number, which increases with every write.
+    /// Stream sequence number of the leader lease message, which increases with every write.
     pub sequence: u64,
 }
 
-/// State of the lease from this node's point of view.
+/// State of NimsForest's leader lease from this node's point of view.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaderLeaseState {
-    /// The lease is unknown, because it has not been read recently.
+    /// NimsForest's leader lease is unknown, because it has not been read recently.
     Unknown,
-    /// This node holds the lease and may run NimsForest.
+    /// This node holds the leader lease and may run NimsForest.
     Held,
-    /// This node held the lease but failed to renew it in time. It must stop NimsForest now.
+    /// This node held the leader lease but failed to renew it in time. It must stop NimsForest now.
     Expired,
-    /// This node may acquire the lease.
+    /// This node may acquire NimsForest's leader lease.
     Available,
-    /// The named node holds the lease or is its designated successor.
+    /// The named node holds NimsForest's leader lease or is its designated successor.
     HeldByOther(String),
-    /// The named node has stopped renewing the lease, but keeps it while it is part of the forest because failover is
-    /// disabled.
+    /// The named node has stopped renewing NimsForest's leader lease, but keeps it while it is part of the forest
+    /// because failover is disabled.
     HolderUnresponsive(String),
 }
 
-/// Tracks the lease during one run of the agent. Every `now` is the time since boot, as from
+/// Tracks NimsForest's leader lease during one run of the agent. Every `now` is the time since boot, as from
 /// [`forest_core::registry::SystemClock`].
 #[derive(Debug, Clone)]
 pub struct LeaseTracker {
     local_node: String,
     held: Option<HeldLease>,
-    /// The last value read, the time at which that value was first seen, and the time of the last read.
+    /// The leader lease as last read, the time at which that value was first seen, and the time of the last read.
     last_read: Option<(Option<StoredLease>, Duration, Duration)>,
 }
 
-/// This node's record of a lease that it holds.
+/// This node's record of the NimsForest leader lease that it holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldLease {
-    /// Term of the lease.
+    /// Term of the leader lease, which increases with each acquisition.
     pub term: u64,
-    /// Sequence number that the next renewal expects to follow.
+    /// Stream sequence number that the next lease renewal expects to follow.
     pub sequence: u64,
-    /// Time since boot at which the last acknowledged renewal was sent.
+    /// Time since boot at which the last acknowledged lease renewal was sent.
     pub sent_at: Duration,
-    /// See [`LeaderLease::failover_disabled`].
+    /// Whether failover is disabled, so that the leader lease does not expire. See [`LeaderLease::failover_disabled`].
     pub failover_disabled: bool,
-    /// Whether the last write was rejected because of a sequence mismatch.
+    /// Whether the last write of the leader lease was rejected because of a sequence mismatch.
     #[serde(skip)]
     write_rejected: bool,
 }
 
 impl LeaseTracker {
-    /// Creates a tracker for the node `local_node`. `held` is the record that a previous run of the agent persisted
-    /// during the same boot.
+    /// Creates a leader lease tracker for the node `local_node`. `held` is the held lease that a previous run of the
+    /// agent persisted during the same boot.
     #[must_use]
     pub fn new(local_node: &str, held: Option<HeldLease>) -> Self {
         Self { local_node: local_node.to_owned(), held, last_read: None }
     }
 
-    /// Returns the record to persist for the next run of the agent, if this node has one.
+    /// Returns the leader lease that this node holds, if any, to persist for the next run of the agent.
     #[must_use]
     pub fn held(&self) -> Option<&HeldLease> {
         self.held.as_ref()
     }
 
-    /// Returns the last lease that was read.
+    /// Returns NimsForest's leader lease as it was last read.
     #[must_use]
     pub fn last_lease(&self) -> Option<&StoredLease> {
         self.last_read.as_ref()?.0.as_ref()
     }
 
-    /// Records the lease that was read at `now`, or `None` if none has been written. The value may be stale, because a
-    /// deposed stream leader can still respond.
+    /// Records the leader lease that was read at `now`, or `None` if none has been written. The value may be stale,
+    /// because a deposed stream leader can still respond.
     pub fn record_read(&mut self, stored: Option<StoredLease>, now: Duration) {
         if let Some(held) = &mut self.held {
             match &stored {
@@ -152,7 +152,8 @@ impl LeaseTracker {
         self.last_read = Some((stored, since, now));
     }
 
-    /// Returns the state of the lease at `now`. `nimsforest_running` is whether NimsForest is running on this node.
+    /// Returns the state of the leader lease at `now`. `nimsforest_running` is whether NimsForest is running on this
+    /// node.
     #[must_use]
     pub fn state(&self, now: Duration, nimsforest_running: bool) -> LeaderLeaseState {
         match &self.held {
@@ -176,8 +177,8 @@ impl LeaseTracker {
         }
     }
 
-    /// Returns the lease to write in order to acquire it, and the expected last sequence number. Pass the result of the
-    /// write to [`LeaseTracker::record_write`].
+    /// Returns the leader lease to write in order to acquire it, and the expected last sequence number. Pass the result
+    /// of the write to [`LeaseTracker::record_write`].
     #[must_use]
     pub fn prepare_acquire(&self, failover_disabled: bool) -> (LeaderLease, u64) {
         let previous = self.last_lease().map(|stored| &stored.lease);
@@ -196,8 +197,8 @@ impl LeaseTracker {
         (lease, self.last_lease().map_or(0, |stored| stored.sequence))
     }
 
-    /// Returns the renewal to write at `now` and the expected last sequence number, or `None` if this node does not
-    /// hold the lease. For `failover_disabled`, see [`LeaderLease`].
+    /// Returns the leader lease renewal to write at `now` and the expected last sequence number, or `None` if this node
+    /// does not hold the lease. For `failover_disabled`, see [`LeaderLease`].
     #[must_use]
     pub fn prepare_renewal(&mut self, failover_disabled: bool, now: Duration) -> Option<(LeaderLease, u64)> {
         let last_term =
@@ -222,8 +223,8 @@ impl LeaseTracker {
         Some((lease, held.sequence))
     }
 
-    /// Returns the lease to write in order to release it to the given successor, and the expected last sequence number.
-    /// NimsForest must already have stopped.
+    /// Returns the leader lease to write in order to release it to the given successor, and the expected last sequence
+    /// number. NimsForest must already have stopped.
     #[must_use]
     pub fn prepare_release(&self, successor: &str) -> Option<(LeaderLease, u64)> {
         let held = self.held.as_ref()?;
@@ -233,9 +234,9 @@ impl LeaseTracker {
         Some((LeaderLease { term, previous_holder, successor, ..LeaderLease::default() }, held.sequence))
     }
 
-    /// Records the result of writing `lease`, which was sent at `sent_at`. `sequence` is its sequence number, or `None`
-    /// if it was rejected because another write came first. Do not call this after a timeout. The next read shows the
-    /// outcome.
+    /// Records the result of writing the leader lease `lease`, which was sent at `sent_at`. `sequence` is its sequence
+    /// number, or `None` if it was rejected because another write came first. Do not call this after a timeout. The
+    /// next read shows the outcome.
     pub fn record_write(&mut self, lease: &LeaderLease, sequence: Option<u64>, sent_at: Duration) {
         match sequence {
             Some(_) if lease.holder != self.local_node => self.held = None,
@@ -261,7 +262,7 @@ impl LeaseTracker {
 }
 
 impl HeldLease {
-    /// Returns whether NimsForest may run at `now`.
+    /// Returns whether the held leader lease still allows NimsForest to run at `now`.
     #[must_use]
     pub fn is_valid_at(&self, now: Duration) -> bool {
         self.failover_disabled || now < self.expires_at()

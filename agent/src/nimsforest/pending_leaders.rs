@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::nats::system::MetaGroup;
 
-/// The pending nodes, each with whether another node has been meta leader since it was added.
+/// The nodes that must become meta leader once to take a snapshot, each with whether another node has been meta leader
+/// since it was added.
 #[derive(Debug, Clone, Default)]
 pub struct PendingLeaders {
     nodes: BTreeMap<String, bool>,
@@ -14,14 +15,15 @@ pub struct PendingLeaders {
 }
 
 impl PendingLeaders {
-    /// Adds `node`, which holds the only replica of a stream that is being scaled up.
+    /// Notes that `node` must become meta leader once, because it holds the only replica of a stream that is being
+    /// scaled up.
     pub fn add(&mut self, node: String) {
         self.nodes.insert(node, false);
         self.next_leader = None;
     }
 
-    /// Updates the pending nodes from the meta group. A node is done when it becomes leader, but not if it has been
-    /// leader all along. Nodes that have left the forest are dropped.
+    /// Updates the set of nodes that must become meta leader once. A node is done when it becomes leader, but not if it
+    /// has been leader all along. Nodes that have left the forest are dropped.
     pub fn observe(&mut self, group: &MetaGroup, nodes: &BTreeSet<String>) {
         self.nodes.retain(|node, was_follower| {
             let is_leader = *node == group.leader;
@@ -39,7 +41,7 @@ impl PendingLeaders {
         self.next_leader.as_deref()
     }
 
-    /// Returns whether no node is pending.
+    /// Returns whether no node still has to become meta leader to take a snapshot.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }

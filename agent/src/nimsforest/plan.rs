@@ -23,21 +23,21 @@ use crate::nimsforest::streams::{NIMSFOREST_STREAMS, NimsforestStreams, RIVER, S
 
 /// Minimum number of nodes for automatic failover.
 pub const MIN_NODES_FOR_FAILOVER: usize = 3;
-/// Number of failed starts after which another node takes over.
+/// Number of failed starts of NimsForest after which another node takes over.
 pub const MAX_FAILED_STARTS: u32 = 6;
 
-/// The process that is running on the node's store.
+/// Which process serves the node's JetStream store: NimsForest, the standby nats-server, or none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EngineProcess {
-    /// No process that responds.
+    /// Neither NimsForest nor the standby nats-server responds on this node.
     Nothing,
-    /// The standby server.
+    /// The standby server: a plain nats-server that runs while NimsForest is on another node.
     Standby,
-    /// NimsForest.
+    /// NimsForest itself, with its embedded NATS server, runs on this node.
     Nimsforest,
 }
 
-/// Inputs of the decision.
+/// Inputs for deciding this node's next NimsForest failover action.
 #[derive(Debug, Clone, Copy)]
 pub struct FailoverInputs<'a> {
     /// Name of this node.
@@ -46,47 +46,47 @@ pub struct FailoverInputs<'a> {
     pub nodes: &'a BTreeSet<String>,
     /// The leaving node, while it may still hold data that must be moved.
     pub leaving_node: Option<&'a str>,
-    /// The process that is running on this node.
+    /// Whether NimsForest or the standby nats-server is running on this node.
     pub process: EngineProcess,
-    /// State of the leader lease.
+    /// State of the leader lease, which says which node may run NimsForest.
     pub lease_state: &'a LeaderLeaseState,
-    /// The lease as it was last read.
+    /// NimsForest's leader lease as it was last read.
     pub lease: Option<&'a LeaderLease>,
-    /// The node named in the operator's promote request.
+    /// The node to which the operator has asked to move NimsForest.
     pub promote_target: Option<&'a str>,
     /// The meta group, as reported by its leader.
     pub group: Option<&'a MetaGroup>,
-    /// Streams and consumers, including the lease stream. Only the lease holder queries them.
+    /// NimsForest's streams and consumers, and the leader lease stream. Only the lease holder queries them.
     pub contents: Option<&'a NimsforestStreams>,
     /// Number of consecutive failed runs of NimsForest on this node.
     pub failed_starts: u32,
-    /// Whether the connections to the previous lease holder have been closed.
+    /// Whether the connections to the previous holder of NimsForest's leader lease have been closed.
     pub previous_holder_disconnected: bool,
     /// Whether a planned stop of NimsForest should still wait for meta leadership to move away.
     pub awaits_leader_transfer: bool,
 }
 
-/// The next action on this node.
+/// The next NimsForest failover action on this node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverAction {
-    /// Nothing to do.
+    /// No failover action is needed.
     Idle,
     /// Wait for a condition that resolves on its own or depends on another node.
     Wait(FailoverWait),
-    /// Acquire the lease.
+    /// Acquire the leader lease, which allows this node to run NimsForest.
     AcquireLease,
     /// Stop NimsForest and replace it with the standby server.
     Stop(NimsforestStopReason),
-    /// Release the lease to the named successor.
+    /// Release NimsForest's leader lease to the named successor.
     ReleaseLease(String),
     /// Create NimsForest's streams with this number of replicas.
     CreateStreams(usize),
-    /// Delete the consumers of previous runs.
+    /// Delete the JetStream consumers left by previous runs of NimsForest.
     DeleteOldConsumers,
-    /// Close the connections to the named node, which is dead or partitioned. Its consumer stays bound while they are
-    /// open.
+    /// Close the connections to the named node, which is dead or partitioned. Its NimsForest consumer stays bound while
+    /// they are open.
     CloseRoutes(String),
-    /// Transfer a leadership to the named server.
+    /// Transfer leadership of a Raft group to the named server.
     TransferLeader(RaftGroupKind, String),
     /// Scale the named stream up to this number of replicas.
     ScaleUp(String, usize),
@@ -94,43 +94,44 @@ pub enum FailoverAction {
     ScaleDown(String),
     /// Move the replica of a stream (first field) off a leaving node (second field).
     PeerRemove(String, String),
-    /// Replace the standby server with NimsForest.
+    /// Replace the standby nats-server on this node with NimsForest.
     Start,
 }
 
 /// A Raft group whose leadership can be transferred.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RaftGroupKind {
-    /// The meta group.
+    /// The JetStream meta group.
     Meta,
-    /// A stream.
+    /// The Raft group of the named stream.
     Stream(String),
     /// `decomposer`, NimsForest's only permanent consumer.
     Decomposer,
 }
 
-/// The reason for waiting.
+/// The reason that NimsForest failover is waiting.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FailoverWait {
-    /// The lease or the state of the streams cannot be read.
+    /// NimsForest's leader lease or the state of its streams cannot be read.
     StateUnknown,
     /// The named node runs NimsForest or is about to.
     ActiveElsewhere(String),
-    /// The named lease holder is unresponsive, and there is no automatic failover with fewer than three nodes.
+    /// The named holder of NimsForest's leader lease is unresponsive, and there is no automatic failover with fewer
+    /// than three nodes.
     HolderUnresponsive(String),
     /// The standby server on this node does not respond yet.
     StandbyStarting,
     /// This node is not a current member of the meta group, or the meta group has no leader.
     MetaGroup,
-    /// The named node should acquire the lease instead.
+    /// The named node should acquire NimsForest's leader lease instead of this node.
     PreferredNode(String),
     /// Meta leadership must move to another server before this one stops.
     MetaLeaderTransfer,
     /// The named stream has no leader, has a lagging replica, or is being changed.
     StreamUnsettled(String),
-    /// A subscriber is still bound to `decomposer`.
+    /// A subscriber is still bound to NimsForest's `decomposer` consumer.
     DecomposerBound,
-    /// No other node is available.
+    /// No other node is current in the meta group and could take over a leadership.
     NoPeerAvailable,
     /// The witness is still in the meta group. A replica placed on it would be lost when it is removed.
     WitnessRemoval,
@@ -139,19 +140,19 @@ pub enum FailoverWait {
 /// The reason for stopping NimsForest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NimsforestStopReason {
-    /// The lease was not renewed in time.
+    /// NimsForest's leader lease was not renewed in time.
     LeaseExpired,
-    /// The lease is unknown, or this node does not hold it.
+    /// NimsForest's leader lease is unknown, or this node does not hold it.
     LeaseNotHeld,
-    /// The named node holds the lease.
+    /// The named node holds NimsForest's leader lease.
     LeaseHeldByOther(String),
-    /// Switchover to the named node.
+    /// NimsForest is being moved, in a planned switchover, to the named node.
     Switchover(String),
     /// A node is leaving or has left, so replicas must be removed. That is unsafe while NimsForest reads the streams.
     ReplicaRemoval,
 }
 
-/// Returns the next action for this node.
+/// Returns the next NimsForest failover action for this node.
 #[must_use]
 pub fn next_failover_action(inputs: &FailoverInputs<'_>) -> FailoverAction {
     let action = plan_for_lease_state(inputs);
@@ -287,7 +288,7 @@ fn check_may_acquire(inputs: &FailoverInputs<'_>) -> Result<(), FailoverWait> {
     }
 }
 
-/// Returns the successor if NimsForest should move: on a promote request, when this node leaves, or after too many
+/// Returns the successor if NimsForest should move: on the operator's request, when this node leaves, or after too many
 /// failed starts.
 fn choose_successor(inputs: &FailoverInputs<'_>) -> Option<String> {
     let promote_target = current_peers(inputs).find(|node| Some(node.as_str()) == inputs.promote_target);
@@ -312,8 +313,8 @@ fn plan_as_holder(inputs: &FailoverInputs<'_>, nimsforest_running: bool) -> Fail
     }
 }
 
-/// Returns the action while NimsForest is running. Its streams may be scaled up, but it must stop before they lose a
-/// replica.
+/// Returns the failover action while NimsForest is running. Its streams may be scaled up, but it must stop before they
+/// lose a replica.
 fn plan_while_running(inputs: &FailoverInputs<'_>) -> FailoverAction {
     let Some(contents) = inputs.contents else { return FailoverAction::Idle };
     let is_nimsforest_stream = |stream: &&StreamStatus| stream.name != LEASE_STREAM;
@@ -371,8 +372,8 @@ fn plan_scale_up(contents: &NimsforestStreams) -> Option<FailoverAction> {
     })
 }
 
-/// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the action for the first
-/// unmet one.
+/// Checks the preconditions for replacing the standby server with NimsForest. `Err` holds the failover action for the
+/// first unmet one.
 fn plan_start(inputs: &FailoverInputs<'_>) -> Result<FailoverAction, FailoverAction> {
     let group = inputs
         .group
@@ -531,7 +532,7 @@ fn transfer_leaderships(
 }
 
 impl FailoverAction {
-    /// Returns the stream and the change to request, if this action changes a stream.
+    /// Returns the stream and the change to request, if this failover action changes a stream.
     #[must_use]
     pub fn stream_change(&self) -> Option<(&str, StreamChange<'_>)> {
         match self {

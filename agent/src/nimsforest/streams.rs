@@ -16,26 +16,28 @@ use crate::nats::evacuation::StreamStatus;
 use crate::nats::monitor::RequestError;
 use crate::nimsforest::lease::stream::LEASE_STREAM;
 
-/// The work queue stream that NimsForest's trees consume.
+/// The work queue stream that NimsForest's input processors ("trees") consume.
 pub const RIVER: &str = "RIVER";
-/// The stream that the `decomposer` consumer reads.
+/// The stream that NimsForest's `decomposer` consumer reads.
 pub const HUMUS: &str = "HUMUS";
 /// The key-value bucket that holds NimsForest's state.
 pub const SOIL: &str = "KV_SOIL";
 /// The streams that NimsForest creates itself if they are missing.
 pub const NIMSFOREST_STREAMS: [&str; 3] = [RIVER, HUMUS, SOIL];
-/// The streams whose replicas only the lease holder may move.
+/// The streams whose replicas only the holder of NimsForest's leader lease may move.
 pub const HOLDER_MANAGED_STREAMS: [&str; 4] = [LEASE_STREAM, RIVER, HUMUS, SOIL];
-/// The only consumer that is kept across runs.
+/// The only consumer that is kept across runs of NimsForest.
 pub const DECOMPOSER: &str = "decomposer";
 
-/// Timeout of a query. No response arrives during a leader change, so retrying is faster than waiting.
+/// Timeout of a JetStream query about NimsForest's streams. No response arrives during a leader change, so retrying is
+/// faster than waiting.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout of a change. A change that times out may still have taken effect, so the state is read again.
+/// Timeout of a request that changes a stream. A change that times out may still have taken effect, so the state is
+/// read again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for deleting all old consumers.
+/// Timeout for deleting all consumers left by previous runs of NimsForest.
 const CONSUMER_CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Wait for the responses to delete requests, which take milliseconds if they come at all.
+/// Time to wait for the responses to consumer delete requests, which take milliseconds if they come at all.
 const DELETE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -43,7 +45,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const STREAM_NOT_FOUND_CODE: u64 = 10059;
 const CONSUMER_NOT_FOUND_CODE: u64 = 10014;
 
-/// State of the `decomposer` consumer.
+/// State of NimsForest's `decomposer` consumer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DecomposerState {
     /// The server that leads the consumer.
@@ -56,11 +58,11 @@ pub struct DecomposerState {
 /// Current state of NimsForest's streams and consumers.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct NimsforestStreams {
-    /// The requested streams that exist.
+    /// The status of each queried stream that exists.
     pub streams: Vec<StreamStatus>,
     /// Names of NimsForest's consumers on `RIVER`, from the current run or previous ones.
     pub observers: Vec<String>,
-    /// The `decomposer` consumer, or `None` if it does not exist yet.
+    /// NimsForest's `decomposer` consumer, or `None` if it does not exist yet.
     pub decomposer: Option<DecomposerState>,
 }
 
@@ -174,7 +176,7 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestE
         match remaining {
             Ok(remaining) if remaining.is_empty() => return Ok(deleted_names),
             Ok(remaining) if timed_out => {
-                let cause = format!("timed out with {} remaining", remaining.join(", "));
+                let cause = format!("timed out while consumers {} still exist", remaining.join(", "));
                 return Err(RequestError {
                     request: format!("failed to delete the consumers of {RIVER}"),
                     cause,
@@ -202,12 +204,12 @@ pub async fn delete_observers(nats: &NatsClient) -> Result<Vec<String>, RequestE
 /// A change to a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StreamChange<'a> {
-    /// Transfer leadership to the named server.
+    /// Transfer stream leadership to the named server.
     TransferLeader(&'a str),
-    /// Scale up to this number of replicas.
+    /// Scale the stream up to this number of replicas.
     ScaleUp(usize),
-    /// Scale down to this number of replicas, including the leader's. Never do this to [`RIVER`] while NimsForest reads
-    /// it, because that has been seen to lose messages.
+    /// Scale the stream down to this number of replicas, including the leader's. Never do this to [`RIVER`] while
+    /// NimsForest reads it, because that has been seen to lose messages.
     ScaleDown(usize),
     /// Peer-remove the named node from the stream. The replica moves to a free node if there is one.
     PeerRemove(&'a str),
@@ -248,7 +250,7 @@ pub async fn apply_change(
     }
 }
 
-/// Transfers leadership of `decomposer` to the server `target`.
+/// Transfers leadership of NimsForest's `decomposer` consumer to the server `target`.
 ///
 /// # Errors
 /// Fails if the request times out or is rejected.

@@ -12,7 +12,7 @@ use crate::nats::system::MetaGroup;
 use crate::nats::witness_replicas::WitnessReplica;
 use crate::node::ObservedState;
 
-/// The state of the cluster in one probe.
+/// The state of the cluster as one health probe of the servers observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterView {
     /// Pid of the engine, if the expected server responded.
@@ -45,13 +45,14 @@ pub struct SystemEndpoint {
     pub address: SocketAddr,
     /// Credentials of the system account user.
     pub credentials: Credentials,
-    /// Name of the witness, if that is the server to query.
+    /// Name of the witness, if system account requests go to it instead of the engine.
     pub witness: Option<String>,
 }
 
 impl SystemEndpoint {
-    /// Returns the endpoint to use, which is normally the engine. NimsForest has no system user, so its nodes use the
-    /// local witness or the standby server. Returns `None` if neither is available or there is no cluster record yet.
+    /// Returns the endpoint for system account requests, which is normally the engine. NimsForest has no system user,
+    /// so its nodes use the local witness or the standby server. Returns `None` if neither is available or there is no
+    /// cluster record yet.
     #[must_use]
     pub fn select(settings: &AgentSettings, observed: &ObservedState) -> Option<Self> {
         let record = observed.cluster_record()?;
@@ -79,8 +80,8 @@ impl SystemEndpoint {
 /// JetStream's limits, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JetStreamLimits {
-    /// Limit for memory-based streams.
+    /// JetStream limit in bytes for memory-based streams.
     pub max_memory: u64,
-    /// Limit for file-based streams.
+    /// JetStream limit in bytes for file-based streams.
     pub max_file: u64,
 }

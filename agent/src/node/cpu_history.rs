@@ -10,13 +10,13 @@ const MAX_MINUTES: usize = 60;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CpuHistory {
     peaks: VecDeque<u16>,
-    /// Start of the current minute.
+    /// Start of the minute whose CPU peak is being recorded.
     minute_start: Option<Instant>,
 }
 
 impl CpuHistory {
-    /// Records a sample at `now`, in percent of one core. `None` means that the engine did not respond, and counts as
-    /// 0.
+    /// Records a CPU usage sample at `now`, in percent of one core. `None` means that the engine did not respond, and
+    /// counts as 0.
     pub fn record(&mut self, cpu_percent: Option<f64>, now: Instant) {
         let mut minute_start = *self.minute_start.get_or_insert(now);
         if self.peaks.is_empty() {
@@ -46,7 +46,7 @@ impl CpuHistory {
         }
     }
 
-    /// Returns the peak of each minute, oldest first.
+    /// Returns the CPU peak of each minute, oldest first.
     pub fn peaks(&self) -> Vec<u16> {
         self.peaks.iter().copied().collect()
     }

@@ -7,16 +7,16 @@ use forest_core::reason::{Reason, ReasonCode};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// Number of events kept. That covers months on a quiet node, or a night on a failing one.
+/// Number of events kept in the agent's event log. That covers months on a quiet node, or a night on a failing one.
 const MAX_EVENTS: usize = 500;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EventRecord {
     /// Time of the event in RFC 3339 format.
     pub time: String,
-    /// Name of the step or health check.
+    /// Name of the reconcile step or health check that the event is about.
     pub step: String,
-    /// `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
+    /// Status of the event: `pass`, `warn` or `fail`, or `info` for progress and for the agent's own actions.
     pub status: String,
     /// Stable reason code, if there is one.
     pub reason: Option<ReasonCode>,

@@ -6,14 +6,14 @@ use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 
-/// The kind of hang. Each kind lasts until the process is restarted.
+/// The way in which a server process is hung. Each kind lasts until the process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HangKind {
     /// Neither the monitoring port nor the client port responds.
     Unresponsive,
-    /// JetStream is no longer available.
+    /// The server is running, but its JetStream is no longer available.
     JetStreamUnavailable,
-    /// Writes failed, and the affected streams remain unusable.
+    /// Writes to the JetStream store failed, and the affected streams remain unusable.
     StoreFailed,
     /// The server follows a meta leader, but its clients' JetStream API requests get no response.
     ApiUnreachable,
@@ -29,7 +29,7 @@ pub struct Hang {
 }
 
 impl Hang {
-    /// Returns the fault to report. `timeout` is the time for which a server may be unresponsive.
+    /// Returns the fault to report for the hung server. `timeout` is the time for which a server may be unresponsive.
     pub fn fault(&self, timeout: Duration) -> Fault {
         let message = match self.kind {
             HangKind::Unresponsive => format!(

@@ -4,14 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-/// Time after which an unreachable node loses its join slot.
+/// Time after which an unreachable node loses its join slot (its turn to join the cluster).
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Maximum lifetime of a join slot. A node that runs but never joins, or whose agent died before releasing the slot,
-/// must not block all others. A join takes seconds, or longer on a busy host.
+/// Maximum lifetime of a join slot (a node's turn to join the cluster). A node that runs but never joins, or whose
+/// agent died before releasing the slot, must not block all others. A join takes seconds, or longer on a busy host.
 const JOIN_SLOT_TTL: Duration = Duration::from_secs(300);
 
-/// The join slots that this node has observed, by node name.
+/// The join slots (turns to join the cluster) that this node has observed, by node name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct JoinSlotTracker(BTreeMap<String, JoinSlotTimes>);
 
@@ -22,7 +22,8 @@ struct JoinSlotTimes {
 }
 
 impl JoinSlotTracker {
-    /// Returns the updated state, given the slot holders at `now` and whether each is reachable.
+    /// Returns the updated tracker, given the nodes that hold a join slot (a turn to join the cluster) at `now` and
+    /// whether each is reachable.
     #[must_use]
     pub fn updated(&self, holders: impl Iterator<Item = (String, bool)>, now: Instant) -> Self {
         let track = |(node, is_reachable): (String, bool)| {
@@ -37,7 +38,7 @@ impl JoinSlotTracker {
         Self(holders.map(track).collect())
     }
 
-    /// Returns the nodes whose slots have expired and may be taken by others.
+    /// Returns the nodes whose join slots (turns to join the cluster) have expired and may be taken by others.
     #[must_use]
     pub fn expired(&self, now: Instant) -> BTreeSet<String> {
         let has_elapsed = |since: Instant, limit| now.saturating_duration_since(since) >= limit;

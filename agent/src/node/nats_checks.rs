@@ -7,13 +7,13 @@ use serde_json::Value;
 use crate::nats::monitor::{Healthz, Jsz};
 use crate::node::EngineProbeResult;
 
-/// The outcome of one check.
+/// The outcome of one health check of the NATS server.
 #[derive(Debug, Clone, PartialEq)]
 pub struct NatsCheckResult {
     pub status: HealthStatus,
     /// Reason code, unless the status is `pass`.
     pub reason: Option<Reason>,
-    /// The measured value, or `null` if there is none.
+    /// The value that the health check measured, or `null` if there is none.
     pub value: Value,
     /// Message for the operator.
     pub message: String,

@@ -25,7 +25,7 @@ const MAX_WITNESS_NAMES: usize = 10_000;
 /// Minimum interval between probes that count towards a missing route. A server redials only once a second.
 const ROUTE_REDIAL_INTERVAL: Duration = Duration::from_millis(900);
 
-/// The observed state that all steps share. Cloning is cheap.
+/// The observed state that all reconcile steps share. Cloning is cheap.
 #[derive(Debug, Clone, Default)]
 pub struct ObservedState {
     /// The node's address.
@@ -66,7 +66,7 @@ pub struct ObservedState {
     pub leaderless_since: Option<(u32, Instant)>,
     /// Pid of the last engine process that has had a meta leader.
     pub last_pid_with_leader: Option<u32>,
-    /// Join slots as observed by this node.
+    /// Join slots (turns to join the cluster) as observed by this node.
     pub join_slot_tracker: JoinSlotTracker,
     /// Number of consecutive probes in which the JetStream API was unreachable despite a meta leader.
     pub api_failures: u32,
@@ -104,9 +104,9 @@ pub struct ObservedState {
 pub struct RegistrySnapshot {
     /// The registry's contents.
     pub registry: Registry,
-    /// Time at which it was read from the share, or `None` for the cached copy in `state_dir`.
+    /// Time at which the registry was read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
-    /// The peer set derived from it, cached because it is needed many times a second.
+    /// This node's peer set, derived from the registry and cached because it is needed many times a second.
     peers: Arc<PeerSet>,
 }
 
@@ -124,20 +124,20 @@ impl RegistrySnapshot {
 pub struct SecretsSnapshot {
     /// The contents of the secrets file.
     pub secrets: ClusterDocument,
-    /// Time at which they were read from the share, or `None` for the cached copy in `state_dir`.
+    /// Time at which the forest's secrets were read from the share, or `None` for the cached copy in `state_dir`.
     pub read_at: Option<Instant>,
-    /// Whether the cached copy in `state_dir` is up to date.
+    /// Whether the cached copy of the forest's secrets in `state_dir` is up to date.
     pub is_cached: bool,
 }
 
-/// The part of a child process's status that steps need.
+/// The part of a child process's status that reconcile steps need.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ChildSummary {
-    /// Pid of the process while it is running and has not been asked to stop.
+    /// Pid of the child process while it is running and has not been asked to stop.
     pub pid: Option<u32>,
-    /// Whether the process is running or its supervisor will start it.
+    /// Whether the child process is running or its supervisor will start it.
     pub active: bool,
-    /// Whether the process has stopped on request.
+    /// Whether the child process has stopped on request.
     pub stopped: bool,
 }
 
@@ -152,17 +152,17 @@ impl From<&ChildStatus> for ChildSummary {
 /// Identifies a child process of the agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChildName {
-    /// The engine.
+    /// The engine process: the node's main nats-server, or NimsForest.
     Engine,
-    /// The witness.
+    /// The witness process: an extra nats-server that provides a vote in the meta group.
     Witness,
-    /// The admin server.
+    /// The admin server: a temporary nats-server that runs only while a request needs it.
     AdminServer,
-    /// The ingress server.
+    /// The ingress server: the nats-server that accepts external clients.
     Ingress,
 }
 
-/// Channel on which steps send the desired state of a child process.
+/// Channel on which reconcile steps send the desired state of a child process.
 pub type DesiredRunSender = mpsc::UnboundedSender<(ChildName, DesiredRun)>;
 
 /// The addresses under which peers see a node.
@@ -170,22 +170,22 @@ pub type DesiredRunSender = mpsc::UnboundedSender<(ChildName, DesiredRun)>;
 pub struct NodeAddresses {
     /// The address that the node advertises.
     pub address: NodeAddress,
-    /// Other source addresses from which it may connect, most important first.
+    /// Other source addresses from which the node may connect, most important first.
     pub source_addresses: Arc<[NodeAddress]>,
 }
 
-/// An update to the observed state, produced by a step's check.
+/// An update to the observed state, produced by a reconcile step's check.
 #[derive(Debug, Clone)]
 pub enum StateUpdate {
     /// The node's advertised address and its other source addresses.
     Address(NodeAddresses),
     /// The share directory, and its latency if a share is configured.
     ShareDir(Arc<ShareDir>, Option<Duration>),
-    /// The share directory must not be used.
+    /// The share directory is unavailable and must not be used.
     ShareDirUnavailable,
-    /// A valid registry.
+    /// A valid registry was read.
     Registry(Arc<RegistrySnapshot>),
-    /// Valid secrets.
+    /// The forest's secrets were read and are valid.
     Secrets(Arc<SecretsSnapshot>),
     /// Names of the quarantined corrupt registry files that currently exist.
     QuarantinedFiles(Vec<String>),
@@ -206,8 +206,8 @@ pub enum StateUpdate {
 }
 
 impl ObservedState {
-    /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the steps must
-    /// see.
+    /// Merges a probe result. Returns `true` if the cluster view or the client port has changed, which the reconcile
+    /// steps must see.
     pub(crate) fn merge_probe(&mut self, probe: &ProbeResult) -> bool {
         let is_reachable = |node: &str| probe.peers.iter().any(|peer| peer.node == node && peer.reachable);
         let holders = self.join_slots().iter().map(|slot| (slot.node.clone(), is_reachable(&slot.node)));
@@ -306,7 +306,7 @@ impl ObservedState {
         names
     }
 
-    /// Returns the join slots from the secrets that were last read.
+    /// Returns the join slots (turns to join the cluster) from the secrets that were last read.
     pub(crate) fn join_slots(&self) -> &[JoinSlot] {
         let record = self.cluster_record();
         record.map_or(&[], |record| &record.join_slots)

@@ -13,7 +13,8 @@ use crate::nats::monitor::{Healthz, Jsz, RequestError, Routez, Varz, dial_addres
 use crate::node::nats_checks::{check_jetstream, check_server};
 use crate::node::{ClusterView, PeerProbe};
 
-/// Maximum duration of a probe: five sequential requests that each take almost their full timeout.
+/// Maximum duration of a health probe of the local servers: five sequential requests that each take almost their full
+/// timeout.
 pub const MAX_PROBE_DURATION: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone)]
@@ -29,7 +30,7 @@ pub struct ProbeResult {
     pub view: ClusterView,
     /// JetStream usage on this node.
     pub jetstream: Option<Arc<JetStreamReport>>,
-    /// The reason why the proxy cannot accept clients although the engine can.
+    /// The reason why the client proxy in front of NimsForest cannot accept clients although the engine can.
     pub proxy_error: Option<Arc<str>>,
     /// Time at which the probe finished.
     pub finished_at: Instant,
@@ -120,14 +121,14 @@ pub struct EngineProbeResult {
     pub jsz: Result<Jsz, RequestError>,
     pub routez: Result<Routez, RequestError>,
     pub round_trip: Result<RoundTripResult, RequestError>,
-    /// Result of a JetStream API request over the same client connection.
+    /// Result of a JetStream API request over the probe's client connection.
     pub api: Result<(), RequestError>,
     /// Whether the engine's ports respond at all.
     pub port_status: PortStatus,
 }
 
 impl EngineProbeResult {
-    /// Returns the liveness signals that the watchdog evaluates.
+    /// Returns the liveness signals that the watchdog evaluates to detect a hung server.
     pub fn liveness(&self) -> Liveness {
         let is_serving = self.healthz.as_ref().is_ok_and(|health| !health.is_starting());
         let jetstream_available = is_serving.then(|| self.jsz.as_ref().is_ok_and(|jsz| !jsz.disabled));

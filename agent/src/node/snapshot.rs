@@ -25,12 +25,12 @@ pub struct NodeSnapshot {
     pub instance: Arc<str>,
     /// Start time of this agent.
     pub started_at: Instant,
-    /// The poll interval. A result older than three intervals is stale.
+    /// The poll interval. A health check result older than three intervals is stale.
     pub poll_interval: Duration,
     /// Time at which the reconciler last made progress.
     pub last_heartbeat: Instant,
     pub address: Option<NodeAddress>,
-    /// Name of the node's current step, or `ready`.
+    /// Name of the node's current reconcile step, or `ready`.
     pub step: &'static str,
     pub engine: EngineSnapshot,
     /// This node's NimsForest role.
@@ -59,16 +59,16 @@ pub struct NodeSnapshot {
     pub ingress: Option<IngressReport>,
     /// Stage of the credential rotation that this node has applied, or `None` if it lags behind the secrets.
     pub rotation: Option<RotationProgress>,
-    /// Recent state changes.
+    /// Recent state changes of the node.
     pub events: EventLog,
-    /// Statistics of the applies so far.
+    /// Counts and durations of the reconcile steps applied so far.
     pub step_stats: StepStats,
 }
 
-/// Target to which the proxy relays clients.
+/// NimsForest process and port to which the client proxy relays clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProxyTarget {
-    /// Pid of the process that accepts the clients.
+    /// Pid of the NimsForest process that accepts the proxied clients.
     pub pid: u32,
     pub address: SocketAddr,
 }
@@ -76,12 +76,12 @@ pub struct ProxyTarget {
 /// Engine details for `/health`.
 #[derive(Debug, Clone, Default)]
 pub struct EngineSnapshot {
-    /// `nats-server` or `nimsforest`.
+    /// Kind of engine: `nats-server` or `nimsforest`.
     pub kind: &'static str,
     /// Server version, as reported on the monitoring port.
     pub version: Option<String>,
     pub pid: Option<u32>,
-    /// Number of starts after the first.
+    /// Number of engine starts after the first.
     pub restarts: u64,
     pub last_exit: Option<LastExit>,
     pub log_tail: Arc<[String]>,
@@ -93,17 +93,17 @@ pub struct EngineSnapshot {
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct CheckResult {
-    /// Outcome of the check.
+    /// Outcome of the health check.
     pub status: HealthStatus,
     pub reason: Option<Reason>,
     /// Message for the operator.
     pub output: String,
-    /// Message for untrusted callers. It is empty if the check passes.
+    /// Message for untrusted callers. It is empty if the health check passes.
     pub public_output: String,
-    /// Whether the check does not pass but the agent is about to fix the cause.
+    /// Whether the health check does not pass but the agent is about to fix the cause.
     pub in_progress: bool,
     pub observed_value: ObservedValue,
-    /// Time of the check, or `None` if it has never run.
+    /// Time of the health check, or `None` if it has never run.
     pub checked_at: Option<Instant>,
     /// Details of each peer, set only for `peers:reachable`.
     pub peers: Option<Vec<PeerProbe>>,
@@ -111,10 +111,10 @@ pub struct CheckResult {
     pub not_current: Vec<String>,
 }
 
-/// A measured value.
+/// A value that a health check measured.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum ObservedValue {
-    /// Nothing to measure.
+    /// The health check has nothing to measure.
     Absent,
     Count(u64),
     Millis(f64),
@@ -132,7 +132,7 @@ pub struct PeerProbe {
     pub has_route: bool,
     /// Round-trip time of the route.
     pub rtt: Option<Duration>,
-    /// Description of the failure. It contains no address.
+    /// Description of why the peer probe failed. It contains no address.
     pub error: Option<String>,
     /// The source address that the peer sees for this node, if the peer rejects it because it is not in this node's
     /// registry entry.
@@ -157,7 +157,7 @@ impl CheckResult {
         }
     }
 
-    /// Returns a result with `status` for a check that does not pass because of `fault`.
+    /// Returns a result with `status` for a health check that does not pass because of `fault`.
     pub fn from_fault(
         status: HealthStatus,
         fault: &Fault,
@@ -178,12 +178,12 @@ impl CheckResult {
         }
     }
 
-    /// Marks the problem as one that the agent is about to fix.
+    /// Marks the health check's problem as one that the agent is about to fix.
     pub fn in_progress(self) -> Self {
         Self { in_progress: true, ..self }
     }
 
-    /// Returns the result of a check that has not run yet: `fail` with the reason `starting`.
+    /// Returns the result of a health check that has not run yet: `fail` with the reason `starting`.
     pub fn starting() -> Self {
         Self {
             status: HealthStatus::Fail,
@@ -198,7 +198,7 @@ impl CheckResult {
         }
     }
 
-    /// Caps the status at `warn`.
+    /// Caps the health check's status at `warn`.
     pub fn cap_at_warn(mut self) -> Self {
         self.status = self.status.min(HealthStatus::Warn);
         self

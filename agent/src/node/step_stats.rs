@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Apply statistics by step name. Cloning is cheap.
+/// Counts and durations of applied reconcile steps, by step name. Cloning is cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StepStats(Arc<BTreeMap<&'static str, ApplyStats>>);
 
-/// Apply statistics of one step.
+/// How often and for how long one reconcile step was applied.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct ApplyStats {
     pub succeeded: u64,
     pub failed: u64,
-    /// Total duration of the applies, including time spent waiting.
+    /// Total time spent applying the reconcile step, including time spent waiting.
     pub total_duration: Duration,
 }
 
 impl StepStats {
-    /// Records a finished apply.
+    /// Records the outcome and duration of applying a reconcile step.
     pub fn record(&mut self, step: &'static str, succeeded: bool, duration: Duration) {
         let entry = Arc::make_mut(&mut self.0).entry(step).or_default();
         entry.succeeded += u64::from(succeeded);
@@ -26,7 +26,7 @@ impl StepStats {
         entry.total_duration += duration;
     }
 
-    /// Returns the statistics of every step that has been applied.
+    /// Returns the statistics of every reconcile step that has been applied.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, ApplyStats)> {
         self.0.iter().map(|(step, entry)| (*step, *entry))
     }

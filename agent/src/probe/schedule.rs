@@ -8,15 +8,15 @@ use forest_core::cluster_record::ClusterRecord;
 
 use crate::node::{ObservedState, ProbeResult};
 
-/// The shortest interval between two probes.
+/// The shortest interval between two health probes of the servers.
 pub(super) const MIN_PROBE_INTERVAL: Duration = Duration::from_millis(50);
-/// Number of consecutive fast probes after which the interval doubles.
+/// Number of consecutive health probes at the fast rate after which the probe interval doubles.
 const FAST_PROBE_BACKOFF_THRESHOLD: u32 = 20;
 /// Cap on the probe duration used to estimate load. A slower probe was waiting for a response, which says nothing about
 /// how busy this machine is.
 const MAX_COUNTED_PROBE_DURATION: Duration = Duration::from_millis(100);
 
-/// The state that the servers are about to converge on. Any change to it triggers an immediate probe.
+/// The cluster record, node ids and server pids. Any change to them triggers an immediate health probe.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ProbeTriggerState {
     record: Option<ClusterRecord>,
@@ -43,8 +43,8 @@ impl ProbeTriggerState {
     }
 }
 
-/// Returns the interval after `fast_probes` consecutive fast probes, given the duration of the last one. Probing uses
-/// at most a third of a busy machine's time.
+/// Returns the health probe interval after `fast_probes` consecutive fast probes, given the duration of the last one.
+/// Probing uses at most a third of a busy machine's time.
 pub(super) fn fast_probe_interval(fast_probes: u32, probe_duration: Duration) -> Duration {
     let doubled = MIN_PROBE_INTERVAL
         .saturating_mul(1u32.checked_shl(fast_probes / FAST_PROBE_BACKOFF_THRESHOLD).unwrap_or(u32::MAX));

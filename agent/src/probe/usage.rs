@@ -14,11 +14,11 @@ use crate::node::EngineProbeResult;
 /// Interval at which the stream list is refreshed while nothing changes.
 const STREAM_REFRESH_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The cached stream list.
+/// Collector of JetStream usage, with a cached stream list.
 #[derive(Debug, Default)]
 pub(super) struct UsageProber {
     streams: Vec<HostedStream>,
-    /// Time of the last query, with the server's pid, stream count and meta leader at that time.
+    /// Time of the last stream list query, with the server's pid, stream count and meta leader at that time.
     last_query: Option<(Instant, StreamCacheKey)>,
 }
 

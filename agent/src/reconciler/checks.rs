@@ -27,7 +27,7 @@ const STARTUP_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct HealthCheckInputs<'a> {
     /// The agent's configuration.
     pub settings: &'a AgentSettings,
-    /// State of each step.
+    /// State of each reconcile step.
     pub machine: &'a ReconcileStateMachine,
     /// Observed state of the node and the forest.
     pub observed: &'a ObservedState,
@@ -153,7 +153,7 @@ fn hang_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     Some(restart_blocker.unwrap_or_else(|| hang.fault(inputs.settings.hung_after)))
 }
 
-/// Returns the fault of a step that is drifted or pending.
+/// Returns the fault of a reconcile step that is drifted or pending.
 fn step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
     match &inputs.machine.record(step)?.state {
         StepState::Drifted(fault) | StepState::Pending(fault) => Some(fault.clone()),
@@ -161,13 +161,13 @@ fn step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
     }
 }
 
-/// Returns whether `fault` belongs to a pending step, which the agent is about to fix.
+/// Returns whether `fault` belongs to a pending reconcile step, which the agent is about to fix.
 fn is_pending_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> bool {
     let records = StepName::ALL.into_iter().filter_map(|step| inputs.machine.record(step));
     records.into_iter().any(|record| matches!(&record.state, StepState::Pending(pending) if pending == fault))
 }
 
-/// Returns the fault of a step that the agent cannot fix right now. Pending steps are excluded.
+/// Returns the fault of a reconcile step that the agent cannot fix right now. Pending steps are excluded.
 fn failed_step_fault(inputs: &HealthCheckInputs<'_>, step: StepName) -> Option<Fault> {
     match &inputs.machine.record(step)?.state {
         StepState::Drifted(fault) => Some(fault.clone()),
@@ -247,7 +247,8 @@ fn check_nats_jetstream(inputs: &HealthCheckInputs<'_>) -> CheckResult {
     }
 }
 
-/// Returns the fault of the leave step, which is set while this node is involved in a node's departure.
+/// Returns the fault of the reconcile step for leaving the forest, which is set while this node is involved in a node's
+/// departure.
 fn leave_fault(inputs: &HealthCheckInputs<'_>) -> Option<Fault> {
     step_fault(inputs, StepName::Leave)
 }
@@ -450,7 +451,7 @@ fn check_registry(inputs: &HealthCheckInputs<'_>) -> CheckResult {
             let last = quarantined.last().map_or("", String::as_str);
             let others = match quarantined.len() - 1 {
                 0 => String::new(),
-                count => format!(" ({count} older corrupt files are next to it)"),
+                count => format!(" ({count} older corrupt registry files are in the same directory)"),
             };
             let message = format!(
                 "the registry was corrupt and has been repaired; the corrupt file was saved as {last}{others}"
@@ -487,7 +488,8 @@ fn underlying_fault(inputs: &HealthCheckInputs<'_>, fault: &Fault) -> Fault {
     cause.unwrap_or_else(|| fault.clone())
 }
 
-/// Returns the fault of the step `blocker`, which blocks another step. Returns `None` if it has not been checked yet.
+/// Returns the fault of the reconcile step `blocker`, which blocks another step. Returns `None` if it has not been
+/// checked yet.
 fn blocking_step_fault(inputs: &HealthCheckInputs<'_>, blocker: StepName) -> Option<Fault> {
     match &inputs.machine.record(blocker)?.state {
         StepState::Drifted(fault) | StepState::Pending(fault) => {
@@ -540,8 +542,8 @@ fn check_firewall(inputs: &HealthCheckInputs<'_>) -> CheckResult {
 }
 
 impl CheckResult {
-    /// Caps the status at a warning, because only two checks may fail. The exception is startup, when all checks fail
-    /// until they have run.
+    /// Caps a health check's status at a warning, because only two health checks may fail. The exception is startup,
+    /// when all checks fail until they have run.
     fn cap_at_warn_unless_starting(self) -> Self {
         if self.reason == Some(Reason::Starting) { self } else { self.cap_at_warn() }
     }

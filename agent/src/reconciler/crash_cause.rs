@@ -7,16 +7,17 @@ use forest_core::reason::Reason;
 
 use crate::fault::Fault;
 
-/// Time for which a cause stays valid without another exit. It exceeds the delay between restarts in a crash loop.
+/// Time for which the diagnosed cause of an engine crash stays valid without another exit. It exceeds the delay between
+/// restarts in a crash loop.
 const CAUSE_TTL: Duration = Duration::from_secs(180);
 
-/// The most recent specific cause of an exit, and when it last applied.
+/// The most recent specific cause of an engine exit, and when it last applied.
 #[derive(Debug, Default)]
 pub(super) struct CrashCause(Option<(Fault, Instant)>);
 
 impl CrashCause {
-    /// Returns the fault to report for an exit that was diagnosed as `fault`. In a crash loop, a recent
-    /// specific cause replaces a generic one.
+    /// Returns the fault to report for an engine exit that was diagnosed as `fault`. In a crash loop, a recent specific
+    /// cause replaces a generic one.
     pub(super) fn resolve(&mut self, fault: Fault, is_crash_loop: bool, now: Instant) -> Fault {
         let is_generic = matches!(
             fault.reason,

@@ -28,7 +28,7 @@ pub(super) fn diagnose(kind: EngineKind, status: &ChildStatus) -> Option<Fault> 
         let message = "the engine ignored SIGTERM and was killed";
         return Some(
             Fault::new(Reason::EngineIgnoresTerm, message)
-                .with_remedy("wait for the agent to restart it")
+                .with_remedy("wait for the agent to restart the engine")
                 .mark_public(),
         );
     }

@@ -9,8 +9,8 @@ use crate::config::EngineKind;
 use crate::engine::diagnose::find_store_error;
 use crate::fault::Fault;
 
-/// Time for which an error line stays relevant after it was first seen. The line's own timestamp is not used, because
-/// it has no time zone.
+/// Time for which an error line in the engine's log stays relevant after it was first seen. The line's own timestamp is
+/// not used, because it has no time zone.
 const LOG_ERROR_TTL: Duration = Duration::from_secs(300);
 
 /// The most recent error in the engine's log, and whether the store's file system is full.

@@ -12,26 +12,26 @@ use forest_core::reason::Reason;
 
 use crate::node::CheckResult;
 
-/// Time within which a transient condition is expected to clear.
+/// Time within which a transient health check problem is expected to clear, after which a warning is logged.
 const WARNING_DELAY: Duration = Duration::from_secs(20);
 
-/// The kind of message to log.
+/// The kind of message to log when a health check's result changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CheckLogAction {
-    /// The check passes now.
+    /// The health check passes again.
     Recovered,
-    /// The check does not pass, but the condition is expected to be transient. Logged at info level.
+    /// The health check does not pass, but the condition is expected to be transient. Logged at info level.
     Info(Reason),
-    /// The check needs an operator's attention.
+    /// The health check needs an operator's attention.
     Warning(Reason),
 }
 
-/// The checks whose problem was logged at info level only, each with the time at which the problem began.
+/// The health checks whose problem was logged at info level only, each with the time at which the problem began.
 #[derive(Debug, Default)]
 pub(super) struct LogPolicy(BTreeMap<CheckName, Instant>);
 
 impl LogPolicy {
-    /// Returns the message to log for a check whose result went from `old` to `new`, if any.
+    /// Returns the message to log for a health check whose result went from `old` to `new`, if any.
     pub(super) fn decide(
         &mut self,
         key: CheckName,
@@ -118,7 +118,8 @@ mod tests {
         }
     }
 
-    /// Feeds in each reason once a second for the given number of seconds, and returns the logged messages.
+    /// Feeds in each health check reason once a second for the given number of seconds, and returns the logged
+    /// messages.
     fn logged_actions(timeline: &[(Option<Reason>, u32)]) -> Vec<CheckLogAction> {
         let mut policy = LogPolicy::default();
         let mut now = Instant::now();

@@ -43,7 +43,7 @@ impl StatusPublisher {
         }
     }
 
-    /// Publishes the current state. `step_override` replaces the step name during shutdown.
+    /// Publishes the current state. `step_override` replaces the reconcile step name during shutdown.
     pub(super) fn publish(&mut self, inputs: &HealthCheckInputs<'_>, step_override: Option<&'static str>) {
         let checks = compute_checks(inputs);
         let previous = Arc::clone(&self.snapshots.borrow());
@@ -53,7 +53,7 @@ impl StatusPublisher {
         let step = step_override.unwrap_or_else(|| current_step(inputs, &checks));
         if step != previous.step {
             let status = if step == "ready" { "pass" } else { "info" };
-            events.push(step, status, None, "the node reached this step");
+            events.push(step, status, None, "the node reached this reconcile step");
         }
         let status = systemd::status_text(step, &checks);
         if status != self.status_line {
@@ -127,7 +127,7 @@ impl StatusPublisher {
         }
     }
 
-    /// Records the outcome and duration of an apply in the step statistics.
+    /// Records the outcome and duration of applying a reconcile step in the statistics.
     pub(super) fn record_apply(&self, step: StepName, succeeded: bool, duration: Duration) {
         self.snapshots.send_modify(|snapshot| {
             Arc::make_mut(snapshot).step_stats.record(step.as_str(), succeeded, duration)
@@ -141,7 +141,8 @@ impl StatusPublisher {
     }
 }
 
-/// Returns the name of the node's current step. It is `ready` only if all steps are in sync and no fatal check fails.
+/// Returns the name of the node's current reconcile step. It is `ready` only if all steps are in sync and no fatal
+/// check fails.
 fn current_step(inputs: &HealthCheckInputs<'_>, checks: &CheckResults) -> &'static str {
     let is_serving =
         checks.iter().iter().all(|(name, check)| !name.is_fatal() || check.status != HealthStatus::Fail);

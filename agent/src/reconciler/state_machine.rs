@@ -17,62 +17,65 @@ use std::time::{Duration, Instant};
 use crate::fault::Fault;
 use crate::steps::{StepCheck, StepName};
 
-/// Maximum delay between retries of a failing step.
+/// Maximum delay between retries of a failing reconcile step.
 pub const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
-/// Upper bound on the number of distinct stages that a step goes through before it is in sync.
+/// Upper bound on the number of distinct stages (drift messages and apply results) that a reconcile step goes through
+/// before it is in sync.
 const MAX_STAGES: usize = 24;
 
 #[derive(Debug)]
 pub enum ReconcileEvent {
-    /// The poll timer fired, or a change calls for a pass.
+    /// The poll timer fired, or a change calls for a reconcile pass.
     PassRequested,
-    /// A step's check has finished.
+    /// A reconcile step's check has finished.
     Checked(StepName, Result<StepCheck, Fault>),
-    /// A step's apply has finished.
+    /// Applying a reconcile step has finished.
     Applied(StepName, Result<String, Fault>),
 }
 
 /// Work for the reconciler task to perform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ReconcileAction {
-    /// Check the step: compare the observed state with the desired state.
+    /// Check the reconcile step: compare the observed state with the desired state.
     Check(StepName),
-    /// Apply the step: bring about the desired state.
+    /// Apply the reconcile step: bring about the desired state.
     Apply(StepName),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepState {
-    /// Not checked yet.
+    /// The reconcile step has not been checked yet.
     Unknown,
-    /// In sync. The string describes the state.
+    /// The reconcile step is in sync. The string describes the state.
     InSync(String),
-    /// Drifted, with an apply pending. The fault describes the difference.
+    /// The reconcile step has drifted from its desired state and is about to be applied. The fault describes the
+    /// difference.
     Pending(Fault),
-    /// Drifted and not fixable right now. The fault describes what failed.
+    /// The reconcile step has drifted from its desired state and cannot be fixed right now. The fault describes what
+    /// failed.
     Drifted(Fault),
-    /// Not checked, because it depends on the named step, which is not in sync.
+    /// The reconcile step was not checked, because it depends on the named step, which is not in sync.
     Blocked(StepName),
 }
 
 #[derive(Debug, Clone)]
 pub struct StepRecord {
     pub state: StepState,
-    /// Time at which the state was last determined.
+    /// Time at which the reconcile step's state was last determined.
     pub checked_at: Option<Instant>,
     pub is_applying: bool,
-    /// Whether the current fault comes from a failed apply. Such a fault is more informative than a check's, so a check
-    /// that finds drift does not replace it.
+    /// Whether the reconcile step's current fault comes from a failed apply. Such a fault is more informative than a
+    /// check's, so a check that finds drift does not replace it.
     apply_failed: bool,
     failures: u32,
-    /// Distinct drift messages and apply results since the step was last in sync.
+    /// Distinct drift messages and apply results since the reconcile step was last in sync.
     stages: Vec<String>,
     retry_at: Option<Instant>,
 }
 
 impl StepRecord {
-    /// Records a stage. A new stage counts as progress and resets the backoff, so that only a step that repeats itself
-    /// is delayed.
+    /// Records a stage (a drift message or apply result) of a reconcile step. A new stage counts as progress and resets
+    /// the backoff, so that only a step that repeats itself is delayed.
     fn record_stage(&mut self, stage: &str) {
         if self.stages.len() < MAX_STAGES && self.stages.iter().all(|known| known != stage) {
             self.stages.push(stage.to_owned());
@@ -121,22 +124,24 @@ impl ReconcileStateMachine {
         }
     }
 
-    /// Returns whether a pass is in progress.
+    /// Returns whether a reconcile pass is in progress.
     pub fn is_in_pass(&self) -> bool {
         self.cursor.is_some()
     }
 
-    /// Returns the record of `step`, or `None` if this state machine does not include the step.
+    /// Returns the state and retry history of `step`, or `None` if this state machine does not include the reconcile
+    /// step.
     pub fn record(&self, step: StepName) -> Option<&StepRecord> {
         self.records.iter().find(|(name, _)| *name == step).map(|(_, record)| record)
     }
 
-    /// Returns whether `step` is in sync. A step that is not included counts as in sync, so it blocks nothing.
+    /// Returns whether `step` is in sync. A reconcile step that is not included counts as in sync, so it blocks
+    /// nothing.
     pub fn is_in_sync(&self, step: StepName) -> bool {
         self.record(step).is_none_or(|record| matches!(record.state, StepState::InSync(_)))
     }
 
-    /// Returns the first step that is not in sync, or `None` if the node is fully reconciled.
+    /// Returns the first reconcile step that is not in sync, or `None` if the node is fully reconciled.
     pub fn first_out_of_sync(&self) -> Option<StepName> {
         self.records
             .iter()
@@ -224,7 +229,7 @@ impl ReconcileStateMachine {
         self.handle_event(ReconcileEvent::PassRequested, now, jitter)
     }
 
-    /// Starts the check of the first unblocked step at or after `index`. The pass ends if there is none.
+    /// Starts the check of the first unblocked step at or after `index`. The reconcile pass ends if there is none.
     fn check_from(&mut self, mut index: usize, now: Instant) -> Vec<ReconcileAction> {
         while let Some((step, _)) = self.records.get(index) {
             let step = *step;
@@ -248,8 +253,8 @@ impl ReconcileStateMachine {
     }
 }
 
-/// Returns `initial`, doubled for each further failure and capped at [`MAX_RETRY_DELAY`]. Jitter shortens it by up to a
-/// quarter.
+/// Returns the retry delay: `initial`, doubled for each further failure and capped at [`MAX_RETRY_DELAY`]. Jitter
+/// shortens it by up to a quarter.
 fn retry_delay(initial: Duration, failures: u32, jitter: f64) -> Duration {
     let doubled = initial.saturating_mul(1u32.checked_shl(failures.saturating_sub(1)).unwrap_or(u32::MAX));
     doubled.min(MAX_RETRY_DELAY).mul_f64(1.0 - 0.25 * jitter.clamp(0.0, 1.0))
@@ -274,7 +279,7 @@ mod tests {
         ReconcileStateMachine::new(&StepName::ALL, Duration::from_secs(5))
     }
 
-    /// Runs a pass in which `check` supplies the check results. Returns the steps to apply.
+    /// Runs a pass in which `check` supplies the check results. Returns the reconcile steps to apply.
     fn run_pass(
         machine: &mut ReconcileStateMachine,
         now: Instant,
@@ -393,8 +398,8 @@ mod tests {
     }
 
     proptest! {
-        /// For any check results, and whether applies succeed, fail or finish late: every pass ends, no step is checked
-        /// before its dependencies are in sync, and no apply runs twice concurrently.
+        /// For any check results, and whether applies succeed, fail or finish late: every pass ends, no reconcile step
+        /// is checked before its dependencies are in sync, and no apply runs twice concurrently.
         #[test]
         fn passes_respect_dependencies_and_never_run_an_apply_twice_at_once(
             rounds in proptest::collection::vec((fake_checks(), any::<u8>(), 0u64..90), 1..30)

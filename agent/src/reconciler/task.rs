@@ -36,10 +36,11 @@ mod watchdog;
 
 /// Heartbeat interval. The reconciler signals liveness at least this often, regardless of `poll_interval`.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout of a check. It exceeds every check's own timeouts and ensures that a pass ends even if one is missing.
+/// Timeout of a reconcile step's check. It exceeds every check's own timeouts and ensures that a pass ends even if one
+/// is missing.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout of an apply. It is long because a registry update may wait minutes for another lease holder or on corrupt
-/// contents.
+/// Timeout of applying a reconcile step. It is long because a registry update may wait minutes for another holder of
+/// the registry lease or on corrupt contents.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(600);
 
 #[derive(Debug)]
@@ -55,7 +56,7 @@ pub struct ChildSupervisors {
 /// The way in which the reconciler exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShutdownMode {
-    /// The child processes are stopped.
+    /// On exit, the child processes are stopped.
     Stop,
     /// The child processes keep running and are adopted by the next agent.
     Reload,
@@ -77,15 +78,15 @@ pub struct ReconcilerDeps {
     pub snapshots: watch::Sender<Arc<NodeSnapshot>>,
     /// Channel on which the engine's pid is published.
     pub engine_pid_tx: watch::Sender<Option<u32>>,
-    /// Desired states of the child processes, sent by the steps.
+    /// Desired states of the child processes, sent by the reconcile steps.
     pub desired_runs: mpsc::UnboundedReceiver<(ChildName, DesiredRun)>,
     /// Stop and reload requests from signals.
     pub signal_requests: mpsc::UnboundedReceiver<SignalRequest>,
-    /// Check that must pass before a reload.
+    /// Check that must pass before the agent reloads by re-executing itself.
     pub reload_check: Arc<ReloadCheck>,
 }
 
-/// Checks whether a reload may proceed. The error gives the reason for a refusal.
+/// Checks whether an agent reload (re-exec) may proceed. The error gives the reason for a refusal.
 pub type ReloadCheck = dyn Fn() -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 enum JobResult {
@@ -127,26 +128,27 @@ pub struct Reconciler {
     log_errors: LogErrors,
     engine_watchdog: Watchdog,
     witness_watchdog: Watchdog,
-    /// Whether a disk check is in progress.
+    /// Whether a background check of free disk space is in progress.
     disk_check_running: bool,
     /// Whether the file systems of both the engine's log and its store are completely full.
     log_and_store_full: bool,
-    /// Last error of each step whose apply has not succeeded since, used to avoid logging the same error twice.
+    /// Last error of each reconcile step whose apply has not succeeded since, used to avoid logging the same error
+    /// twice.
     last_apply_errors: HashMap<StepName, String>,
     jobs: FuturesUnordered<BoxFuture<'static, JobResult>>,
     publisher: StatusPublisher,
     systemd: systemd::SystemdNotifier,
     idle_tracker: IdleTracker,
-    /// Start time of the last scheduled pass that read the share.
+    /// Start time of the last scheduled reconcile pass that read the share.
     last_share_read: Instant,
-    /// Whether the current pass assumes that the share is unchanged and skips reading it.
+    /// Whether the current reconcile pass assumes that the share is unchanged and skips reading it.
     skip_share_read: bool,
-    /// Identities of the request files and the store at the last disk check.
+    /// File identities of the CLI's request files and the store at the last disk check.
     request_files: RequestFileIdentities,
 }
 
 impl Reconciler {
-    /// Creates a reconciler that has not checked any step yet.
+    /// Creates a reconciler that has not checked any reconcile step yet.
     pub fn new(deps: ReconcilerDeps, systemd: systemd::SystemdNotifier) -> Self {
         let ReconcilerDeps {
             settings,
@@ -351,7 +353,7 @@ impl Reconciler {
         self.handle_event(ReconcileEvent::Applied(name, result));
     }
 
-    /// Stops the engine if the node was removed on purpose, regardless of the state of the other steps.
+    /// Stops the engine if the node was removed on purpose, regardless of the state of the other reconcile steps.
     fn stop_engine_if_removed(&self) {
         if let Some(removed_at) = &self.observed.removed_at {
             let reason = format!("the node was removed from the forest at {removed_at}");

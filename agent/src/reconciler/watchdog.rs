@@ -16,24 +16,26 @@ use std::time::{Duration, Instant};
 use crate::nats::liveness::{Liveness, PortStatus};
 use crate::node::{Hang, HangKind, MAX_PROBE_DURATION};
 
-/// Minimum number of consecutive failed probes.
+/// Minimum number of consecutive failed probes before a server counts as hung.
 const PROBE_FAILURE_THRESHOLD: u32 = 5;
-/// Timeout multiplier for a process that has never responded.
+/// Multiplier of the hang timeout for a server that has never responded.
 const STARTUP_TIMEOUT_FACTOR: u32 = 10;
-/// Timeout multiplier for when only JetStream is unavailable and the disk was not seen full. Large streams take time.
+/// Multiplier of the hang timeout for when only JetStream is unavailable and the disk was not seen full. Large streams
+/// take time.
 const JETSTREAM_TIMEOUT_FACTOR: u32 = 5;
-/// Timeout for an unavailable JetStream after the disk was seen full.
+/// Time after which a server with JetStream unavailable counts as hung, if the disk was seen full.
 const JETSTREAM_AFTER_FULL_DISK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which the disk must have free space again before a restart.
+/// Time for which the disk must have free space again before a server with a failed store is restarted.
 const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for a server that cannot reach its meta leader. Such a server is reloaded every ten seconds, so several
 /// reloads have failed by then.
 const API_UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Age below which the shorter timeout applies. Such a server has few clients yet, and `plant` is waiting for it.
+/// Server age below which the watchdog uses a shorter timeout for an unreachable JetStream API. Such a server has few
+/// clients yet, and `plant` is waiting for it.
 const NEW_SERVER_MAX_AGE: Duration = Duration::from_secs(60);
 const NEW_SERVER_API_TIMEOUT: Duration = Duration::from_secs(25);
-/// Number of ineffective restarts after which no more are attempted unless the disk was full. The disk itself is then
-/// presumably faulty.
+/// Number of ineffective server restarts for store failures after which no more are attempted unless the disk was full.
+/// The disk itself is then presumably faulty.
 const MAX_INEFFECTIVE_RESTARTS: u32 = 2;
 /// Upper limit of the restart delay, which doubles with each process that had a store failure. The count of restarts is
 /// reset after this long without a failure.
@@ -42,11 +44,11 @@ const MAX_RESTART_DELAY: Duration = Duration::from_hours(1);
 /// Free space on a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DiskSpace {
-    /// The next write may fail.
+    /// The disk is full, so the next write may fail.
     Full,
-    /// Too little to restart the server.
+    /// There is too little free disk space to restart the server.
     Low,
-    /// Enough, or unknown.
+    /// There is enough free disk space, or the amount is unknown.
     Sufficient,
 }
 
@@ -81,13 +83,13 @@ impl FailureStreak {
     }
 }
 
-/// State of the watched process.
+/// State of the server process that the watchdog monitors for hangs.
 #[derive(Debug, Default)]
 struct WatchedProcess {
     pid: u32,
     /// Whether the process was adopted from a previous agent, in which case its earlier responses are unknown.
     adopted: bool,
-    /// Time of the first probe, if this agent started the process.
+    /// Time of the first health probe of the server process, if this agent started it.
     first_probe: Option<Instant>,
     ports: FailureStreak,
     /// Whether the failed probes are certainly caused by the process and not by the network or a firewall.
@@ -96,19 +98,19 @@ struct WatchedProcess {
     /// Probes of the JetStream API, which must reach the meta leader.
     api: FailureStreak,
     disk_was_full: bool,
-    /// Time at which the process first logged a failed write.
+    /// Time at which the server first logged a failed store write.
     write_failed_at: Option<Instant>,
 }
 
-/// Watchdog of one child process.
+/// Watchdog that detects when one child process hangs.
 #[derive(Debug, Default)]
 pub(super) struct Watchdog {
-    /// The `hung_after` setting.
+    /// Time for which a server may be unresponsive before it counts as hung (the `hung_after` setting).
     timeout: Duration,
     process: Option<WatchedProcess>,
     /// Most recent write error in the log, kept so that a line from a previous process is not attributed to a new one.
     last_write_error: Option<String>,
-    /// Whether the log has been read before. Lines found on the first read predate this agent.
+    /// Whether the server's log has been read before. Lines found on the first read predate this agent.
     has_read_log: bool,
     space_available_since: Option<Instant>,
     /// Number of consecutive restarts for store or JetStream failures.
@@ -123,7 +125,7 @@ impl Watchdog {
         Self { timeout, ..Self::default() }
     }
 
-    /// Sets the process to watch, or `None` if none is running.
+    /// Sets the process to watch for hangs, or `None` if none is running.
     pub(super) fn set_process(&mut self, pid: Option<u32>, adopted: bool) {
         if self.process.as_ref().map(|process| process.pid) == pid {
             return;
@@ -170,7 +172,7 @@ impl Watchdog {
         }
     }
 
-    /// Records a write failure that the process cannot log, because the log's disk is full too.
+    /// Records a store write failure that the server cannot log, because the log's disk is full too.
     pub(super) fn record_unlogged_write_error(&mut self, now: Instant) {
         if let Some(process) = &mut self.process {
             process.write_failed_at.get_or_insert(now);

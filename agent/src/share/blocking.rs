@@ -37,7 +37,7 @@ pub(super) fn probe_mount(mounter: &dyn MountSyscalls, mountpoint: &Path) -> Res
     })
 }
 
-/// Detaches `dead_mount` if it is still current, then mounts `request`. Any other mount that has appeared at the
+/// Detaches `dead_mount` if it is still mounted, then mounts `request`. Any other mount that has appeared at the
 /// mountpoint is left alone, and the next check evaluates it.
 pub(super) fn mount(
     mounter: &dyn MountSyscalls,

@@ -18,18 +18,18 @@ use crate::fault::Fault;
 
 /// Default SMB port, used unless the options contain `port=`.
 const SMB_PORT: u16 = 445;
-/// Maximum size of the data argument. `mount(2)` reads one page and truncates the rest.
+/// Maximum size of the mount data argument. `mount(2)` reads one page and truncates the rest.
 const MAX_MOUNT_DATA_BYTES: usize = 4096;
 
 /// The arguments of one `mount(2)` call for the `cifs` file system.
 #[derive(Clone)]
 pub struct MountRequest {
-    /// `//host/share/directory`.
+    /// The mount source, as `//host/share/directory`.
     pub source: String,
     pub target: PathBuf,
     /// Generic mount flags, as opposed to CIFS options.
     pub flags: MountFlags,
-    /// The NUL-terminated option string.
+    /// The NUL-terminated CIFS mount option string.
     data: Secret,
 }
 
@@ -64,7 +64,7 @@ impl MountRequest {
         Ok(Self { source: mount_source(share), target: share.mountpoint.clone(), flags, data })
     }
 
-    /// Returns the data argument: options, user name and password. It must be passed only to the kernel.
+    /// Returns the data argument of `mount(2)`: options, user name and password. It must be passed only to the kernel.
     pub fn expose_data(&self) -> &CStr {
         CStr::from_bytes_with_nul(self.data.expose().as_bytes()).unwrap_or_default()
     }

@@ -62,7 +62,7 @@ pub fn mount_fault(share: &ShareSettings, address: SocketAddr, errno: Errno) -> 
     }
 }
 
-/// Returns the cause of the failure, plus a specific remedy if the reason's default one is not enough.
+/// Returns the cause of a failed mount, plus a specific remedy if the reason's default one is not enough.
 fn cause_and_remedy(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'static str, Option<String>) {
     match reason {
         Reason::ShareNoCifs => ("the kernel does not support CIFS", None),
@@ -82,7 +82,7 @@ fn cause_and_remedy(reason: Reason, errno: Errno, share: &ShareSettings) -> (&'s
         _ if errno == Errno::INVAL => {
             let options = share.options.join(", ");
             let remedy =
-                format!("run `dmesg` to see which of [{options}] was rejected (closetimeo needs Linux 6.0)");
+                format!("run `dmesg` to see which of the mount options [{options}] was rejected (closetimeo needs Linux 6.0)");
             ("the kernel rejected a mount option", Some(remedy))
         }
         _ => ("unexpected error from the kernel", None),

@@ -19,15 +19,15 @@ use std::time::Duration;
 use tokio::sync::{OwnedMutexGuard, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Error for a job that produced no result.
+/// Error for a blocking I/O job that produced no result.
 #[derive(Debug, thiserror::Error)]
 pub enum IoWorkerError {
-    /// This caller's job, or one ahead of it, has not finished in time.
+    /// This caller's I/O job, or one ahead of it, has not finished in time.
     #[error("{description} has been blocked for {:.1?}", since.elapsed())]
     Hung { description: String, since: Instant },
     #[error("{description} panicked: {message}")]
     Panicked {
-        /// Description of the job.
+        /// Description of the I/O job, for error messages.
         description: String,
         message: String,
     },
@@ -37,7 +37,7 @@ pub enum IoWorkerError {
 
 type BlockingJob = Box<dyn FnOnce() + Send>;
 
-/// Idle time after which the thread exits.
+/// Idle time after which the I/O worker's thread exits.
 const THREAD_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 type JobSender = Arc<Mutex<Option<SyncSender<BlockingJob>>>>;
@@ -46,13 +46,13 @@ type JobSender = Arc<Mutex<Option<SyncSender<BlockingJob>>>>;
 #[derive(Debug)]
 pub struct IoWorker {
     name: String,
-    /// Lock held by the running job. Callers queue on it, each until its own deadline.
+    /// Lock held by the running I/O job. Callers queue on it, each until its own deadline.
     queue_lock: Arc<tokio::sync::Mutex<()>>,
     running: Arc<Mutex<Option<RunningJob>>>,
     thread: JobSender,
 }
 
-/// The job that is currently running.
+/// The job that the I/O worker is currently running.
 #[derive(Debug, Clone)]
 struct RunningJob {
     description: String,
@@ -112,12 +112,13 @@ impl IoWorker {
         match timeout_at(running.deadline, result).await {
             Ok(Ok(Ok(value))) => Ok(value),
             Ok(Ok(Err(panic))) => Err(panic_error(description, panic.as_ref())),
-            Ok(Err(_)) => Err(panic_error(description, &"the job exited without a result")),
+            Ok(Err(_)) => Err(panic_error(description, &"the I/O job exited without a result")),
             Err(_) => Err(running.into_hung_error()),
         }
     }
 
-    /// Waits for the worker to become free, until the deadline of the running job or of `next`, whichever is earlier.
+    /// Waits for the I/O worker to become free, until the deadline of the running job or of `next`, whichever is
+    /// earlier.
     async fn acquire_queue_lock(&self, next: &RunningJob) -> Result<OwnedMutexGuard<()>, IoWorkerError> {
         loop {
             let current_job = lock(&self.running).clone();
@@ -136,8 +137,8 @@ impl IoWorker {
         }
     }
 
-    /// Sends `job` to the thread, starting it if necessary. Never blocks, because the caller holds the queue lock and
-    /// the channel is therefore empty.
+    /// Sends `job` to the I/O worker's thread, starting it if necessary. Never blocks, because the caller holds the
+    /// queue lock and the channel is therefore empty.
     fn send(&self, job: BlockingJob) -> Result<(), IoWorkerError> {
         let mut thread = lock(&self.thread);
         let job = match thread.as_ref() {
@@ -164,7 +165,8 @@ impl IoWorker {
     }
 }
 
-/// The thread's main loop. It exits under the lock that senders hold, so no job is sent to an exiting thread.
+/// The I/O worker thread's main loop. It exits under the lock that senders hold, so no job is sent to an exiting
+/// thread.
 fn run_worker_loop(
     receiver: &Receiver<BlockingJob>,
     weak_sender: &Weak<Mutex<Option<SyncSender<BlockingJob>>>>,

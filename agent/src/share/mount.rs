@@ -22,7 +22,7 @@ use super::{errno, password};
 use crate::config::ShareSettings;
 use crate::fault::{Fault, format_chain};
 
-/// Timeouts of the step's operations.
+/// Timeouts for probing, resolving and mounting the share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ShareTimeouts {
     /// Timeout for probing or opening the mounted share.
@@ -52,13 +52,14 @@ pub struct ShareProbe {
 }
 
 impl ShareProbe {
-    /// Describes the source and the mountpoint.
+    /// Describes the mounted share's source and the mountpoint.
     pub fn describe(&self) -> String {
         format!("{} is mounted at {}", self.mount.source, self.mount.mountpoint.display())
     }
 }
 
-/// The share step. Probes, name lookups and mounts each have their own I/O worker, which runs one call at a time.
+/// The reconcile step that keeps the share mounted. Probes, name lookups and mounts each have their own I/O worker,
+/// which runs one call at a time.
 pub struct ShareStep {
     share: Arc<ShareSettings>,
     mounter: Arc<dyn MountSyscalls>,
@@ -74,7 +75,7 @@ impl ShareStep {
         Self::with_deps(share, Arc::new(KernelMounter), Arc::new(SystemResolver), ShareTimeouts::default())
     }
 
-    /// Creates the step with custom system calls, resolver and timeouts.
+    /// Creates the share-mounting step with custom system calls, resolver and timeouts.
     pub fn with_deps(
         share: ShareSettings,
         mounter: Arc<dyn MountSyscalls>,
@@ -107,8 +108,8 @@ impl ShareStep {
         }
     }
 
-    /// Diagnoses why the agent's own mount hangs. An unreachable server is reported as the cause, because it needs a
-    /// different fix from a server that is reachable but unresponsive.
+    /// Diagnoses why the agent's own mount of the share hangs. An unreachable server is reported as the cause, because
+    /// it needs a different fix from a server that is reachable but unresponsive.
     async fn diagnose_hang(&self, hung: Fault) -> Fault {
         if !self.is_mounted().await {
             return hung;
@@ -122,7 +123,7 @@ impl ShareStep {
         Fault { message: format!("{}: {}", hung.message, cause.message), ..cause }
     }
 
-    /// Returns whether the agent's own mount is present. Reads only the mount table, never the share.
+    /// Returns whether the agent's own mount of the share is present. Reads only the mount table, never the share.
     async fn is_mounted(&self) -> bool {
         let mounter = Arc::clone(&self.mounter);
         let mountpoint = self.share.mountpoint.clone();
@@ -131,8 +132,8 @@ impl ShareStep {
         matches!(mounted, Ok(Ok(mount)) if self.is_configured_share(&mount))
     }
 
-    /// Detaches the agent's own mount, dead or not, and removes its directory. Returns whether the mount was present.
-    /// Any other mount is left alone.
+    /// Detaches the agent's own mount of the share, dead or not, and removes its directory. Returns whether the mount
+    /// was present. Any other mount is left alone.
     ///
     /// # Errors
     /// Fails with `share_mount_failed` and the kernel's error if the unmount fails.
@@ -176,7 +177,7 @@ impl ShareStep {
         })
     }
 
-    /// Checks that at least one of the server's addresses accepts a connection.
+    /// Checks that at least one of the SMB server's addresses accepts a connection.
     async fn check_reachable(&self) -> Result<(), Fault> {
         let mut failures = Vec::new();
         for address in self.resolve_addresses().await? {
@@ -270,8 +271,8 @@ impl ShareStep {
             .map_err(|err| self.worker_fault(&err))?
     }
 
-    /// Tries to mount from each address in turn. `dead_mount` is the agent's own mount, which is detached only once the
-    /// server accepts a connection.
+    /// Tries to mount the share from each address of the SMB server in turn. `dead_mount` is the agent's own mount,
+    /// which is detached only once the server accepts a connection.
     async fn mount(&self, dead_mount: Option<MountEntry>) -> Result<(), Fault> {
         let password = self.read_password().await?;
         let mut failures = Vec::new();
@@ -321,7 +322,8 @@ impl ShareStep {
             .await
     }
 
-    /// Tests the TCP port first, because the kernel's own attempt takes much longer to fail and reports less.
+    /// Tests the SMB server's TCP port before mounting, because the kernel's own attempt takes much longer to fail and
+    /// reports less.
     async fn connect(&self, address: SocketAddr) -> Result<(), String> {
         match timeout(self.timeouts.connect, TcpStream::connect(address)).await {
             Ok(Ok(_)) => Ok(()),
@@ -357,7 +359,7 @@ impl ShareStep {
         let advice = if self.is_configured_share(mount) {
             format!("grant user {} read and write access to the share", self.share.username)
         } else {
-            "unmount it manually, because the agent did not mount it".to_owned()
+            "unmount the file system manually, because the agent did not mount it".to_owned()
         };
         let mountpoint = mount.mountpoint.display();
         fault.with_remedy(format!(

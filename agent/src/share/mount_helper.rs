@@ -14,12 +14,13 @@ use tokio::time::timeout;
 
 use crate::fault::Fault;
 
-/// Request timeout. It exceeds the helper's own timeouts, even for a server with several addresses.
+/// Timeout of a request to the mount helper. It exceeds the helper's own timeouts, even for a server with several
+/// addresses.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(90);
-/// Maximum response size in bytes.
+/// Maximum size of the mount helper's response, in bytes.
 const MAX_RESPONSE_BYTES: u64 = 64 << 10;
 
-/// The helper's response.
+/// The response of the mount helper, the service that mounts the share for the agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum MountResponse {
@@ -27,7 +28,7 @@ enum MountResponse {
     Failed { reason: String, message: String, advice: Option<String>, public: Option<String> },
 }
 
-/// Asks the helper at `socket` to mount the share, and returns a description of the mount.
+/// Asks the mount helper at `socket` to mount the share, and returns a description of the mount.
 ///
 /// # Errors
 /// Returns the helper's fault, or `share_mount_failed` if the helper gives no valid response.
@@ -58,7 +59,7 @@ pub async fn request_mount(socket: &Path) -> Result<String, Fault> {
     }
 }
 
-/// Sends the result of a mount to the requester.
+/// Sends the result of a mount to the agent that requested it.
 ///
 /// # Errors
 /// Fails if the requester has disconnected.

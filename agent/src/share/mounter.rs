@@ -11,7 +11,7 @@ use super::cifs::MountRequest;
 use super::dir::{self, DirError, ShareDir};
 use super::mountinfo::MountEntry;
 
-/// The kernel operations that the share step needs.
+/// The kernel operations needed to mount and probe the share.
 pub trait MountSyscalls: Send + Sync {
     /// Returns the mount that is visible at `mountpoint`.
     ///
@@ -36,7 +36,7 @@ pub trait MountSyscalls: Send + Sync {
     fn has_cifs(&self) -> bool;
 }
 
-/// The implementation that makes real system calls.
+/// The implementation of the mount operations that makes real system calls.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct KernelMounter;
 

@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// One line of mountinfo.
+/// One line of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountEntry {
     /// Mount id, as `statx(2)` reports it for a descriptor on this mount. It may be reused after an unmount.
@@ -53,7 +53,7 @@ pub fn topmost<'a>(mounts: &'a [MountEntry], path: &Path) -> Option<&'a MountEnt
     current.filter(|mount| mount.mountpoint == path)
 }
 
-/// Parses a line such as `36 35 98:0 /root /mountpoint options [tags…] - type source super_options`.
+/// Parses a mountinfo line such as `36 35 98:0 /root /mountpoint options [tags…] - type source super_options`.
 fn parse_line(line: &[u8]) -> Option<MountEntry> {
     let mut fields = line.split(|&byte| byte == b' ');
     let id = parse_number(fields.next()?)?;
@@ -81,7 +81,8 @@ fn parse_text(field: &[u8]) -> String {
     String::from_utf8_lossy(&unescape(field)).into_owned()
 }
 
-/// The kernel writes space, tab, newline, backslash and `#` as a backslash and three octal digits.
+/// Unescapes a mountinfo field. The kernel writes space, tab, newline, backslash and `#` as a backslash and three octal
+/// digits.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut unescaped = Vec::with_capacity(field.len());
     let mut rest = field;

@@ -11,7 +11,7 @@ use crate::fault::Fault;
 /// Maximum password length that cifs accepts, in bytes.
 const MAX_PASSWORD_BYTES: usize = 512;
 
-/// Reads the password in `path`, without its trailing newline.
+/// Reads the share's password in `path`, without its trailing newline.
 ///
 /// # Errors
 /// Fails with `share_password_file` if the file is missing, unreadable, readable by others, empty, too long or not one

@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use crate::atomic_file::{FileError, write_atomic};
 use crate::fault::{Fault, SUDO_REMEDY};
 
-/// The state format that this build reads and writes.
+/// Version of the state file format that this build reads and writes.
 pub const VERSION: u64 = 1;
 
 const FILE_NAME: &str = "format.json";
@@ -62,7 +62,8 @@ pub fn check(state_dir: &Path) -> Result<(), Fault> {
     }
 }
 
-/// Writes the version file unless it is up to date. The caller holds the agent's lock and has called [`check`].
+/// Writes the file with the state format version unless it is up to date. The caller holds the agent's lock and has
+/// called [`check`].
 ///
 /// # Errors
 /// [`FileError`] if the file cannot be written.
@@ -91,7 +92,7 @@ pub async fn check_with(binary: &Path, state_dir: &Path) -> Result<(), Fault> {
             stderr.lines().next().map_or_else(|| output.status.to_string(), str::to_owned)
         }
         Ok(Err(err)) => err.to_string(),
-        Err(_) => format!("check-state timed out after {} s", CHECK_TIMEOUT.as_secs()),
+        Err(_) => format!("`forest-agent check-state` timed out after {} s", CHECK_TIMEOUT.as_secs()),
     };
     let message = format!("{} cannot read the state in {} ({cause})", binary.display(), state_dir.display());
     let remedy = format!(

@@ -20,10 +20,10 @@ use crate::network::{HostNetwork, netlink};
 use crate::node::{NodeAddresses, ObservedState, StateUpdate};
 use crate::steps::{CheckOutcome, Step, StepCheck};
 
-/// Time after boot during which addresses may still appear, one address family after another.
+/// Time after boot during which the machine's IP addresses may still appear, one address family after another.
 const BOOT_SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Takes the address from the settings or from this machine's interfaces.
+/// The reconcile step that takes the node's IP address from the settings or from this machine's interfaces.
 #[derive(Debug, Clone)]
 pub struct AddressStep {
     settings: Arc<AgentSettings>,
@@ -31,7 +31,8 @@ pub struct AddressStep {
 }
 
 impl AddressStep {
-    /// Creates the step. It prefers the address in this node's entry in `cached_registry`, if there is one.
+    /// Creates the reconcile step that selects the node's address. It prefers the address in this node's registry entry
+    /// in `cached_registry`, if there is one.
     pub fn new(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
         let selector = StickyAddress::new(
             cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
@@ -39,7 +40,7 @@ impl AddressStep {
         Self { settings: Arc::clone(settings), selector: Arc::new(Mutex::new(selector)) }
     }
 
-    /// Creates the step for a command that checks only once.
+    /// Creates the address selection step for a command that checks only once.
     pub fn one_shot(settings: &Arc<AgentSettings>, cached_registry: Option<&Registry>) -> Self {
         let selector = StickyAddress::one_shot(
             cached_registry.and_then(|cached_registry| registered_address(settings, cached_registry)),
@@ -87,7 +88,7 @@ fn use_configured_address(address: NodeAddress, peers: Vec<IpAddr>) -> (NodeAddr
         Ok(network) => {
             // All of 127.0.0.0/8 is local, whichever addresses the interfaces have.
             let is_local = address.ip().is_loopback() || network.has_address(address);
-            let warning = if is_local { "" } else { ", but not assigned to any local interface" };
+            let warning = if is_local { "" } else { ", but the address is not assigned to any local interface" };
             to_node_addresses(&network, SelectedAddress { address, explanation: explanation + warning })
         }
         Err(err) => {

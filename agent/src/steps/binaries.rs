@@ -31,7 +31,8 @@ pub struct BinariesStep {
     download: Option<DownloadSource>,
     /// The share's mount point, if the download source is on the share.
     share: Option<PathBuf>,
-    /// The engine's files. `None` when this step fetches another binary, such as the witness's.
+    /// The extra files to copy for the engine. `None` when this reconcile step fetches another binary, such as the
+    /// witness's.
     files: Option<EngineFiles>,
     inspector: Arc<Mutex<BinaryInspector>>,
     copy_worker: Arc<IoWorker>,
@@ -47,7 +48,8 @@ impl BinariesStep {
         }
     }
 
-    /// Creates the step for the executable at `binary`, which is fetched from `download` if that is given.
+    /// Creates the reconcile step that installs the executable at `binary`, which is fetched from `download` if that is
+    /// given.
     pub fn for_binary(settings: &AgentSettings, binary: PathBuf, download: Option<DownloadSource>) -> Self {
         let source = download.as_ref().and_then(|download| file_path(&download.url));
         let on_share =
@@ -63,7 +65,7 @@ impl BinariesStep {
         }
     }
 
-    /// Makes the step assume that the share is mounted, for a dry run.
+    /// Makes the binary download step assume that the share is mounted, for a dry run.
     pub fn assume_share_mounted(self) -> Self {
         Self { share: None, files: self.files.map(EngineFiles::assume_share_mounted), ..self }
     }
@@ -76,7 +78,8 @@ impl BinariesStep {
         inspector.inspect(&self.binary, sha256).fault(&self.binary).is_none()
     }
 
-    /// Checks the binary and returns the result with the file's identity. Blocks while a changed file is hashed.
+    /// Checks that the server binary is installed and valid, and returns the result with the file's identity. Blocks
+    /// while a changed file is hashed.
     pub(super) fn compare(
         &self,
         observed: &ObservedState,
@@ -139,7 +142,7 @@ impl Step for BinariesStep {
                         .map_err(|err| Fault::new(Reason::EngineFiles, format_chain(&err)))??;
                     Ok(summary)
                 }
-                _ => Ok("nothing to download".to_owned()),
+                _ => Ok("no binary needs to be downloaded".to_owned()),
             }
         }
         .boxed()

@@ -35,7 +35,8 @@ mod desired;
 mod restart;
 mod swap;
 
-/// The `engine` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
+/// The reconcile step that keeps the engine configured and running. It sends the desired run state to the reconciler,
+/// which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct EngineStep {
     settings: Arc<AgentSettings>,
@@ -83,7 +84,8 @@ impl EngineStep {
         let _ = self.supervisor_tx.send((ChildName::Engine, request));
     }
 
-    /// Returns the desired state, the decision and the updates to persist. Blocks, but writes nothing.
+    /// Returns the engine's desired state, the action needed to reach it and the state updates to persist. Blocks, but
+    /// writes nothing.
     fn compare(
         &self,
         observed: &ObservedState,
@@ -127,7 +129,7 @@ impl EngineStep {
         })
     }
 
-    /// Persists a fact for later runs of the agent.
+    /// Persists a fact about the engine, such as its limits or version, for later runs of the agent.
     fn persist(&self, update: EngineStateUpdate) -> Result<(), Fault> {
         let settings = &*self.settings;
         match update {

@@ -18,7 +18,7 @@ use crate::engine::launch_options;
 use crate::fault::{Fault, format_chain};
 use crate::service_user::ServiceUser;
 
-/// Maximum size of an engine file in bytes.
+/// Maximum size of a file listed in `engine.files`, in bytes.
 const MAX_FILE_BYTES: u64 = 4 << 20;
 
 #[derive(Debug, Clone)]
@@ -26,7 +26,7 @@ pub(super) struct EngineFiles {
     files: Vec<EngineFileEntry>,
     dir: PathBuf,
     user: Option<String>,
-    /// The share's mount point, if any of the files is copied from the share.
+    /// The share's mount point, if any of the engine's extra files is copied from the share.
     share: Option<PathBuf>,
 }
 
@@ -39,17 +39,18 @@ impl EngineFiles {
         Self { files, dir: launch_options::files_dir(settings), user: engine.user.clone(), share }
     }
 
-    /// Makes the check assume that the share is mounted, for a dry run.
+    /// Makes the check of the engine's extra files assume that the share is mounted, for a dry run.
     pub(super) fn assume_share_mounted(self) -> Self {
         Self { share: None, ..self }
     }
 
-    /// Returns the destination directory.
+    /// Returns the directory to which the engine's extra files are copied.
     pub(super) fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Returns the first difference from the desired files, or an error if fixing it must wait for the share. Blocks.
+    /// Returns the first difference from the files listed in `engine.files`, or an error if fixing it must wait for the
+    /// share. Blocks.
     pub(super) fn compare(&self, has_share: bool) -> Result<Option<Fault>, Fault> {
         match (self.find_drift()?, self.share.as_ref().filter(|_| !has_share)) {
             (Some(fault), Some(share)) => {
@@ -63,7 +64,7 @@ impl EngineFiles {
         }
     }
 
-    /// Returns a fault for the first file that is missing, wrong or unwanted. Blocks.
+    /// Returns a fault for the first of the engine's extra files that is missing, wrong or unwanted. Blocks.
     fn find_drift(&self) -> Result<Option<Fault>, Fault> {
         let gid = self.reader_gid()?;
         let fault = |message: String| Some(Fault::new(Reason::EngineFiles, message));
@@ -79,7 +80,8 @@ impl EngineFiles {
             .and_then(|path| fault(format!("{} is no longer listed in engine.files", path.display()))))
     }
 
-    /// Copies the desired files and deletes all others. Blocks, possibly on the share.
+    /// Copies the files listed in `engine.files` to the engine's directory and deletes all others there. Blocks,
+    /// possibly on the share.
     pub(super) fn sync(&self) -> Result<(), Fault> {
         let gid = self.reader_gid()?;
         for file in &self.files {
@@ -96,7 +98,7 @@ impl EngineFiles {
         unexpected.iter().try_for_each(|path| remove(path).map_err(|err| io_fault("remove", path, &err)))
     }
 
-    /// Returns the group that must be able to read the files, if the engine runs as another user.
+    /// Returns the group that must be able to read the engine's extra files, if the engine runs as another user.
     fn reader_gid(&self) -> Result<Option<u32>, Fault> {
         match self.files.is_empty() {
             true => Ok(None),
@@ -125,7 +127,8 @@ impl EngineFiles {
         result.map_err(|err| Fault::new(Reason::StateDir, format_chain(&err)))
     }
 
-    /// Returns the paths in the destination directory that are neither a desired file nor a parent of one.
+    /// Returns the paths in the directory of the engine's extra files that are neither a desired file nor a parent of
+    /// one.
     fn unexpected_paths(&self) -> io::Result<Vec<PathBuf>> {
         let mut unexpected = Vec::new();
         let mut dirs = vec![self.dir.clone()];

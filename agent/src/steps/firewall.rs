@@ -21,14 +21,15 @@ use crate::steps::{CheckOutcome, Step, StepCheck};
 pub struct FirewallStep {
     settings: Arc<AgentSettings>,
     sync: FirewallSync,
-    /// Set once the agent's rules are known to be absent. Only this step adds them, so no further check is needed.
+    /// Set once the agent's firewall rules are known to be absent. Only the firewall step adds them, so no further
+    /// check is needed.
     rules_absent: Arc<AtomicBool>,
 }
 
 /// The desired firewall state.
 enum DesiredFirewall {
     Rules(FirewallPolicy),
-    /// The agent should have no rules, for this reason.
+    /// The agent should have no firewall rules, for this reason.
     NoRules(&'static str),
 }
 
@@ -43,7 +44,7 @@ impl FirewallStep {
             return DesiredFirewall::NoRules("not managed: firewall.manage is false");
         }
         if observed.removed_at.is_some() {
-            return DesiredFirewall::NoRules("no rules needed: the node was removed from the forest");
+            return DesiredFirewall::NoRules("no firewall rules needed: the node was removed from the forest");
         }
         let registry = observed.registry.as_ref().map(|last_read| &last_read.registry);
         let policy = FirewallPolicy::for_node(&self.settings, registry, observed.client_port);

@@ -32,7 +32,8 @@ use crate::node::{ChildName, ChildSummary, DesiredRunSender, ObservedState, Stat
 use crate::steps::{CheckOutcome, Decision, Step, StepCheck};
 use crate::supervisor::DesiredRun;
 
-/// The ingress step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
+/// The reconcile step that runs the ingress server, the nats-server for external clients. It sends the desired run
+/// state to the reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct IngressStep {
     settings: Arc<AgentSettings>,
@@ -44,29 +45,29 @@ pub struct IngressStep {
     state: Arc<Mutex<IngressStepState>>,
 }
 
-/// Timeout for the server's greeting. It takes milliseconds on a healthy machine.
+/// Timeout for the ingress server's `INFO` greeting. It takes milliseconds on a healthy machine.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay between the restarts on consecutive nodes, so that clients can move to another ingress server.
 const RESTART_STAGGER_DELAY: Duration = Duration::from_secs(3);
-/// Number of bytes at the end of the log that are searched for the last error.
+/// Number of bytes at the end of the ingress server's log that are searched for the last error.
 const LOG_TAIL_BYTES: u64 = 8192;
 
-/// In-memory record of the step's previous actions and observations.
+/// In-memory record of the reconciler's previous actions on the ingress server, and its observations.
 #[derive(Default)]
 struct IngressStepState {
     last_request: Option<DesiredRun>,
-    /// The configuration that the running server has loaded, or that it will load at its start.
+    /// The configuration that the running ingress server has loaded, or that it will load at its start.
     loaded_config: Option<RenderedConfig>,
-    /// Pid of an unresponsive server, and the time of its first failed probe.
+    /// Pid of an unresponsive ingress server, and the time of its first failed probe.
     unresponsive_since: Option<(u32, Instant)>,
-    /// A configuration that requires a restart, and the time since which it has been pending.
+    /// An ingress server configuration that requires a restart, and the time since which it has been pending.
     pending_restart: Option<(RenderedConfig, Instant)>,
 }
 
-/// The way to apply a new configuration to the running process.
+/// The way to apply a new configuration to the running ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConfigUpdateMethod {
-    /// Nothing is needed, because the process already has it or none is running.
+    /// No update is needed, because the ingress server already has the configuration or none is running.
     None,
     Reload,
     Restart,
@@ -74,23 +75,23 @@ enum ConfigUpdateMethod {
 
 /// The ingress server's desired state.
 enum DesiredIngress {
-    /// The desired state is not known yet. A running server is left alone.
+    /// The ingress server's desired state is not known yet. A running server is left alone.
     Unknown,
-    /// No server should run, for this reason.
+    /// No ingress server should run, for this reason.
     Stopped(&'static str),
     Run(Box<LaunchSpec>, ExternalClients),
 }
 
-/// The action to apply.
+/// The action to apply to the ingress server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum IngressAction {
     Stop,
-    /// Run the server and make it load the desired configuration.
+    /// Run the ingress server and make it load the desired configuration.
     Run,
 }
 
 impl IngressStep {
-    /// Creates the step. `binary` is the same binary that the witness uses.
+    /// Creates the reconcile step for the ingress server. `binary` is the same nats-server that the witness uses.
     pub fn new(
         settings: Arc<AgentSettings>,
         binary: AuxiliaryServerBinary,
@@ -113,7 +114,7 @@ impl IngressStep {
         let _ = self.supervisor_tx.send((ChildName::Ingress, request));
     }
 
-    /// Computes the desired state from the observed state. Blocks, but writes nothing.
+    /// Computes the ingress server's desired state from the observed state. Blocks, but writes nothing.
     fn desired_state(&self, observed: &ObservedState) -> Result<DesiredIngress, Fault> {
         let Some(secrets) = observed.secrets.as_ref().map(|last_read| &last_read.secrets) else {
             return Ok(DesiredIngress::Unknown);
@@ -158,7 +159,7 @@ impl IngressStep {
         Ok(DesiredIngress::Run(Box::new(inputs.launch_spec()), clients))
     }
 
-    /// Compares the actual state with the desired state. Blocks, but writes nothing.
+    /// Compares the ingress server's actual state with its desired state. Blocks, but writes nothing.
     fn compare(&self, observed: &ObservedState) -> Result<(DesiredIngress, Decision<IngressAction>), Fault> {
         let desired = self.desired_state(observed)?;
         let decision = match &desired {
@@ -191,7 +192,7 @@ impl IngressStep {
         Ok((desired, decision))
     }
 
-    /// Returns how to apply the desired configuration to the process `pid`.
+    /// Returns how to apply the desired configuration to the ingress server process `pid`.
     fn update_method(&self, spec: &LaunchSpec, pid: Option<u32>) -> Result<ConfigUpdateMethod, Fault> {
         let binary = &spec.command.binary;
         self.versions.require_supported(binary, EngineKind::NatsServer)?;
@@ -217,7 +218,8 @@ impl IngressStep {
         Ok(if keeps_routes { ConfigUpdateMethod::Reload } else { ConfigUpdateMethod::Restart })
     }
 
-    /// Returns whether the restart delay for the nodes that precede this one has passed.
+    /// Returns whether this node may restart its ingress server now. Restarts are staggered, so it first waits for the
+    /// nodes that precede it.
     fn has_stagger_elapsed(&self, spec: &LaunchSpec, observed: &ObservedState) -> bool {
         let mut state = self.state();
         if state.pending_restart.as_ref().is_none_or(|(config, _)| *config != spec.config) {
@@ -258,7 +260,7 @@ impl IngressStep {
         )
     }
 
-    /// Checks that the server accepts client connections.
+    /// Checks that the ingress server accepts client connections.
     async fn probe_client_port(&self, child: ChildSummary) -> Result<(), Fault> {
         let address = self.settings.ingress_listen().client;
         let name = cluster::ingress::ingress_server_name(&self.settings.node);
@@ -293,7 +295,7 @@ impl IngressStep {
         match (desired, decision) {
             (_, Decision::InSync(detail)) => Ok(detail),
             (_, Decision::Waiting(fault)) => Err(fault),
-            (DesiredIngress::Unknown, Decision::Pending(..)) => Ok("nothing to do".to_owned()),
+            (DesiredIngress::Unknown, Decision::Pending(..)) => Ok("the ingress server needs no change".to_owned()),
             (DesiredIngress::Stopped(cause), Decision::Pending(..)) => {
                 self.request_run(DesiredRun::Stop { reason: cause.to_owned() });
                 Ok(format!("stopping the ingress server: {cause}"))
@@ -357,7 +359,7 @@ fn ingress_fault(message: &str) -> Fault {
     Fault::new(Reason::IngressUnavailable, message)
 }
 
-/// Fails with the names of any client entries that could not be parsed.
+/// Fails with the names of any external user entries that could not be parsed.
 fn validate_users(clients: &ExternalClients) -> Result<(), Fault> {
     if clients.invalid_entries.is_empty() {
         return Ok(());

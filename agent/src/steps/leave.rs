@@ -36,11 +36,11 @@ use crate::steps::{CheckOutcome, Step, StepCheck};
 /// Timeout for a request to the meta leader.
 const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Time for which voters must be missing before a leave is refused. A newly started agent has not probed them yet, and
-/// an election may be in progress.
+/// Time for which meta group voters must be missing before a node's request to leave the forest is refused. A newly
+/// started agent has not probed them yet, and an election may be in progress.
 const QUORUM_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The `leave` step.
+/// The reconcile step that takes a leaving node out of the forest.
 #[derive(Clone)]
 pub struct LeaveStep {
     settings: Arc<AgentSettings>,
@@ -50,22 +50,22 @@ pub struct LeaveStep {
     client: Arc<Mutex<CachedClient>>,
     remover: PeerRemover,
     evacuator: Arc<Mutex<Evacuator>>,
-    /// The time since which too few voters would remain.
+    /// The time since which too few meta group voters would remain if this node left.
     quorum_short_since: Arc<std::sync::Mutex<Option<Instant>>>,
 }
 
-/// The pending work of this step.
+/// The pending work for taking a leaving node out of the forest.
 enum PendingLeaveWork {
     Nothing(&'static str),
-    /// The node has been removed as requested. Move its store aside and record the result.
+    /// The node has been removed from the forest as requested. Move its store aside and record the result.
     Finish(Box<LeaveRequest>),
-    /// The node has been removed as requested, but its engine must stop first.
+    /// The node has been removed from the forest as requested, but its engine must stop first.
     FinishAfterEngineStops,
-    /// Follow the leave plan, which is derived from the cluster record.
+    /// Perform the next action of a node's departure, as planned from the cluster record on the share.
     FollowPlan(Box<PlannedLeaveAction>),
 }
 
-/// The next action and the inputs that it was derived from.
+/// The next action in a node's departure from the forest, and the inputs that it was derived from.
 struct PlannedLeaveAction {
     action: LeaveAction,
     request: Option<LeaveRequest>,
@@ -73,7 +73,7 @@ struct PlannedLeaveAction {
 }
 
 impl LeaveStep {
-    /// Creates the step for this node.
+    /// Creates the reconcile step that handles nodes leaving the forest.
     #[must_use]
     pub fn new(settings: Arc<AgentSettings>, registrar: NodeRegistrar, secrets_store: SecretsStore) -> Self {
         let request_file = LeaveRequestFile::new(&settings);
@@ -205,7 +205,7 @@ impl LeaveStep {
         };
         let node = self.settings.node.clone();
         match action {
-            LeaveAction::Nothing => Ok("nothing to do".to_owned()),
+            LeaveAction::Nothing => Ok("no node departure needs any action".to_owned()),
             LeaveAction::Wait(wait) => Err(leaving_fault(describe_wait(&wait))),
             LeaveAction::Refuse(refusal) => self.refuse(&observed, request, &record, &refusal).await,
             LeaveAction::Begin => {
@@ -269,7 +269,7 @@ impl LeaveStep {
         record: &ClusterRecord,
         refusal: &LeaveRefusal,
     ) -> Result<String, Fault> {
-        let Some(mut request) = request else { return Ok("no leave was requested".to_owned()) };
+        let Some(mut request) = request else { return Ok("this node was not asked to leave the forest".to_owned()) };
         let (reason, mut message) = describe_refusal(refusal, self.settings.node.as_str());
         if *refusal == LeaveRefusal::LastNode {
             request.lost = Evacuator::stream_names(&self.settings).await;
@@ -288,7 +288,8 @@ impl LeaveStep {
         Ok(format!("refused to leave the forest: {message}"))
     }
 
-    /// Evacuates this node. When that is done, it steps down as meta leader and records that its engine should stop.
+    /// Moves this node's streams to other nodes. When that is done, the node steps down as meta leader and records that
+    /// its engine should stop.
     async fn evacuate(
         &self,
         observed: &ObservedState,
@@ -355,8 +356,8 @@ impl LeaveStep {
         run_blocking(move || file.write(&request)).await
     }
 
-    /// Finishes the leave and moves the store aside. A returning node needs an empty store, because the meta group no
-    /// longer knows this one.
+    /// Finishes this node's departure from the forest and moves the store aside. A returning node needs an empty store,
+    /// because the meta group no longer knows this one.
     fn finish_leave(&self, mut request: LeaveRequest) -> Result<String, Fault> {
         StoreIdentity::new(&self.settings).delete_record()?;
         let moved_to = store::move_aside(&self.settings.engine.data_dir, "left")?;
@@ -371,8 +372,8 @@ impl LeaveStep {
     }
 }
 
-/// Turns a quorum refusal into a wait until it has lasted for the timeout. `quorum_short_since` tracks when it began.
-/// Pure.
+/// Turns a refusal to leave the forest for lack of quorum into a wait until it has lasted for the timeout.
+/// `quorum_short_since` tracks when it began. Pure.
 fn defer_quorum_refusal(
     action: LeaveAction,
     quorum_short_since: &mut Option<Instant>,

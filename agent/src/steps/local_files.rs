@@ -27,13 +27,13 @@ pub struct NodeInfoStep {
 }
 
 impl NodeInfoStep {
-    /// Creates the step for the file at `path`.
+    /// Creates the reconcile step that maintains the `node-info.json` file at `path`.
     pub fn new(path: PathBuf, forest: ForestId, node: NodeId) -> Self {
         Self { path, forest, node }
     }
 
-    /// Returns the text to write, with the parse error if the existing file is unusable. Returns `None` if the file is
-    /// in sync.
+    /// Returns the text to write to `node-info.json`, with the parse error if the existing file is unusable. Returns
+    /// `None` if the file is in sync.
     fn pending_content(&self) -> Result<Option<(String, Option<NodeInfoError>)>, Fault> {
         let fresh = |parse_error| Ok(Some((node_info::render_new(&self.forest, &self.node), parse_error)));
         match std::fs::read(&self.path) {
@@ -63,7 +63,7 @@ impl NodeInfoStep {
 
     fn write(&self) -> Result<String, Fault> {
         let Some((text, parse_error)) = self.pending_content()? else {
-            return Ok("nothing to do".to_owned());
+            return Ok("node-info.json is up to date".to_owned());
         };
         let parent = self.path.parent().unwrap_or(Path::new("/"));
         std::fs::create_dir_all(parent).map_err(|err| {
@@ -110,7 +110,7 @@ impl DataDirStep {
         Self { path: settings.engine.data_dir.clone(), store: StoreIdentity::new(settings) }
     }
 
-    /// Checks the directory and the store's identity.
+    /// Checks that the JetStream directory is usable and that its store belongs to this node.
     fn compare(&self, is_engine_running: bool) -> Result<StepCheck, Fault> {
         let dir_check = self.compare_directory()?;
         // Check even if the directory is missing, because one created under an empty mount point would be mistaken for

@@ -50,10 +50,10 @@ pub use step::{CheckOutcome, Decision, Step, StepCheck, StepName};
 pub use store_import::StoreImportStep;
 pub use witness::WitnessStep;
 
-/// The steps in execution order.
+/// The reconcile steps in execution order.
 pub type OrderedSteps = Vec<(StepName, Arc<dyn Step>)>;
 
-/// The dependencies of the steps, other than the settings.
+/// The dependencies of the reconcile steps, other than the settings.
 pub struct StepDeps<'a> {
     pub timeouts: RegistryTimeouts,
     /// The registry cache from previous agent runs.
@@ -65,8 +65,8 @@ pub struct StepDeps<'a> {
     pub share_socket: Option<&'a Path>,
 }
 
-/// Builds all steps for the daemon, in order, and also returns the I/O worker that updates the registry. The steps send
-/// the desired state of child processes to `supervisor_tx`.
+/// Builds all reconcile steps for the daemon, in order, and also returns the I/O worker that updates the registry. The
+/// steps send the desired state of child processes to `supervisor_tx`.
 pub fn for_daemon(
     settings: &Arc<AgentSettings>,
     deps: StepDeps<'_>,
@@ -76,7 +76,8 @@ pub fn for_daemon(
     build_steps(settings, deps, supervisor_tx, address, BinariesStep::new(settings))
 }
 
-/// Builds all steps for a command that checks only once. These steps do not wait, and assume that the share is mounted.
+/// Builds all reconcile steps for a command that checks only once. These steps do not wait, and assume that the share
+/// is mounted.
 pub fn for_one_shot_check(settings: &Arc<AgentSettings>, deps: StepDeps<'_>) -> OrderedSteps {
     let address = AddressStep::one_shot(settings, deps.registry_cache.registry().as_deref());
     let closed_tx = tokio::sync::mpsc::unbounded_channel().0;

@@ -37,9 +37,10 @@ use duplicate_id::DuplicateIdDetector;
 mod conflicts;
 mod duplicate_id;
 
-/// Timeout for a read. It includes two seconds of retries after a torn read.
+/// Timeout for reading the registry. It includes two seconds of retries after a torn read.
 pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum rounds of probing conflicting entries for liveness. New conflicts may appear between rounds.
+/// Maximum rounds of probing the nodes of conflicting registry entries for liveness. New conflicts may appear between
+/// rounds.
 const MAX_PROBE_ROUNDS: usize = 4;
 
 /// One node's client for reading the registry and registering in it. Used by both the daemon and `forest-agent
@@ -53,11 +54,11 @@ pub struct NodeRegistrar {
     pub(super) read_worker: Arc<IoWorker>,
     pub(super) update_worker: Arc<IoWorker>,
     duplicate_detector: Arc<Mutex<DuplicateIdDetector>>,
-    /// Whether the entry has been in sync at any time since this process started.
+    /// Whether this node's registry entry has been in sync at any time since this process started.
     was_in_sync: Arc<AtomicBool>,
 }
 
-/// The result of a registration.
+/// The result of registering this node in the registry.
 #[derive(Debug, Clone)]
 pub struct RegistrationResult {
     pub action: RegistrationAction,
@@ -67,8 +68,8 @@ pub struct RegistrationResult {
 }
 
 impl NodeRegistrar {
-    /// Creates the client. `read_worker` is the I/O worker shared by all checks, so a hung share blocks only one
-    /// thread.
+    /// Creates this node's registry client. `read_worker` is the I/O worker shared by all checks, so a hung share
+    /// blocks only one thread.
     pub fn new(settings: Arc<AgentSettings>, timeouts: RegistryTimeouts, read_worker: Arc<IoWorker>) -> Self {
         let queue = Arc::new(UpdateQueue::new(queue_lock::lock_path(&settings)));
         let instance = super::instance_digest(&settings.state_dir).into();
@@ -138,8 +139,8 @@ impl NodeRegistrar {
         Err(probe_limit_fault())
     }
 
-    /// Writes this node's entry with the full update algorithm, and restores anything from `cached` that the registry
-    /// has lost. A missing registry is created only if the directory is certainly the right one.
+    /// Writes this node's registry entry under the registry's write lease, and restores anything from `cached` that the
+    /// registry has lost. A missing registry is created only if the directory is certainly the right one.
     ///
     /// # Errors
     /// Fails if the registration is refused or the update fails. No data is lost in that case.
@@ -178,7 +179,7 @@ impl NodeRegistrar {
         Ok(repair_summary(&outcome).unwrap_or_else(|| "the registry is unchanged".to_owned()))
     }
 
-    /// Applies `change` with the full update algorithm. A missing registry is not created.
+    /// Applies `change` to the registry under its write lease. A missing registry is not created.
     ///
     /// # Errors
     /// Fails if the update fails or times out. No data is lost in that case.
@@ -203,7 +204,8 @@ impl NodeRegistrar {
         result.map_err(|err| Fault::new(err.reason().unwrap_or(Reason::RegistryWrite), format_chain(&err)))
     }
 
-    /// Makes one update attempt. The inner `Err` lists conflicting entries that must be probed first.
+    /// Makes one attempt to write this node's registry entry. The inner `Err` lists conflicting entries that must be
+    /// probed first.
     async fn try_register(
         &self,
         dir: &ShareDir,
@@ -284,8 +286,8 @@ impl NodeRegistrar {
     }
 }
 
-/// Returns whether the directory has the same bootstrap id as this node's cached secrets, which proves that it is the
-/// forest's.
+/// Returns whether the registry directory has the same bootstrap id as this node's cached secrets, which proves that it
+/// is the forest's.
 fn is_forest_directory(backend: &FsBackend, settings: &AgentSettings, timeouts: &RegistryTimeouts) -> bool {
     let files = cluster_record::document_paths(&settings.forest);
     let bootstrap_id = |secrets: &ClusterDocument| secrets.record().map(|record| record.bootstrap_id.clone());
@@ -332,7 +334,8 @@ pub struct RegistryStep {
 }
 
 impl RegistryStep {
-    /// Creates the step. The last good registry is cached in `cache`.
+    /// Creates the reconcile step that keeps this node's registry entry up to date. The last good registry is cached in
+    /// `cache`.
     pub fn new(registrar: NodeRegistrar, cache: RegistryCache) -> Self {
         Self { registrar, cache }
     }
@@ -483,8 +486,8 @@ async fn check_entry(
     Ok(step_check)
 }
 
-/// Maps a read error to a check result. A missing or corrupt registry counts as drift, because the update algorithm
-/// knows when to create a new one and when to restore the last good copy.
+/// Maps a registry read error to a reconcile check result. A missing or corrupt registry counts as drift, because the
+/// update algorithm knows when to create a new one and when to restore the last good copy.
 fn check_from_read_error(registrar: &NodeRegistrar, err: &DocumentReadError) -> Result<StepCheck, Fault> {
     let fault = read_fault(&registrar.settings, err);
     match err {
@@ -496,7 +499,7 @@ fn check_from_read_error(registrar: &NodeRegistrar, err: &DocumentReadError) -> 
     }
 }
 
-/// Converts a read error to a fault that includes the registry's path, with a remedy if permission was denied.
+/// Converts a registry read error to a fault that includes the registry's path, with a remedy if permission was denied.
 pub fn read_fault(settings: &AgentSettings, err: &DocumentReadError) -> Fault {
     let mut message = format_chain(err);
     let path = settings.registry.display().to_string();

@@ -42,12 +42,12 @@ impl SecretsStore {
         Self { registrar, cache_path }
     }
 
-    /// Returns a fault if another live machine holds this node's entry. See [`NodeRegistrar::id_conflict`].
+    /// Returns a fault if another live machine holds this node's registry entry. See [`NodeRegistrar::id_conflict`].
     pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
         self.registrar.id_conflict(observed).await
     }
 
-    /// Returns whether the share currently has a cluster record.
+    /// Returns whether the share currently has a cluster record, which means that the forest is bootstrapped.
     pub async fn is_bootstrapped(&self, dir: &ShareDir) -> bool {
         self.read(dir).await.is_ok_and(|secrets| secrets.record().is_some())
     }
@@ -117,7 +117,8 @@ impl SecretsStore {
         self.update_with_cached(dir, repair_source, change).await
     }
 
-    /// Applies `change` to the secrets under the lease. Returns whether they were written.
+    /// Applies `change` to the forest's secrets on the share, under their write lease. Returns whether they were
+    /// written.
     ///
     /// # Errors
     /// Fails if `change` fails or the secrets cannot be written.

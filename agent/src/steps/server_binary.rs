@@ -14,9 +14,9 @@ use crate::steps::{Step, StepCheck};
 
 #[derive(Clone)]
 pub struct AuxiliaryServerBinary {
-    /// The binary's path, or the fault if none was found.
+    /// The path of the nats-server for the witness, ingress or standby server, or the fault if none was found.
     pub(super) path: Result<PathBuf, Fault>,
-    /// The step that downloads the binary, if a download is configured.
+    /// The reconcile step that downloads the auxiliary nats-server binary, if a download is configured.
     downloader: Option<BinariesStep>,
 }
 
@@ -31,7 +31,8 @@ impl AuxiliaryServerBinary {
         }
     }
 
-    /// Returns the problem with the binary if a download would fix it. Blocks while a changed file is hashed.
+    /// Returns the problem with the auxiliary nats-server binary if a download would fix it. Blocks while a changed
+    /// file is hashed.
     ///
     /// # Errors
     /// Fails if there is a problem that a download cannot fix now.
@@ -46,7 +47,7 @@ impl AuxiliaryServerBinary {
         }
     }
 
-    /// Downloads the binary if necessary.
+    /// Downloads the nats-server binary for the witness, ingress or standby server if necessary.
     pub(super) async fn download_if_needed(&self, observed: &ObservedState) -> Result<(), Fault> {
         let this = self.clone();
         let snapshot = observed.clone();
@@ -60,7 +61,8 @@ impl AuxiliaryServerBinary {
     }
 }
 
-/// Adapts the reason and remedy of a fault about the engine binary to this binary.
+/// Adapts the reason and remedy of a fault about the engine binary to the nats-server binary of the witness, ingress or
+/// standby server.
 fn adapt_fault(fault: Fault) -> Fault {
     match fault.reason {
         Reason::EngineMissing | Reason::EngineNotExecutable => Fault { reason: Reason::NoWitness, ..fault },

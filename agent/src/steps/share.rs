@@ -22,9 +22,9 @@ use crate::steps::{CheckOutcome, Step, StepCheck};
 /// Timeout for opening or creating a local directory.
 const LOCAL_DIR_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The `share` step, for either kind of directory.
+/// The reconcile step that makes the registry's directory available, on a mounted share or on the local disk.
 pub enum RegistryDirStep {
-    /// A directory on a share that the agent mounts.
+    /// The registry's directory is on a share that the agent mounts.
     Mounted {
         share: Arc<ShareStep>,
         /// The registry's directory, relative to the mount point.
@@ -32,7 +32,7 @@ pub enum RegistryDirStep {
         /// Socket of the mount helper, or `None` if this process mounts the share itself.
         helper_socket: Option<PathBuf>,
     },
-    /// A local directory.
+    /// The registry's directory is a local path.
     Local {
         path: PathBuf,
         /// The I/O worker that accesses the directory, because a local path can hang too.
@@ -41,7 +41,8 @@ pub enum RegistryDirStep {
 }
 
 impl RegistryDirStep {
-    /// Creates the step for `settings`. A local directory is accessed through `io_worker`.
+    /// Creates the reconcile step that provides the registry's directory. A local directory is accessed through
+    /// `io_worker`.
     pub fn new(settings: &AgentSettings, io_worker: Arc<IoWorker>) -> Self {
         let dir = settings.registry.parent().unwrap_or(Path::new("/"));
         match &settings.share {
@@ -59,7 +60,7 @@ impl RegistryDirStep {
 }
 
 impl RegistryDirStep {
-    /// Makes the step request mounts from the mount helper at `socket`.
+    /// Makes the agent request mounts of the share from the privileged mount helper at `socket`.
     pub fn with_mount_helper(self, socket: Option<&Path>) -> Self {
         match self {
             Self::Mounted { share, relative_dir, .. } => {

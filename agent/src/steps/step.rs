@@ -6,34 +6,34 @@ use super::blocking::run_blocking;
 use crate::fault::Fault;
 use crate::node::{ObservedState, StateUpdate};
 
-/// The steps of `run`, in execution order.
+/// The reconcile steps of `forest-agent run`, in execution order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum StepName {
-    /// The node's address is known.
+    /// Reconcile step: the node's address is known.
     Address,
-    /// The share is mounted and responds. Without a share, the registry's directory exists.
+    /// Reconcile step: the share is mounted and responds. Without a share, the registry's directory exists.
     Share,
-    /// `node-info.json` has this node's identity.
+    /// Reconcile step: `node-info.json` has this node's identity.
     NodeInfo,
-    /// The JetStream directory exists.
+    /// Reconcile step: the JetStream directory exists.
     DataDir,
-    /// The engine binary is installed.
+    /// Reconcile step: the engine binary is installed.
     Binaries,
-    /// The forest is bootstrapped and its secrets exist.
+    /// Reconcile step: the forest is bootstrapped and its secrets exist.
     Secrets,
-    /// This node's registry entry is up to date.
+    /// Reconcile step: this node's registry entry is up to date.
     Registry,
-    /// The node's firewall allows exactly the intended sources.
+    /// Reconcile step: the node's firewall allows exactly the intended sources.
     Firewall,
-    /// No node is leaving, or the leave is making progress.
+    /// Reconcile step: no node is leaving the forest, or its departure is making progress.
     Leave,
-    /// No store import is in progress.
+    /// Reconcile step: no import of an existing JetStream store is in progress.
     StoreImport,
-    /// The witness runs on this node exactly when it is needed here.
+    /// Reconcile step: the witness runs on this node exactly when it is needed here.
     Witness,
-    /// The engine's supervisor has the desired command and configuration.
+    /// Reconcile step: the engine's supervisor has the desired command and configuration.
     Engine,
-    /// The ingress server runs if any external client has a key.
+    /// Reconcile step: the ingress server runs if any external client has a key.
     Ingress,
 }
 
@@ -54,7 +54,7 @@ impl StepName {
         Self::Ingress,
     ];
 
-    /// Returns the name used in `/health`, `/events` and `check`.
+    /// Returns the reconcile step's name, as used in `/health`, `/events` and `check`.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Address => "address",
@@ -73,7 +73,7 @@ impl StepName {
         }
     }
 
-    /// Returns the steps that must be in sync before this one is checked.
+    /// Returns the reconcile steps that must be in sync before this one is checked.
     ///
     /// The engine needs neither the share nor the registry entry, because it can start from the cached registry and
     /// reports it if there is none. It does not wait for the firewall either: if rules cannot be written, it is better
@@ -96,24 +96,24 @@ impl StepName {
     }
 }
 
-/// The result of checking a step.
+/// The result of checking a reconcile step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepCheck {
-    /// The step is in sync. The text is a short human-readable status.
+    /// The reconcile step is in sync. The text is a short human-readable status.
     InSync(String),
-    /// The step has drifted and needs an apply. The fault describes the drift, and is reported if the apply cannot fix
-    /// it.
+    /// The reconcile step has drifted and needs an apply. The fault describes the drift, and is reported if the apply
+    /// cannot fix it.
     Drifted(Fault),
 }
 
-/// A step's decision: its state and, if it has drifted, the action `A` to apply.
+/// A reconcile step's decision: its state and, if it has drifted, the action `A` to apply.
 #[derive(Debug)]
 pub enum Decision<A> {
-    /// The step is in sync. The text is a short human-readable status.
+    /// The reconcile step is in sync. The text is a short human-readable status.
     InSync(String),
-    /// The step is not in sync, but nothing can be done yet.
+    /// The reconcile step is not in sync, but nothing can be done yet.
     Waiting(Fault),
-    /// The step is not in sync, and this action should be applied.
+    /// The reconcile step is not in sync, and this action should be applied.
     Pending(Fault, A),
 }
 
@@ -130,11 +130,11 @@ impl<A> From<Decision<A>> for Result<StepCheck, Fault> {
 /// A blocking function that persists state for later agent runs and returns the resulting state updates.
 type PersistFn = Box<dyn FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send>;
 
-/// The result of a check, with state updates for later steps and for `/health`.
+/// The result of a reconcile step's check, with state updates for later steps and for `/health`.
 pub struct CheckOutcome {
-    /// The check result. `Err` means that the state is unknown or that an apply would not help.
+    /// The result of the reconcile step's check. `Err` means that the state is unknown or that an apply would not help.
     pub result: Result<StepCheck, Fault>,
-    /// Updates to the observed state.
+    /// Updates to the node's observed state, produced by a reconcile step's check.
     pub updates: Vec<StateUpdate>,
     persist_fn: Option<PersistFn>,
 }
@@ -150,7 +150,7 @@ impl CheckOutcome {
         Self { result, updates, persist_fn: None }
     }
 
-    /// Attaches a function that persists state after the check.
+    /// Attaches a function that persists state after a reconcile step's check.
     pub fn with_persist(
         self,
         persist_fn: impl FnOnce() -> Result<Vec<StateUpdate>, Fault> + Send + 'static,
@@ -158,7 +158,8 @@ impl CheckOutcome {
         Self { persist_fn: Some(Box::new(persist_fn)), ..self }
     }
 
-    /// Runs the attached function that persists state. The daemon calls this, and read-only commands do not.
+    /// Runs the function that a reconcile check attached to persist state. The daemon calls this, and read-only
+    /// commands do not.
     ///
     /// A failure is reported only if the step is otherwise in sync, so that a full disk does not block work that needs
     /// no space.

@@ -35,6 +35,6 @@ impl Step for StoreImportStep {
     }
 
     fn apply(&self, _observed: ObservedState) -> BoxFuture<'static, Result<String, Fault>> {
-        std::future::ready(Ok("nothing to do".to_owned())).boxed()
+        std::future::ready(Ok("no store import needs any action".to_owned())).boxed()
     }
 }

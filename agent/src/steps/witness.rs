@@ -42,7 +42,8 @@ use decide::{ActualWitness, WitnessAction, WitnessRunState, decide, decide_absen
 mod decide;
 mod meta_request;
 
-/// The `witness` step. It sends the desired run state to the reconciler, which forwards it to the supervisor.
+/// The reconcile step that runs or retires the witness server on this node. It sends the desired run state to the
+/// reconciler, which forwards it to the supervisor.
 #[derive(Clone)]
 pub struct WitnessStep {
     settings: Arc<AgentSettings>,
@@ -52,7 +53,7 @@ pub struct WitnessStep {
     supervisor_tx: DesiredRunSender,
     admin_server: AdminServer,
     versions: VersionCache,
-    /// The last request sent to the supervisor.
+    /// The last request to the process supervisor to run or stop the witness.
     last_request: Arc<Mutex<Option<DesiredRun>>>,
     client: Arc<AsyncMutex<CachedClient>>,
     remover: PeerRemover,
@@ -67,7 +68,7 @@ struct WitnessComparison {
 }
 
 impl WitnessStep {
-    /// Creates the step. `binary` is the witness's binary.
+    /// Creates the reconcile step that manages the witness server. `binary` is the witness's binary.
     #[must_use]
     pub fn new(
         settings: Arc<AgentSettings>,
@@ -106,7 +107,7 @@ impl WitnessStep {
         let _ = self.supervisor_tx.send((ChildName::Witness, request));
     }
 
-    /// Compares the actual state with the desired state. Blocks, but writes nothing.
+    /// Compares the witness's actual state with its desired state. Blocks, but writes nothing.
     fn compare(&self, observed: &ObservedState) -> Result<WitnessComparison, Fault> {
         let mut actual = ActualWitness {
             child: observed.witness,
@@ -298,7 +299,7 @@ impl WitnessStep {
                 self.send_meta_request(&membership, &observed, request, &name).await
             }
             (WitnessAction::Run(_) | WitnessAction::SendMetaRequest(..), None) => {
-                Ok("nothing to do".to_owned())
+                Ok("the witness needs no change".to_owned())
             }
         }
     }

@@ -13,17 +13,18 @@ use crate::config::AgentSettings;
 use crate::fault::Fault;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 
-/// Name of the snapshot directory. It is in `engine.data_dir`, because that disk is sized for the store.
+/// Name of the directory for a store import's stream snapshots. It is in `engine.data_dir`, because that disk is sized
+/// for the store.
 pub const SNAPSHOT_DIR_NAME: &str = "store-import";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImportStage {
-    /// Snapshots are being taken. The store is still in its original place.
+    /// Stream snapshots are being taken. The standalone store being imported is still in its original place.
     Reading,
-    /// The snapshots are complete, and the store is being moved to `old_store_path`.
+    /// The stream snapshots are complete, and the standalone store is being moved to `old_store_path`.
     Moving,
-    /// The store has been moved, and streams are being restored.
+    /// The standalone store has been moved aside, and its streams are being restored into the forest.
     Restoring,
     Done,
 }
@@ -31,16 +32,16 @@ pub enum ImportStage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestoreProgress {
-    /// No restore has been requested yet.
+    /// No restore of the stream from its snapshot has been requested yet.
     Pending,
-    /// A restore has been requested.
+    /// A restore of the stream from its snapshot has been requested.
     Started,
     Restored,
     /// The stream was restored with wrong consumer positions. It is being deleted so that it can be restored again.
     RollingBack,
 }
 
-/// The position of a durable consumer in the old store.
+/// The position of a durable consumer in the standalone store that is being imported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConsumerPosition {
     pub name: String,
@@ -57,17 +58,17 @@ pub struct MessageRange {
     pub messages: u64,
     pub bytes: u64,
     pub first_seq: u64,
-    /// Timestamp of the first message.
+    /// Timestamp of the stream's first message.
     pub first_ts: String,
     /// Sequence number of the last message, even if that message has been deleted.
     pub last_seq: u64,
-    /// Timestamp of the last message.
+    /// Timestamp of the stream's last message.
     pub last_ts: String,
 }
 
 impl MessageRange {
-    /// Returns whether this is a strict prefix of `full`. A message published since then would be newer than all of
-    /// `full`.
+    /// Returns whether this message range is a strict prefix of `full`. A message published since then would be newer
+    /// than all of `full`.
     pub fn is_prefix_of(&self, full: &Self) -> bool {
         let last_time = |range: &Self| range.last_ts.parse::<Timestamp>().ok();
         let is_old = last_time(self).zip(last_time(full)).is_some_and(|(own, full)| own <= full);
@@ -89,15 +90,15 @@ impl MessageRange {
     }
 }
 
-/// A stream that is being imported.
+/// A stream that is being imported from a standalone store into the forest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportedStream {
     pub name: String,
     /// Name of the snapshot file in the snapshot directory.
     pub snapshot: String,
-    /// The stream configuration reported by the old server.
+    /// The stream configuration reported by the server on the standalone store being imported.
     pub config: Value,
-    /// The stream state reported by the old server.
+    /// The stream state reported by the server on the standalone store being imported.
     pub state: Value,
     pub range: MessageRange,
     /// Positions of the stream's durable consumers.
@@ -106,7 +107,7 @@ pub struct ImportedStream {
 }
 
 impl ImportedStream {
-    /// Returns whether the restore was never seen to finish and cannot be verified now.
+    /// Returns whether the stream's restore from its snapshot was never seen to finish and cannot be verified now.
     ///
     /// If a restore lacks only its final message, nats-server 2.15 keeps all the stream's messages but never serves
     /// them. A stream with consumers can be verified through them. A sealed stream is excluded because it cannot be
@@ -123,12 +124,12 @@ impl ImportedStream {
 pub struct ImportJournal {
     pub forest_id: String,
     pub node_id: String,
-    /// Time at which the streams became unavailable.
+    /// Time at which the streams became unavailable because of the store import.
     pub started_at: Timestamp,
-    /// Time at which the streams became available again.
+    /// Time at which the streams became available again after the store import.
     pub finished_at: Option<Timestamp>,
     pub stage: ImportStage,
-    /// The path that the old store is moved to.
+    /// The path that the standalone store is moved to during its import.
     pub old_store_path: PathBuf,
     pub streams: Vec<ImportedStream>,
     /// Streams that the operator chose not to import. They remain in the old store.
@@ -136,7 +137,7 @@ pub struct ImportJournal {
 }
 
 impl ImportJournal {
-    /// Returns the downtime of the streams in seconds, or `None` if it has not ended.
+    /// Returns the downtime of the streams during the store import, in seconds, or `None` if it has not ended.
     pub fn downtime_secs(&self) -> Option<f64> {
         Some(self.finished_at?.duration_since(self.started_at).as_secs_f64())
     }
@@ -152,7 +153,7 @@ impl ImportJournal {
         }
     }
 
-    /// Returns a progress description for `/health`, or `None` if the import is done.
+    /// Returns a description of the store import's progress for `/health`, or `None` if the import is done.
     pub fn describe_progress(&self) -> Option<String> {
         let restored =
             self.streams.iter().filter(|stream| stream.progress == RestoreProgress::Restored).count();
@@ -177,7 +178,7 @@ impl Persisted for ImportJournal {
     }
 }
 
-/// The journal file and the location of the snapshots that it refers to.
+/// The file that records a store import's progress, and the location of the snapshots that it refers to.
 #[derive(Debug, Clone)]
 pub struct ImportJournalFile {
     file: StateFile<ImportJournal>,
@@ -193,7 +194,7 @@ impl ImportJournalFile {
         self.file.path()
     }
 
-    /// Builds a journal for an import that starts now. It is not written yet.
+    /// Builds a journal for a store import that starts now. It is not written yet.
     pub fn new_journal(&self, left_behind: Vec<String>) -> ImportJournal {
         let (forest_id, node_id) = self.file.owner_ids();
         ImportJournal {
@@ -208,8 +209,8 @@ impl ImportJournalFile {
         }
     }
 
-    /// Reads the journal. Returns `None` if it is missing, belongs to a node that previously used this `state_dir`, or
-    /// is damaged while no import is in progress.
+    /// Reads the store import's progress journal. Returns `None` if it is missing, belongs to a node that previously
+    /// used this `state_dir`, or is damaged while no import is in progress.
     ///
     /// # Errors
     /// Fails with `state_dir` if the file cannot be read, or is damaged during an import.
@@ -227,7 +228,7 @@ impl ImportJournalFile {
         self.file.try_read()
     }
 
-    /// Writes the journal. It is durable when this returns.
+    /// Writes the store import's progress journal. It is durable when this returns.
     pub fn write(&self, journal: &ImportJournal) -> Result<(), Fault> {
         self.file.write(journal)
     }

@@ -28,11 +28,11 @@ pub enum ObservedStream {
 
 #[derive(Debug, Clone, Copy)]
 pub struct ImportInputs<'a> {
-    /// The import journal, if there is one.
+    /// The journal that records the store import's progress, if there is one.
     pub journal: Option<&'a ImportJournal>,
     /// The kind of store in the engine's data directory.
     pub store: StoreKind,
-    /// Whether the path that the store is moved to exists.
+    /// Whether the path that the standalone store is moved to during its import exists.
     pub old_store_path_exists: bool,
     /// The forest's streams, or `None` if they have not been queried yet.
     pub streams: Option<&'a BTreeMap<String, ObservedStream>>,
@@ -42,26 +42,26 @@ pub struct ImportInputs<'a> {
 pub enum ImportAction {
     /// There is no standalone store and no import has been started.
     Nothing,
-    /// The import has already finished.
+    /// The store import has already finished.
     AlreadyDone,
-    /// Take all snapshots, then move the store aside.
+    /// Snapshot all streams of the standalone store, then move the store aside.
     TakeSnapshots,
-    /// Record that the store has been moved.
+    /// Record in the import journal that the standalone store has been moved aside.
     RecordMoved,
     QueryStreams,
     Restore(String),
     /// Delete this partially restored stream and restore it again, unless its restore completes by itself.
     Replace(String),
-    /// Record that this stream has been restored.
+    /// Record in the import journal that this stream has been restored.
     RecordRestored(String),
-    /// Delete this stream because its consumer positions are wrong, unless it has been written to.
+    /// Delete this restored stream because its consumer positions are wrong, unless it has been written to.
     RollBack(String),
     /// All streams are restored except these, whose names are taken by other streams. Each comes with that stream's
     /// last sequence number.
     Conflict(Vec<(String, u64)>),
-    /// Finish the import, because all streams are restored.
+    /// Finish the store import, because all streams are restored.
     Finish,
-    /// The store is neither in its original place nor at its new path.
+    /// The standalone store being imported is neither in its original place nor at its new path.
     StoreMissing,
     /// A new standalone store has been created during the import.
     UnexpectedStore,

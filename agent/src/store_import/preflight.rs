@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The only account that can be imported. The forest's clients could not see the streams of any other.
 pub const IMPORTABLE_ACCOUNT: &str = "$G";
-/// Free space required in addition to the stream data, in bytes.
+/// Free disk space that a store import requires in addition to the stream data, in bytes.
 const FREE_SPACE_MARGIN_BYTES: u64 = 64 << 20;
 
-/// A stream as reported by the server on the old store.
+/// A stream as reported by the server on the standalone store that is to be imported.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReportedStream {
     pub name: String,
@@ -18,12 +18,12 @@ pub struct ReportedStream {
     pub max_bytes: u64,
 }
 
-/// Facts collected before the import changes anything.
+/// Facts about a standalone store's streams and disk, collected before its import changes anything.
 #[derive(Debug, Clone, Default)]
 pub struct StoreSurvey {
     /// The streams on the disk, by account.
     pub on_disk: BTreeMap<String, BTreeSet<String>>,
-    /// The streams that the server reports.
+    /// The streams that the temporary server on the standalone store reports.
     pub reported: Vec<ReportedStream>,
     /// Free bytes on the store's file system.
     pub free_bytes: u64,
@@ -31,10 +31,10 @@ pub struct StoreSurvey {
     pub limit_bytes: u64,
 }
 
-/// A problem that prevents the import.
+/// A problem that prevents the import of a standalone store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ImportBlocker {
-    /// A stream of another account: `ACCOUNT/STREAM`.
+    /// A stream that cannot be imported because it is outside the global account: `ACCOUNT/STREAM`.
     OtherAccount(String),
     /// A memory stream, which cannot be snapshotted.
     InMemory(String),

@@ -5,7 +5,7 @@ use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-/// A process that uses a store.
+/// A process that uses a JetStream store directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoreProcess {
     pub pid: u32,

@@ -18,7 +18,7 @@ use crate::store_import::journal::{ConsumerPosition, ImportedStream, MessageRang
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::preflight::ReportedStream;
 
-/// Chunk size in bytes. It fits the smallest common `max_payload`.
+/// Chunk size for stream snapshots and restores, in bytes. It fits the smallest common `max_payload`.
 const CHUNK_BYTES: usize = 128 << 10;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 /// Error code for a stream name that the meta group knows but no server has.
@@ -34,7 +34,7 @@ pub async fn list_streams(nats: &NatsClient) -> Result<Vec<Value>, RequestError>
     nats.fetch_all_pages("STREAM.LIST", "streams").await
 }
 
-/// Extracts the facts that the preflight checks need from a `STREAM.LIST` item.
+/// Extracts the facts that the store import's preflight checks need from a `STREAM.LIST` item.
 pub fn reported_stream(stream: &Value) -> ReportedStream {
     ReportedStream {
         name: stream_name(stream),
@@ -108,7 +108,7 @@ pub async fn snapshot_stream(
     loop {
         let chunk = timeout(CHUNK_TIMEOUT, chunks.next()).await;
         let chunk = chunk
-            .map_err(|_| snapshot_fault(format!("no data received for {} s", CHUNK_TIMEOUT.as_secs())))?;
+            .map_err(|_| snapshot_fault(format!("no snapshot data received for {} s", CHUNK_TIMEOUT.as_secs())))?;
         let chunk = chunk.ok_or_else(|| snapshot_fault("the connection closed".to_owned()))?;
         if chunk.payload.is_empty() {
             // Newer servers report the result in the status of the final message.

@@ -22,24 +22,26 @@ use crate::nats::client::NatsClient;
 use crate::store_import::running_servers::{self, StoreProcess};
 
 const CONFIG_FILE_NAME: &str = "store-import.conf";
-/// Startup timeout. A large store takes a long time to load.
+/// Startup timeout of the temporary nats-server that reads the store to import. A large store takes a long time to
+/// load.
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// An effectively unlimited storage limit. Reservations are checked later against the limit of the importing engine.
+/// An effectively unlimited storage limit for the temporary import server. Reservations are checked later against the
+/// limit of the importing engine.
 const UNLIMITED_STORAGE_BYTES: u64 = 1 << 60;
 
 #[derive(Debug)]
 pub struct TempStoreServer {
     child: Child,
     log: PathBuf,
-    /// Directory for the server's configuration and ports file.
+    /// Directory for the temporary import server's configuration and ports file.
     dir: PathBuf,
 }
 
 impl TempStoreServer {
-    /// Starts `binary` on the store in `dir` and connects to it.
+    /// Starts `binary` as a temporary nats-server on the store in `dir` and connects to it.
     ///
     /// # Errors
     /// Fails with `engine_missing` or `engine_not_executable` if the binary cannot be run, and with `state_dir` if the
@@ -72,12 +74,12 @@ impl TempStoreServer {
         let addr = server.wait_until_listening().await?;
         let nats = NatsClient::connect_as(addr, Some(&credentials), CONNECT_TIMEOUT).await;
         let nats =
-            nats.map_err(|err| server.fault_with_log_tail(&format!("did not accept a connection: {err}")))?;
+            nats.map_err(|err| server.fault_with_log_tail(&format!("the temporary import server did not accept a connection: {err}")))?;
         Ok((server, nats))
     }
 
-    /// Returns the server's ports file. It is found by pid, because the rest of its name depends on the executable's
-    /// name.
+    /// Returns the ports file that the temporary nats-server writes. It is found by pid, because the rest of its name
+    /// depends on the executable's name.
     fn ports_file(&self) -> Option<PathBuf> {
         let suffix = format!("_{}.ports", self.child.id());
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten().map(|entry| entry.path());
@@ -92,7 +94,7 @@ impl TempStoreServer {
         let deadline = Instant::now() + START_TIMEOUT;
         while Instant::now() < deadline {
             if let Ok(Some(status)) = self.child.try_wait() {
-                return Err(self.fault_with_log_tail(&format!("exited with {}", describe_exit(status))));
+                return Err(self.fault_with_log_tail(&format!("the temporary import server exited with {}", describe_exit(status))));
             }
             let text = self.ports_file().and_then(|path| fs::read(path).ok());
             let parsed: Option<PortsFile> = text.and_then(|text| serde_json::from_slice(&text).ok());
@@ -103,7 +105,7 @@ impl TempStoreServer {
             sleep(POLL_INTERVAL).await;
         }
         Err(self
-            .fault_with_log_tail(&format!("did not start listening within {} s", START_TIMEOUT.as_secs())))
+            .fault_with_log_tail(&format!("the temporary import server did not start listening within {} s", START_TIMEOUT.as_secs())))
     }
 
     fn fault_with_log_tail(&self, problem: &str) -> Fault {
@@ -111,14 +113,14 @@ impl TempStoreServer {
         let tail: Vec<&str> = text.lines().rev().take(3).collect();
         let tail: Vec<&str> = tail.into_iter().rev().collect();
         let message = format!(
-            "the temporary server for the store import {problem}; last lines of {}: {}",
+            "{problem}; last lines of {}: {}",
             self.log.display(),
             tail.join(" / ")
         );
         Fault::new(Reason::EngineStore, message)
     }
 
-    /// Stops the server and waits until it has closed its store and exited.
+    /// Stops the temporary import server and waits until it has closed its store and exited.
     ///
     /// # Errors
     /// Fails with `engine_store` if it does not exit in time.
@@ -131,7 +133,7 @@ impl TempStoreServer {
             }
             sleep(POLL_INTERVAL).await;
         }
-        Err(self.fault_with_log_tail(&format!("did not stop within {} s", STOP_TIMEOUT.as_secs())))
+        Err(self.fault_with_log_tail(&format!("the temporary import server did not stop within {} s", STOP_TIMEOUT.as_secs())))
     }
 }
 

@@ -23,17 +23,17 @@ const LEFTOVER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// is under load.
 const MAX_EXEC_POLLS: u32 = 500;
 
-/// A child that was already running when the supervisor started.
+/// A child process that was already running when the supervisor started.
 #[derive(Debug)]
 pub(super) struct AdoptedProcess {
     pub(super) id: ProcessId,
     pub(super) fd: OwnedFd,
     pub(super) token: String,
-    /// Digest of the child's command, or `None` if no record has it.
+    /// Hash of the child process's command, or `None` if no pid record has it.
     pub(super) command: Option<String>,
 }
 
-/// A process that has one of this agent's tokens in its environment.
+/// A process that has one of this agent's marker tokens, which identify its children, in its environment.
 struct MarkedProcess {
     id: ProcessId,
     fd: OwnedFd,
@@ -41,8 +41,8 @@ struct MarkedProcess {
     token: String,
 }
 
-/// Returns the running child whose token has `prefix`, if there is one, and kills the processes left from its other
-/// runs. Blocks, usually for a few milliseconds.
+/// Returns the running child whose environment marker token has `prefix`, if there is one, and kills the processes left
+/// from its other runs. Blocks, usually for a few milliseconds.
 pub(super) fn adopt(record: Option<&PidRecord>, prefix: &str) -> Option<AdoptedProcess> {
     let adopted = match record.map_or(RecordedProcessState::Unknown, check_record) {
         RecordedProcessState::Running(adopted) => Some(adopted),
@@ -56,18 +56,19 @@ pub(super) fn adopt(record: Option<&PidRecord>, prefix: &str) -> Option<AdoptedP
     adopted
 }
 
-/// Kills every process that still carries `token`, that is, the leftovers of a child that has exited.
+/// Kills every process that still carries `token` in its environment, that is, the leftovers of a child that has
+/// exited.
 pub(super) fn kill_leftovers(token: &str) {
     let prefix = token.split('.').next().unwrap_or_default();
     kill_matching(prefix, |candidate| candidate == token);
 }
 
-/// The state of a child according to its record.
+/// The state of a child process according to its pid record.
 enum RecordedProcessState<'a> {
     Running(AdoptedProcess),
-    /// The process has exited. Any process that still carries this token is a leftover.
+    /// The recorded child has exited. Any process that still has this token in its environment is a leftover.
     Exited(&'a str),
-    /// The record is inconclusive, for example because it is from another boot or has no pid yet.
+    /// The child process's pid record is inconclusive, for example because it is from another boot or has no pid yet.
     Unknown,
 }
 
@@ -99,8 +100,8 @@ fn check_record(record: &PidRecord) -> RecordedProcessState<'_> {
     })
 }
 
-/// Finds the child among the processes with an accepted token. Only process group leaders qualify, because the
-/// child's descendants inherit the token. If there are several, the oldest is chosen.
+/// Finds the child among the processes with an accepted marker token in their environment. Only process group leaders
+/// qualify, because the child's descendants inherit the token. If there are several, the oldest is chosen.
 fn find_by_token(
     record: Option<&PidRecord>,
     prefix: &str,
@@ -119,7 +120,8 @@ fn find_by_token(
     })
 }
 
-/// Kills the processes with an unwanted token. Repeats until none is left, because a dying parent may just have forked.
+/// Kills the processes with an unwanted marker token in their environment. Repeats until none is left, because a dying
+/// parent may just have forked.
 fn kill_matching(prefix: &str, should_kill: impl Fn(&str) -> bool) {
     let deadline = Instant::now() + LEFTOVER_EXIT_TIMEOUT;
     loop {
@@ -149,8 +151,8 @@ fn marked_processes(prefix: &str) -> Vec<MarkedProcess> {
     pids.filter_map(|pid| marked_process(pid, prefix)).collect()
 }
 
-/// Returns process `pid` if it carries a token with `prefix`. Errors are ignored, because they mean that the process
-/// exited while `/proc` was being read or that the agent may not inspect it.
+/// Returns process `pid` if it has in its environment a marker token with `prefix`. Errors are ignored, because they
+/// mean that the process exited while `/proc` was being read or that the agent may not inspect it.
 fn marked_process(pid: i32, prefix: &str) -> Option<MarkedProcess> {
     env_marker::find(&read_environ(pid)?, prefix)?;
     let fd = process::open_pidfd(pid).ok()?;

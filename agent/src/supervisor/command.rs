@@ -11,20 +11,20 @@ use sha2::{Digest, Sha256};
 use crate::fault::Fault;
 use crate::service_user::ServiceUser;
 
-/// The only variables that children inherit from the agent's environment.
+/// The only variables that child processes inherit from the agent's environment.
 const INHERITED_ENV_VARS: [&str; 4] = ["PATH", "HOME", "TZ", "LANG"];
 
-/// Launch options that the operator sets for a child, in addition to what it needs in order to run.
+/// Launch options that the operator sets for a child process, in addition to what it needs in order to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LaunchOptions {
     /// Environment variables as (name, value) pairs. The values are never displayed or interpreted as paths.
     pub env: Vec<(String, Secret)>,
-    /// Digests of the files that the child reads at startup.
+    /// Digests of the files that the child process reads at startup.
     pub file_digests: Vec<forest_core::binary::Sha256>,
 }
 
 impl LaunchOptions {
-    /// Returns a digest (64 hex digits) of all the options, or `None` if no option is set.
+    /// Returns a digest (64 hex digits) of all the launch options, or `None` if no option is set.
     pub fn digest(&self) -> Option<String> {
         if *self == Self::default() {
             return None;
@@ -54,10 +54,10 @@ pub struct ChildCommand {
     pub launch_options: Box<LaunchOptions>,
     /// The working directory.
     pub cwd: PathBuf,
-    /// User to run as, or `None` for the agent's own user. It is not part of the digest, and a change takes effect at
-    /// the next start.
+    /// User to run as, or `None` for the agent's own user. It is not part of the command's hash, and a change takes
+    /// effect at the next start.
     pub user: Option<String>,
-    /// Directory whose ownership is transferred to that user before each start.
+    /// Directory whose ownership is transferred to the child process's user before each start.
     pub store_dir: Option<PathBuf>,
 }
 
@@ -127,7 +127,7 @@ impl ChildCommand {
         Ok(user)
     }
 
-    /// Returns a digest (64 hex digits) of the whole command except its user and store directory.
+    /// Returns a digest (64 hex digits) of the whole child process command except its user and store directory.
     pub fn digest(&self) -> String {
         let names_and_values = self.env.iter().flat_map(|(name, value)| [name, value]);
         let mut parts = vec![self.binary.as_os_str(), self.cwd.as_os_str()];
@@ -158,7 +158,7 @@ impl fmt::Debug for ChildCommand {
     }
 }
 
-/// Filters `vars` down to the variables that children inherit: PATH, HOME, TZ and LANG. `main` passes
+/// Filters `vars` down to the variables that child processes inherit: PATH, HOME, TZ and LANG. `main` passes
 /// `std::env::vars_os()`.
 pub fn inherited_env(vars: impl IntoIterator<Item = (OsString, OsString)>) -> Vec<(OsString, OsString)> {
     let is_inherited = |name: &OsString| INHERITED_ENV_VARS.iter().any(|allowed| name == allowed);

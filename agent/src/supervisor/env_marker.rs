@@ -4,18 +4,19 @@
 
 pub(super) const ENV_VAR: &str = "FOREST_AGENT_CHILD";
 
-/// Returns the token prefix shared by all starts of child `name` in the installation `instance`. It is not derived from
-/// a path, because containers that see each other's processes may use the same paths.
+/// Returns the prefix of the environment marker token, shared by all starts of child `name` in the installation
+/// `instance`. It is not derived from a path, because containers that see each other's processes may use the same
+/// paths.
 pub(super) fn prefix(instance: &str, name: &str) -> String {
     format!("{instance}-{name}")
 }
 
-/// Returns a new unique token.
+/// Returns a new unique token, which marks a child process through its environment.
 pub(super) fn generate(prefix: &str) -> String {
     format!("{prefix}.{:016x}", rand::random::<u64>())
 }
 
-/// Finds the token with `prefix` in the contents of a `/proc/PID/environ` file.
+/// Finds the child process's marker token with `prefix` in the contents of a `/proc/PID/environ` file.
 pub(super) fn find(environ: &[u8], prefix: &str) -> Option<String> {
     let entries = environ.split(|byte| *byte == 0);
     let mut entries = entries.filter_map(|entry| std::str::from_utf8(entry).ok());

@@ -14,30 +14,32 @@ use crate::fault::Fault;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DesiredRun {
-    /// Keep the child running with this command. A running child is not restarted when the command changes.
+    /// Keep the child process running with this command. A running child is not restarted when the command changes.
     Run(ChildCommand),
     Stop {
-        /// Human-readable reason.
+        /// Human-readable reason for stopping the child process.
         reason: String,
     },
     /// Restart this process: SIGTERM, SIGKILL after the grace period, then a start with the normal backoff.
     Replace {
-        /// Process to replace. The request is ignored if a different process is running by now.
+        /// Pid of the child to restart. The request is ignored if a different process is running by now.
         pid: u32,
     },
     /// Announces that the caller is about to stop this process for a planned restart. The replacement starts
     /// immediately.
     ExpectExit {
-        /// Process that will be stopped. The request is ignored if a different process is running by now.
+        /// Pid of the child that will be stopped for a planned restart. The request is ignored if a different process
+        /// is running by now.
         pid: u32,
     },
     /// Run a different command once, without restarting it. However it exits, the regular command starts again
     /// immediately.
     RunOnce {
-        /// Process to stop for the one-off run. With `None`, the run starts only if the child is idle or stopped.
+        /// Pid of the child process to stop so that the one-off command can run. With `None`, the run starts only if
+        /// the child is idle or stopped.
         replace_pid: Option<u32>,
         command: ChildCommand,
-        /// Human-readable reason.
+        /// Human-readable reason for running the one-off command.
         reason: String,
     },
 }
@@ -50,7 +52,7 @@ pub(super) enum SupervisorMessage {
     Detach(oneshot::Sender<()>),
 }
 
-/// Handle of one child's supervisor. Dropping it ends supervision and leaves the child running.
+/// Handle of one child process's supervisor. Dropping it ends supervision and leaves the child running.
 #[derive(Debug)]
 pub struct SupervisorHandle {
     inbox: mpsc::UnboundedSender<SupervisorMessage>,
@@ -59,7 +61,7 @@ pub struct SupervisorHandle {
 }
 
 impl SupervisorHandle {
-    /// Starts the supervisor task, which first adopts the child if it is running. Must be called within a tokio
+    /// Starts the supervisor task, which first adopts the child process if it is running. Must be called within a tokio
     /// runtime.
     pub(super) fn start(deps: SupervisorDeps) -> Self {
         let (inbox, messages) = mpsc::unbounded_channel();
@@ -69,18 +71,18 @@ impl SupervisorHandle {
         Self { inbox, status, limits }
     }
 
-    /// Sets the desired state. The latest request wins, and repeating a request changes nothing.
+    /// Sets the desired state of the child process. The latest request wins, and repeating a request changes nothing.
     pub fn set_desired(&self, desired: DesiredRun) {
         // The send cannot fail, because only methods that consume the handle stop the task.
         let _ = self.inbox.send(SupervisorMessage::SetDesired(desired));
     }
 
-    /// Reports the result of a health probe. A long healthy run resets the child's failure history.
+    /// Reports the result of a health probe. A long healthy run resets the child process's failure history.
     pub fn report_health(&self, healthy: bool) {
         let _ = self.inbox.send(SupervisorMessage::Healthy(healthy));
     }
 
-    /// Ends the current backoff, because the cause of the failure is gone.
+    /// Ends the child process's restart backoff, because the cause of the failure is gone.
     pub fn retry_now(&self) {
         let _ = self.inbox.send(SupervisorMessage::Retry);
     }
@@ -91,7 +93,7 @@ impl SupervisorHandle {
     }
 
     /// Stops the child with SIGTERM, and kills its process group after the grace period. Then reaps it and removes its
-    /// record.
+    /// pid record.
     ///
     /// # Errors
     /// Fails with `engine_ignores_term` if the child is still alive several seconds after SIGKILL, which means that it
@@ -108,8 +110,8 @@ impl SupervisorHandle {
         })
     }
 
-    /// Ends supervision and leaves the child running, for an agent that is about to exec its successor. Waits until no
-    /// spawn is pending and the record and log position are saved.
+    /// Ends supervision and leaves the child process running, for an agent that is about to exec its successor. Waits
+    /// until no spawn is pending and the pid record and log position are saved.
     pub async fn detach(self) {
         let (done_tx, done_rx) = oneshot::channel();
         let _ = self.inbox.send(SupervisorMessage::Detach(done_tx));

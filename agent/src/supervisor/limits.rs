@@ -2,31 +2,31 @@
 
 use std::time::Duration;
 
-/// Timeouts and thresholds for supervising one child.
+/// Timeouts and thresholds for supervising one child process.
 #[derive(Debug, Clone, PartialEq)]
 pub struct SupervisorLimits {
     /// Initial backoff before a restart.
     pub backoff_initial: Duration,
     /// Maximum backoff, and the approximate restart interval in a crash loop.
     pub backoff_max: Duration,
-    /// Duration of uninterrupted health after which the backoff and the exit history are reset.
+    /// Duration of uninterrupted health after which a child process's restart backoff and the exit history are reset.
     pub stable_after: Duration,
     /// Number of exits within [`SupervisorLimits::crash_loop_window`] that counts as a crash loop.
     pub crash_loop_threshold: usize,
-    /// See [`SupervisorLimits::crash_loop_threshold`].
+    /// Time window in which [`SupervisorLimits::crash_loop_threshold`] exits count as a crash loop.
     pub crash_loop_window: Duration,
     /// Grace period between SIGTERM and SIGKILL.
     pub stop_grace_period: Duration,
-    /// Time after which a child that has not exited on SIGTERM is reported as ignoring it.
+    /// Time after which a child process that has not exited on SIGTERM is reported as ignoring it.
     pub sigterm_warn_after: Duration,
-    /// Maximum time that a shutdown waits for a killed child to exit.
+    /// Maximum time that a shutdown waits for a killed child process to exit.
     pub kill_timeout: Duration,
     pub log: LogLimits,
 }
 
 impl SupervisorLimits {
-    /// Returns the backoff for a child that exits after being healthy for [`SupervisorLimits::stable_after`]. It is
-    /// just long enough to determine the cause of the exit.
+    /// Returns the backoff for a child process that exits after being healthy for [`SupervisorLimits::stable_after`].
+    /// It is just long enough to determine the cause of the exit.
     pub fn backoff_after_stable_run(&self) -> Duration {
         self.backoff_initial / 20
     }
@@ -48,29 +48,29 @@ impl Default for SupervisorLimits {
     }
 }
 
-/// Size and rate limits of a child's log.
+/// Size and rate limits of a child process's log.
 #[derive(Debug, Clone, PartialEq)]
 pub struct LogLimits {
-    /// Size in bytes above which the live file is rotated. A rotated file is at most 25 % larger.
+    /// Size in bytes above which the live log file is rotated. A rotated file is at most 25 % larger.
     pub max_file_bytes: u64,
-    /// Total number of files kept, including the live one.
+    /// Total number of log files kept, including the live one.
     pub max_files: u32,
-    /// Poll interval of the live file. It is divided by ten under heavy output, and multiplied by five after a long
+    /// Poll interval of the live log file. It is divided by ten under heavy output, and multiplied by five after a long
     /// time without output.
     pub poll_interval: Duration,
-    /// Maximum line length in bytes. Longer lines are truncated.
+    /// Maximum log line length in bytes. Longer lines are truncated.
     pub max_line_bytes: usize,
-    /// Number of lines kept for the health report.
+    /// Number of log lines kept for the health report.
     pub tail_lines: usize,
-    /// Maximum length of each of those lines, in characters.
+    /// Maximum length of each log line in the health report, in characters.
     pub tail_chars: usize,
-    /// Maximum number of lines forwarded per second. Further lines are only counted.
+    /// Maximum number of log lines forwarded per second. Further lines are only counted.
     pub lines_per_second: u32,
-    /// Bytes per second above which the output counts as a flood.
+    /// Bytes per second above which a child process's log output counts as a flood.
     pub flood_bytes_per_second: u64,
-    /// How long a flood stays reported.
+    /// How long a log flood stays reported in the health report.
     pub flood_hold_time: Duration,
-    /// Maximum backlog in bytes. A larger backlog is skipped, except for its end.
+    /// Maximum backlog of unread log output in bytes. A larger backlog is skipped, except for its end.
     pub max_backlog_bytes: u64,
 }
 

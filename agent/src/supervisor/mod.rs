@@ -46,8 +46,8 @@ use self::spawn::ProcessSpawner;
 use self::task::SupervisorDeps;
 use crate::fault::{Fault, format_chain};
 
-/// Resources shared by all children of one agent. Created once. The spawner thread and the log thread run as long as
-/// this value or any of its supervisors exists.
+/// Resources shared by all child processes of one agent. Created once. The spawner thread and the log thread run as
+/// long as this value or any of its supervisors exists.
 #[derive(Debug)]
 pub struct SupervisorFactory {
     state_dir: PathBuf,
@@ -60,8 +60,8 @@ pub struct SupervisorFactory {
 }
 
 impl SupervisorFactory {
-    /// Loads the pid records and starts the spawner and log threads. `env` is the base environment of every child (see
-    /// [`inherited_env`]). Only one agent at a time may open a given `state_dir`.
+    /// Loads the pid records and starts the spawner and log threads. `env` is the base environment of every child
+    /// process (see [`inherited_env`]). Only one agent at a time may open a given `state_dir`.
     ///
     /// # Errors
     /// Fails with `state_dir` if the log directory or the instance id cannot be created, or a thread cannot be started.
@@ -91,9 +91,9 @@ impl SupervisorFactory {
         Self { log_filter, ..self }
     }
 
-    /// Starts a supervisor for the child `name`, which is also the name of its log. The supervisor adopts the child if
-    /// it is running, and otherwise waits for a desired state. Only one supervisor per name may exist at a time. Must
-    /// be called within a tokio runtime.
+    /// Starts a supervisor for the child `name`, which is also the name of its log. The supervisor adopts the child
+    /// process if it is running, and otherwise waits for a desired state. Only one supervisor per name may exist at a
+    /// time. Must be called within a tokio runtime.
     pub fn supervise(&self, name: &str, limits: SupervisorLimits) -> SupervisorHandle {
         self.supervise_with_hook(None, name, limits)
     }

@@ -11,16 +11,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::atomic_file::{self, FileError};
 
-/// The record of one child.
+/// The persisted pid record of one child process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PidRecord {
-    /// Token in the child's environment.
+    /// Unique token in the child process's environment, by which a later agent can find it.
     pub(super) token: String,
-    /// Id of the boot in which the child was started. A pid is meaningless after a reboot.
+    /// Id of the boot in which the child process was started. A pid is meaningless after a reboot.
     pub(super) boot_id: String,
-    /// The command's digest.
+    /// Hash of the child process's command.
     pub(super) command: String,
-    /// The process, or `None` until the spawn has completed.
+    /// The child process's pid and start time, or `None` until the spawn has completed.
     pub(super) process: Option<ProcessId>,
 }
 
@@ -28,11 +28,11 @@ pub(super) struct PidRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ProcessId {
     pub(super) pid: i32,
-    /// Field 22 of /proc/PID/stat: clock ticks since boot.
+    /// Start time of the process (field 22 of /proc/PID/stat), in clock ticks since boot.
     pub(super) start_time: u64,
 }
 
-/// The records file and its cached contents.
+/// The file of the children's pid records, and its cached contents.
 #[derive(Debug)]
 pub(super) struct PidRecordStore {
     path: PathBuf,
@@ -46,7 +46,7 @@ struct PidRecordsFile {
 }
 
 impl PidRecordStore {
-    /// Reads `path`. An unreadable or damaged file is logged and treated as empty.
+    /// Reads the pid records at `path`. An unreadable or damaged file is logged and treated as empty.
     pub(super) fn open(path: PathBuf) -> Self {
         let children = match std::fs::read(&path) {
             Ok(bytes) => parse(&bytes).unwrap_or_else(|err| {
@@ -67,7 +67,7 @@ impl PidRecordStore {
         children.get(name).cloned()
     }
 
-    /// Sets the record of child `name`, or removes it if `record` is `None`. A write failure is only logged.
+    /// Sets the pid record of child `name`, or removes it if `record` is `None`. A write failure is only logged.
     pub(super) fn set(&self, name: &str, record: Option<PidRecord>) {
         let mut children = self.children.lock().unwrap_or_else(PoisonError::into_inner);
         if children.get(name) == record.as_ref() {

@@ -91,7 +91,8 @@ impl ChildProcess {
     }
 
     /// Kills the process, and also its group if it is a child of this process. Only then is it certain that the pid,
-    /// and so the group id, has not been reused. The leftovers of an adopted process are found by their token.
+    /// and so the group id, has not been reused. The leftovers of an adopted process are found by the marker token in
+    /// their environment.
     pub(super) fn kill(&self) -> io::Result<()> {
         kill(self.fd.get_ref())?;
         self.kill_group();

@@ -45,14 +45,14 @@ pub enum SpawnErrorKind {
     InterpreterMissing,
     /// Execution is denied for another reason, such as a `noexec` mount or a security module.
     Permission,
-    /// The file is open for writing.
+    /// The binary cannot be executed because it is open for writing.
     Busy,
     WorkingDirectory,
-    /// The log file cannot be opened.
+    /// The child process's log file cannot be opened.
     Log,
     /// The pre-start hook or the setup of the service user refused the start.
     Rejected(Reason),
-    /// Any other failure, such as running out of memory or processes.
+    /// Any other failure to spawn a process, such as running out of memory or processes.
     Other,
 }
 
@@ -68,14 +68,14 @@ pub struct SpawnError {
 pub(super) struct SpawnRequest {
     pub(super) name: String,
     pub(super) command: ChildCommand,
-    /// Token to put in the child's environment.
+    /// Unique token to put in the child process's environment, by which a later agent can find it.
     pub(super) token: String,
     pub(super) log_path: PathBuf,
     /// Hook to run before the spawn.
     pub(super) pre_start_hook: Option<PreStartHook>,
 }
 
-/// A pre-start hook. It runs on the spawner thread before each start, may block, and may refuse the start.
+/// A hook that runs on the spawner thread before each start of a child process, may block, and may refuse the start.
 #[derive(Clone)]
 pub struct PreStartHook(Arc<PreStartFn>);
 
@@ -103,14 +103,15 @@ pub(super) struct SpawnedProcess {
 
 type SpawnResultSender = oneshot::Sender<Result<SpawnedProcess, SpawnError>>;
 
-/// Handle of the spawner thread. The thread exits once all handles are dropped and its queue is empty.
+/// Handle of the thread that spawns child processes. The thread exits once all handles are dropped and its queue is
+/// empty.
 #[derive(Debug, Clone)]
 pub(super) struct ProcessSpawner {
     requests: mpsc::Sender<(SpawnRequest, SpawnResultSender)>,
 }
 
 impl ProcessSpawner {
-    /// Starts the thread. `base_env` is the base environment of every child.
+    /// Starts the spawner thread. `base_env` is the base environment of every child process.
     pub(super) fn start(
         records: Arc<PidRecordStore>,
         spawn_lock_path: PathBuf,
@@ -127,7 +128,7 @@ impl ProcessSpawner {
         Ok(Self { requests })
     }
 
-    /// Requests a spawn. The child is started and recorded even if the receiver is dropped.
+    /// Requests a spawn. The child process is started and recorded even if the receiver is dropped.
     pub(super) fn request_spawn(
         &self,
         request: SpawnRequest,
@@ -146,8 +147,8 @@ struct SpawnerThread {
 }
 
 impl SpawnerThread {
-    /// Writes the record, spawns the child and adds its pid to the record. If the agent is killed between these steps,
-    /// the child can still be found by its token.
+    /// Writes the pid record, spawns the child process and adds its pid to the record. If the agent is killed between
+    /// these steps, the child can still be found by the token in its environment.
     fn spawn_and_record(&self, request: &SpawnRequest) -> Result<SpawnedProcess, SpawnError> {
         let mut record = PidRecord {
             token: request.token.clone(),
@@ -184,7 +185,7 @@ impl SpawnerThread {
         // The child also holds the lock until its exec. Failing to take it matters only if the agent is killed during
         // this spawn.
         let _spawn_lock = spawn_lock::try_lock(&self.spawn_lock_path)
-            .inspect_err(|err| tracing::warn!(path = %self.spawn_lock_path.display(), %err, "failed to take the spawn lock"));
+            .inspect_err(|err| tracing::warn!(path = %self.spawn_lock_path.display(), %err, "failed to take the lock that marks a child process spawn in progress"));
         let mut process = std::process::Command::new(&command.binary);
         process
             .args(&command.args)

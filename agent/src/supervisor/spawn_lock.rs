@@ -48,11 +48,11 @@ pub(super) async fn wait_until_free(path: &Path) {
             Ok(Some(_)) => return,
             Ok(None) if Instant::now() < deadline => tokio::time::sleep(Duration::from_millis(5)).await,
             Ok(None) => {
-                tracing::warn!(path = %path.display(), "timed out waiting for the previous agent's spawn");
+                tracing::warn!(path = %path.display(), "timed out waiting for the previous agent to finish spawning a child process");
                 return;
             }
             Err(err) => {
-                tracing::warn!(path = %path.display(), %err, "failed to check the spawn lock");
+                tracing::warn!(path = %path.display(), %err, "failed to check the lock that marks a child process spawn in progress");
                 return;
             }
         }

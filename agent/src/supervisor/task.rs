@@ -51,7 +51,7 @@ struct RunningChild {
     token: String,
     command_digest: Option<String>,
     adopted: bool,
-    /// Whether this is a one-off run.
+    /// Whether the child process runs a one-off command, which is not restarted when it exits.
     is_one_off: bool,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct SupervisorTask {
     started_at: (Instant, Timestamp),
     state: SupervisorState,
     command: Option<ChildCommand>,
-    /// One-off command for the next start.
+    /// Command to run once, instead of the regular one, at the child process's next start.
     one_off_command: Option<ChildCommand>,
     running: Option<RunningChild>,
     pending: Option<PendingSpawn>,
@@ -99,7 +99,7 @@ impl SupervisorTask {
         }
     }
 
-    /// Adopts the child if it is already running, then supervises it until shutdown or detach.
+    /// Adopts the child process if it is already running, then supervises it until shutdown or detach.
     pub(super) async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<SupervisorMessage>) {
         self.deps.log.sync().await;
         self.adopt().await;

@@ -294,7 +294,7 @@ fn any_line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// The canary is on one line of the file. An error reported for any other line must not contain it.
+    /// A canary secret is on one line of the config file. An error reported for any other line must not contain it.
     #[test]
     fn errors_never_show_the_contents_of_another_line(
         before in prop::collection::vec(any_line(), 0..8),

@@ -16,9 +16,9 @@ use crate::ui::CommandOutput;
   morpheus check
   morpheus check storage --fix")]
 pub struct CheckArgs {
-    /// Check only this part of the setup
+    /// Check only this part of the setup for remote forests
     pub part: Option<CheckArea>,
-    /// Enable the Storage Box settings that forests require
+    /// Enable the settings of the Hetzner Storage Box that forests require
     #[arg(long)]
     pub fix: bool,
 }

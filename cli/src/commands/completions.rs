@@ -29,11 +29,11 @@ use crate::registry_client::RegistryClient;
   morpheus completions bash >> ~/.bashrc
   morpheus completions fish > ~/.config/fish/completions/morpheus.fish")]
 pub struct CompletionsArgs {
-    /// Shell to generate the script for
+    /// Shell to generate the completion script for
     pub shell: Shell,
 }
 
-/// The environment variable with which the script requests completions.
+/// The environment variable with which the shell's completion script requests completions.
 const COMPLETION_VARIABLE: &str = "COMPLETE";
 /// Maximum wait for a remote registry while completing a command line.
 const REGISTRY_READ_TIMEOUT: Duration = Duration::from_secs(1);
@@ -78,7 +78,7 @@ fn with_completers(mut command: clap::Command, env: &Environment, args: &[OsStri
     command.mut_subcommands(|subcommand| with_completers(subcommand, env, args))
 }
 
-/// Returns the completer for the positional argument `id`, if it has one.
+/// Returns the shell completer for the positional argument `id`, if it has one.
 fn completer(id: &str, env: Environment, args: Vec<OsString>) -> Option<ArgValueCompleter> {
     match id {
         "forest" => Some(ArgValueCompleter::new(move |prefix: &OsStr| {

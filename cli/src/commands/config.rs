@@ -28,23 +28,23 @@ pub enum ConfigCommand {
     /// Print the path of the configuration file in use
     #[command(after_help = "Examples:\n  morpheus config path")]
     Path,
-    /// Print a value
+    /// Print a configuration value
     #[command(after_help = "Examples:\n  morpheus config get machine.provider")]
     Get {
         /// Configuration key, such as machine.provider
         key: String,
     },
-    /// Set a value; secrets are prompted for, or read from standard input
+    /// Set a configuration value; secrets are prompted for, or read from standard input
     #[command(after_help = "Examples:
   morpheus config set machine.provider hetzner
   morpheus config set secrets.hetzner_api_token")]
     Set {
         /// Configuration key, such as machine.provider
         key: String,
-        /// New value; omit it to be prompted
+        /// New value of the configuration key; omit it to be prompted
         value: Option<String>,
     },
-    /// Print all values; secrets are masked
+    /// Print all configuration values; secrets are masked
     #[command(after_help = "Examples:\n  morpheus config list")]
     List,
 }
@@ -144,8 +144,8 @@ pub(super) fn absolute_path(path: &Path) -> Result<PathBuf, CliError> {
     std::path::absolute(path).map_err(|err| CliError::local_io("resolve", path, &err))
 }
 
-/// Reads the value of `key` as one line from standard input. On a terminal it shows a prompt, and hides the input of a
-/// secret.
+/// Reads the value of the configuration key `key` as one line from standard input. On a terminal it shows a prompt, and
+/// hides the input of a secret.
 pub(super) fn prompt_for_value(key: &str, prompt: &str) -> Result<Secret, CliError> {
     let saved_termios = (is_secret(key) && stdin().is_terminal()).then(|| tcgetattr(stdin()).ok()).flatten();
     if stdin().is_terminal() {

@@ -30,9 +30,9 @@ use crate::sanitize;
 use crate::ui::{CommandOutput, Ui};
 
 const CLIENT_PORT: u16 = 4222;
-/// Maximum wait for the tunnel to accept connections.
+/// Maximum wait for the SSH tunnel to accept connections.
 const TUNNEL_OPEN_TIMEOUT: Duration = Duration::from_secs(20);
-/// Interval between checks of whether the tunnel is up.
+/// Interval between checks of whether the SSH tunnel is up.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum wait for the rest of ssh's stderr after ssh has exited.
 const STDERR_DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -195,7 +195,7 @@ fn command_argv(command: &Command) -> Vec<String> {
     std::iter::once(binary).chain(command.get_args()).map(|arg| arg.to_string_lossy().into_owned()).collect()
 }
 
-/// Opens the tunnel and keeps it open until ssh exits or the operator interrupts the command.
+/// Opens the SSH tunnel to a node and keeps it open until ssh exits or the operator interrupts the command.
 async fn run_tunnel(
     mut command: Command,
     target: &ProbeTarget,
@@ -226,7 +226,7 @@ async fn run_tunnel(
             ui.print_stream_item(&json!(null), &text)?;
         }
         if !announced && started_at.elapsed() > TUNNEL_OPEN_TIMEOUT {
-            return Err(tunnel_error("timed out waiting for it to accept connections"));
+            return Err(tunnel_error("timed out waiting for the tunnel to accept connections"));
         }
         tokio::select! {
             exit = child.wait() => {

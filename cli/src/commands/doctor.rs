@@ -115,7 +115,7 @@ impl ForestCommand for DoctorArgs {
     }
 }
 
-/// Collects the recent log lines of all nodes. A failure is appended as an `error` entry.
+/// Collects the recent log lines of all nodes. A failure to read them is appended as an `error` entry.
 async fn collect_logs<P: Provider>(provider: &P, forest: &LocatedForest<'_, P>) -> Vec<Value> {
     let nodes = forest.nodes.targets.iter().map(|target| target.node.clone()).collect();
     let from = Timestamp::now().checked_sub(MAX_BUNDLE_LOG_AGE).ok();

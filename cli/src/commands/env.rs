@@ -21,7 +21,7 @@ use crate::ui::CommandOutput;
 pub struct EnvArgs {
     /// Name of the forest
     pub forest: String,
-    /// Variables to set, with their values taken from your environment
+    /// Engine environment variables to set, with their values taken from your environment
     #[arg(value_name = "NAME")]
     pub names: Vec<String>,
     /// Also set the variables in this file of NAME=value lines; the file must not be accessible to other users

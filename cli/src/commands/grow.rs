@@ -119,17 +119,17 @@ impl ForestCommand for GrowArgs {
 pub(super) struct NodeOperation<'a, P: Provider> {
     pub(super) provider: &'a P,
     pub(super) forest: &'a ForestId,
-    /// The binaries and machines that the command line names.
+    /// The binaries and machines that the command line names for new nodes.
     pub(super) binaries: &'a args::BinaryArgs,
     pub(super) timeout: TimeoutArg,
-    /// The average CPU load, in percent, above which the report calls the load high.
+    /// The average CPU load, in percent, above which the load report calls the load high.
     pub(super) threshold: f64,
     pub(super) ui: &'a Ui,
     pub(super) env: &'a Environment,
 }
 
 impl<P: Provider> NodeOperation<'_, P> {
-    /// Builds the output of the command. If nodes were added, it also refreshes the client contexts.
+    /// Builds the output of `grow` or `repair`. If nodes were added, it also refreshes the `nats` CLI contexts.
     pub(super) async fn build_output(
         &self,
         mut report: GrowReport,
@@ -156,7 +156,7 @@ impl<P: Provider> NodeOperation<'_, P> {
         CommandOutput::new(super::to_json(&report), text).with_error(problem)
     }
 
-    /// Reads the registry and the forest's current record. Fails if the forest is being torn down.
+    /// Reads the registry and the forest's current record in it. Fails if the forest is being torn down.
     pub(super) fn read_record(&self) -> Result<(Registry, ForestRecord<P::Binaries>), CliError> {
         let registry = self.provider.read()?;
         let record = ForestRecord::require_live(&registry, self.forest)?;
@@ -195,7 +195,7 @@ impl<P: Provider> NodeOperation<'_, P> {
         Ok(count)
     }
 
-    /// Provisions the recorded nodes and waits until they are healthy.
+    /// Provisions the nodes that were added to the forest record, and waits until they are healthy.
     pub(super) async fn provision(
         &self,
         recorded: (ForestRecord<P::Binaries>, Vec<forest_core::id::NodeId>),
@@ -209,7 +209,8 @@ impl<P: Provider> NodeOperation<'_, P> {
             .await
     }
 
-    /// Runs the provider's preflight checks for the given number of additional nodes, and prints its notes.
+    /// Runs the provider's preflight checks for the given number of additional nodes, and prints the provider's notes
+    /// for the operator.
     pub(super) async fn prepare(
         &self,
         registry: &Registry,
@@ -236,7 +237,7 @@ impl<P: Provider> NodeOperation<'_, P> {
         Ok(report::grow_report(self.forest.as_str(), &probes, self.threshold).with_absent(nodes.absent))
     }
 
-    /// Decides how many nodes to add. With `--auto`, it appends the explanation to `reasons`.
+    /// Decides how many nodes to add. With `grow --auto`, it appends the explanation to `reasons`.
     async fn count_nodes_to_add(&self, args: &GrowArgs, reasons: &mut Vec<String>) -> Result<u8, CliError> {
         let GrowArgs { nodes, auto, max_nodes, .. } = *args;
         if nodes.is_some() || !auto && !self.ui.can_prompt() {
@@ -277,7 +278,7 @@ fn is_single_node_only<P: record::RecordedBinaries>(record: &ForestRecord<P>) ->
     record.network.is_some() && record.binaries.engine_kind() == Some(EngineKind::Nimsforest)
 }
 
-/// Decides whether `--auto` adds a node, and returns the explanation. It does no I/O.
+/// Decides whether `grow --auto` adds a node, and returns the explanation. It does no I/O.
 fn decide_auto_grow<P: record::RecordedBinaries>(
     report: &GrowReport,
     record: &ForestRecord<P>,

@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::provider::{CommandContext, ProvisionedShare};
 use crate::ui::CommandOutput;
 
-/// The prompt for the API token, which includes where to create one.
+/// The prompt for the Hetzner Cloud API token, which includes where to create one.
 const TOKEN_PROMPT: &str =
     "Hetzner Cloud API token (console.hetzner.cloud > your project > Security > API tokens, Read & Write)";
 
@@ -136,7 +136,7 @@ fn is_key_set(text: &str, key: &str) -> bool {
     config::legacy::parse_config(text).is_ok_and(|root| config::display_value(&root, key).is_some())
 }
 
-/// Returns the configuration text with these values set and everything else unchanged.
+/// Returns the configuration text with the given keys set and everything else unchanged.
 fn with_values(text: &str, path: &Path, values: &[(&str, &str)]) -> Result<String, CliError> {
     values.iter().try_fold(text.to_owned(), |text, (key, value)| {
         edit::set(&text, key, value).ok_or_else(|| {

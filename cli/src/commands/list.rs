@@ -37,8 +37,8 @@ pub(super) fn run(cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
     Ok(CommandOutput::new(output, text).with_error(problem))
 }
 
-/// Returns the status column: the lifecycle status, or how many nodes are running if an active forest is partly or
-/// fully stopped.
+/// Returns the status column of `morpheus list`: the lifecycle status, or how many nodes are running if an active
+/// forest is partly or fully stopped.
 fn status_column(forest: &ForestListing) -> Option<String> {
     match (forest.status.as_deref(), forest.running) {
         (Some("active"), Some(0)) => Some("stopped".to_owned()),

@@ -24,20 +24,19 @@ pub struct LogsArgs {
     pub forest: String,
     /// Show only the logs of this node
     pub node: Option<String>,
-    /// Keep printing new lines
+    /// Keep printing new log lines
     #[arg(long, short)]
     pub follow: bool,
-    /// Show only lines since this time: a duration such as 10m or 2h, or a timestamp such as
-    /// 2026-11-22T20:16:55Z
+    /// Show only log lines since this time: a duration such as 10m or 2h, or a timestamp such as 2026-11-22T20:16:55Z
     #[arg(long, value_name = "TIME")]
     pub since: Option<String>,
-    /// Show only this many of the newest lines of each node
+    /// Show only this many of the newest log lines of each node
     #[arg(long, short = 'n', value_name = "LINES")]
     pub tail: Option<usize>,
 }
 
 impl ForestCommand for LogsArgs {
-    /// Streams the log line by line. JSON output has one object per line.
+    /// Streams the nodes' logs line by line. JSON output has one object per line.
     async fn run<P: Provider>(
         &self,
         provider: &P,

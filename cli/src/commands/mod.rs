@@ -111,7 +111,7 @@ pub enum Command {
 
 pub(crate) use use_forest::default_forest;
 
-/// Runs the command.
+/// Runs the morpheus subcommand that was given on the command line.
 ///
 /// # Errors
 /// Returns the command's [`CliError`], which determines the exit code of the process.

@@ -52,7 +52,7 @@ impl ForestCommand for OpenArgs {
 }
 
 impl OpenArgs {
-    /// Returns the page URL of the first node that responds, and opens it in a browser if requested.
+    /// Returns the status page URL of the first node that responds, and opens it in a browser if requested.
     async fn show_status_page(
         &self,
         http: &ProbeClient,

@@ -26,17 +26,17 @@ use crate::ui::interrupt::ResumeHint;
 /// A positional argument of `plant`: a target, a size or an SSH destination.
 #[derive(Debug, Clone, PartialEq, Eq, ValueEnum)]
 pub enum PlantPositional {
-    /// New machines at the cloud provider
+    /// Plant on new machines at the cloud provider
     Cloud,
-    /// This machine
+    /// Plant on this machine
     Local,
-    /// Existing machines, listed as user@host; each becomes a node
+    /// Plant on existing machines, listed as user@host; each becomes a node
     Ssh,
-    /// 1 node
+    /// A forest of 1 node
     Small,
-    /// 3 nodes
+    /// A forest of 3 nodes
     Medium,
-    /// 5 nodes
+    /// A forest of 5 nodes
     Large,
     /// The SSH destination of an existing machine.
     #[value(skip)]
@@ -76,7 +76,7 @@ pub struct PlantArgs {
     /// Target (local, ssh or cloud) and size (small is 1 node, medium 3, large 5)
     #[arg(value_name = "TARGET|SIZE", num_args = 0.., value_parser = PlantPositionalParser)]
     pub positionals: Vec<PlantPositional>,
-    /// Number of nodes, instead of a size
+    /// Number of nodes, instead of a size such as small or large
     #[arg(long, short, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=100))]
     pub nodes: Option<u8>,
     /// Name of the forest (default: a generated name)
@@ -100,7 +100,7 @@ pub struct PlantArgs {
     pub launch_options: args::LaunchOptionArgs,
 }
 
-/// The error message for when neither the command line nor the configuration names a target.
+/// The error message for when neither the command line nor the configuration names where to plant the forest.
 const MISSING_TARGET_MESSAGE: &str = "specify a target: local, ssh or cloud
   morpheus plant local                       on this machine; needs only nats-server
   morpheus plant ssh root@a root@b root@c    on existing machines
@@ -170,7 +170,7 @@ fn node_count(size: Option<u8>, nodes: Option<u8>) -> Result<u8, CliError> {
     }
 }
 
-/// The forest that the operator asked for.
+/// One run of `morpheus plant`, with the forest that the operator asked for.
 struct PlantOperation<'a> {
     args: &'a PlantArgs,
     binaries: args::BinaryArgs,
@@ -275,7 +275,7 @@ impl PlantOperation<'_> {
     }
 }
 
-/// Returns the output of a dry run.
+/// Returns the output of `plant --dry-run`.
 fn dry_run_output<P: Provider>(
     provider: &P,
     record: &ForestRecord<P::Binaries>,
@@ -297,7 +297,7 @@ fn dry_run_output<P: Provider>(
     Ok(CommandOutput::new(super::to_json(&report), text))
 }
 
-/// Builds the output of the command. `resume_command` is the command that resumes an unfinished plant.
+/// Builds the output of `plant`. `resume_command` is the command that resumes an unfinished plant.
 async fn build_output<P: Provider>(
     provider: &P,
     forest: &ForestId,

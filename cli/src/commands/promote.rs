@@ -22,7 +22,7 @@ pub struct PromoteArgs {
     pub forest: String,
     /// Node that should run NimsForest
     pub node: String,
-    /// How long to wait for the switchover
+    /// How long to wait for NimsForest to switch over to the node
     #[command(flatten)]
     pub timeout: TimeoutArg,
 }

@@ -72,7 +72,8 @@ impl ForestCommand for RepairArgs {
     }
 }
 
-/// Repairs drift, and recreates or restarts the nodes that are missing. Returns `None` if none is missing.
+/// Repairs provider resources that have drifted from the forest record, and recreates or restarts the nodes that are
+/// missing. Returns `None` if none is missing.
 async fn restore_missing_nodes<P: Provider>(
     operation: &NodeOperation<'_, P>,
 ) -> Result<Option<ProvisionOutcome>, CliError> {
@@ -92,14 +93,15 @@ async fn restore_missing_nodes<P: Provider>(
     Ok(Some(operation.provision(recorded, &prepared, progress).await))
 }
 
-/// Probes until no node reports `fail` or the timeout expires, because a repaired node needs a few seconds to recover.
+/// Probes the nodes until no node reports `fail` or the timeout expires, because a repaired node needs a few seconds to
+/// recover.
 async fn wait_for_recovery<P: Provider>(operation: &NodeOperation<'_, P>) -> Result<GrowReport, CliError> {
     let deadline = Instant::now() + operation.timeout.unwrap_or(RECOVERY_TIMEOUT);
     let mut progress = operation.progress(resume_command(operation.forest));
     loop {
         let report = operation.probe_load().await?;
         match first_failing_node(&report) {
-            Some(node) if Instant::now() < deadline => progress.set_status(&node.node_id, "not healthy yet"),
+            Some(node) if Instant::now() < deadline => progress.set_status(&node.node_id, "the node is not healthy yet"),
             _ => return Ok(report),
         }
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -31,7 +31,7 @@ pub struct RotateSecretsArgs {
     /// Rotate the share credentials instead: give each node a new Storage Box account and revoke its old one
     #[arg(long, conflicts_with_all = ["ca", "limit"])]
     pub share: bool,
-    /// How long to wait until every node has completed the rotation
+    /// How long to wait until every node has completed the credential rotation
     #[command(flatten)]
     pub timeout: TimeoutArg,
 }
@@ -124,7 +124,8 @@ fn node_result(target: &ProbeTarget, succeeded: bool) -> NodeAction {
     }
 }
 
-/// Adds the self-registered nodes to the known ones, because they use the same secrets.
+/// Adds the nodes that registered themselves to the nodes that morpheus planted, because a rotation affects the secrets
+/// of both.
 fn add_self_registered_nodes(
     registry: &Registry,
     forest: &ForestId,

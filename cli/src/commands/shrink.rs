@@ -15,7 +15,7 @@ use crate::forest::shrink::resume_hint;
 use crate::provider::{CommandContext, ForestCommand};
 use crate::ui::{CommandOutput, format_node_list};
 
-/// Maximum wait for the remaining nodes to become healthy again.
+/// Maximum wait for the remaining nodes to become healthy again after a node was removed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Arguments of `morpheus shrink`.

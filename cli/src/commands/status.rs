@@ -39,11 +39,11 @@ pub struct StatusArgs {
     pub watch: bool,
 }
 
-/// Refresh interval of `--watch`.
+/// Refresh interval of `status --watch`.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 
 impl StatusArgs {
-    /// Shows the status once, or repeatedly with `--watch`.
+    /// Shows the forest's status once, or repeatedly with `--watch`.
     pub(super) async fn run_or_watch(&self, cx: &CommandContext<'_>) -> Result<CommandOutput, CliError> {
         if !self.watch {
             return run_on_forest(&self.forest, self, cx).await;
@@ -116,8 +116,8 @@ impl ForestCommand for StatusArgs {
     }
 }
 
-/// Returns the probe targets of a forest from its registry entries alone. Entries with an invalid ID or address are
-/// returned as orphans.
+/// Returns the addresses to probe for the nodes of a forest from its registry entries alone. Entries with an invalid ID
+/// or address are returned as orphans.
 pub(super) fn targets_from_entries(
     registry: &Registry,
     forest: &ForestId,

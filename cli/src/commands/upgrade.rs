@@ -84,7 +84,7 @@ impl ForestCommand for UpgradeArgs {
 }
 
 impl UpgradeArgs {
-    /// Builds the output of the command.
+    /// Builds the output of `upgrade`.
     fn build_output<P: Provider>(
         &self,
         forest: &LocatedForest<'_, P>,

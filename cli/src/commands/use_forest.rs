@@ -20,7 +20,7 @@ pub struct UseArgs {
     pub forest: Option<String>,
 }
 
-/// The environment variable that overrides the saved default, for example in one shell or project directory.
+/// The environment variable that overrides the saved default forest, for example in one shell or project directory.
 const FOREST_VARIABLE: &str = "MORPHEUS_FOREST";
 /// The file that stores the default forest, relative to the XDG state directory.
 const DEFAULT_FOREST_FILE: &str = "morpheus/forest";

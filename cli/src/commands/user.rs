@@ -34,7 +34,7 @@ use crate::ui::table::render_table;
 
 /// Maximum wait for the nodes to apply a change of users. It normally takes a second or two.
 const USER_RELOAD_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a TCP connection to a server.
+/// Timeout for a TCP connection to a node's server for external clients.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time after which an agent that does not respond is reported as unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -165,7 +165,8 @@ impl ForestCommand for UserCommand {
     }
 }
 
-/// Locates the forest's nodes. It reads the record again, because it may have changed before the caller took the lock.
+/// Locates the forest's nodes. It reads the forest record again, because the record may have changed before the caller
+/// took the lock.
 async fn locate_forest<'a, P: Provider>(
     provider: &'a P,
     registry: &Registry,
@@ -195,9 +196,11 @@ fn find_user(
 }
 
 impl UserAddArgs {
-    /// Returns the entry to store, given the current `secrets`. `existed` says whether the user existed when `key` was chosen.
+    /// Returns the user entry to store, given the forest's current `secrets`. `existed` says whether the user existed
+    /// when `key` was chosen.
     ///
-    /// This runs under the lease, so it never undoes a change that another operator made in the meantime.
+    /// This runs under the registry's write lease, so it never undoes a change that another operator made in the
+    /// meantime.
     fn updated_user(
         &self,
         forest: &ForestId,
@@ -436,7 +439,8 @@ async fn remove_user<P: Provider>(
     Ok(CommandOutput::new(json!({"forest_id": id.as_str(), "user": name}), text).with_error(problem))
 }
 
-/// Returns the networks to store, or `None` for `any`. Rejects `any` next to a network, because it would cancel the limit.
+/// Returns the client networks to allow, or `None` for `any`. Rejects `any` next to a network, because it would cancel
+/// the limit.
 fn allowed_networks(sources: &[ClientNetwork]) -> Result<Option<Vec<String>>, CliError> {
     if sources.contains(&None) && sources.iter().any(Option::is_some) {
         let message =

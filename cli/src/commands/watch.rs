@@ -35,7 +35,7 @@ pub struct WatchArgs {
     pub forest: String,
 }
 
-/// The nodes of a forest: the probe targets, and the nodes without a known address.
+/// The nodes of a watched forest: those that can be probed, and those without a known address.
 #[derive(Debug, Default, Clone, PartialEq)]
 struct WatchedNodes {
     targets: Vec<ProbeTarget>,
@@ -46,7 +46,8 @@ struct WatchedNodes {
 trait WatchSource {
     fn http(&self) -> &ProbeClient;
 
-    /// Returns the current nodes, or `None` if the forest no longer exists or the registry cannot be read.
+    /// Returns the watched forest's current nodes, or `None` if the forest no longer exists or the registry cannot be
+    /// read.
     async fn nodes(&self) -> Option<WatchedNodes>;
 
     /// Sends the log lines of a node to `sender` until the receiver is dropped.

@@ -5,7 +5,7 @@
 
 use forest_core::yaml::raw::{self, YamlNode, YamlValue};
 
-/// Returns the text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
+/// Returns the YAML text with the dotted key `name` set to `value`, or `None` if the file's style cannot be edited.
 pub fn set(text: &str, name: &str, value: &str) -> Option<String> {
     let root = raw::parse(text).ok();
     let edited = match root.as_ref().and_then(|root| value_position(root, name)) {
@@ -24,7 +24,7 @@ fn lookup<'a>(root: &'a YamlNode, name: &str) -> Option<&'a YamlNode> {
     })
 }
 
-/// Returns the zero-based line and column at which the value of `name` starts.
+/// Returns the zero-based line and column at which the value of the dotted YAML key `name` starts.
 fn value_position(root: &YamlNode, name: &str) -> Option<(usize, usize)> {
     let node = lookup(root, name)?;
     matches!(node.kind, YamlValue::Text(_)).then_some(())?;
@@ -50,7 +50,7 @@ fn replace_scalar(text: &str, line: usize, column: usize, value: &str) -> Option
     Some(lines.join("\n") + "\n")
 }
 
-/// Returns the length in bytes of the scalar at the start of `text`.
+/// Returns the length in bytes of the YAML scalar at the start of `text`.
 fn scalar_len(text: &str) -> usize {
     let mut chars = text.char_indices();
     match chars.next() {
@@ -73,7 +73,8 @@ fn scalar_len(text: &str) -> usize {
     }
 }
 
-/// Adds the value under the deepest existing parent mapping, which must be in block style.
+/// Adds a new key and its value to the YAML text, under the deepest existing parent mapping, which must be in block
+/// style.
 fn insert_key(text: &str, root: Option<&YamlNode>, name: &str, value: &str) -> Option<String> {
     let parts: Vec<&str> = name.split('.').collect();
     let depth = (1..parts.len())
@@ -104,7 +105,7 @@ fn is_nonempty_mapping(root: &YamlNode, path: &[&str]) -> bool {
         .is_some_and(|node| matches!(&node.kind, YamlValue::Map(entries) if !entries.is_empty()))
 }
 
-/// Returns the line and indentation of a mapping's first key. New keys are inserted before it.
+/// Returns the line and indentation of a YAML mapping's first key. New keys are inserted before it.
 fn first_key_position(root: &YamlNode, path: &[&str]) -> Option<(usize, usize)> {
     let YamlValue::Map(entries) = &lookup(root, &path.join("."))?.kind else {
         return None;

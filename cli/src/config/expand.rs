@@ -6,7 +6,7 @@ use forest_core::yaml::{ConfigField, ConfigProblem};
 
 use crate::environment::{Environment, is_reserved};
 
-/// Returns the field's text with every `${NAME}` expanded.
+/// Returns a configuration field's text with every `${NAME}` expanded.
 pub(super) fn expand_field(field: &ConfigField<'_>, env: &Environment) -> Result<String, ConfigProblem> {
     expand(field.text()?, env).map_err(|(problem, remedy)| field.problem(problem, remedy))
 }
@@ -39,7 +39,8 @@ fn expand(text: &str, env: &Environment) -> Result<String, (String, String)> {
     Ok(out)
 }
 
-/// Returns the problem and the remedy for the first disallowed variable in a value, if there is one.
+/// Returns the problem and the remedy for the first disallowed `${NAME}` variable in a configuration value, if there is
+/// one.
 pub fn find_disallowed_variable(text: &str) -> Option<(String, String)> {
     let names = text.split("${").skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name));
     names
@@ -53,7 +54,7 @@ fn disallowed_variable_problem(name: &str) -> (String, String) {
         "the variable {name} is not allowed: only STORAGEBOX_PASSWORD, HETZNER_API_TOKEN, HCLOUD_TOKEN and \
          names that start with MORPHEUS_ are expanded"
     );
-    (problem, format!("export it as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
+    (problem, format!("export the variable as MORPHEUS_{name}, and use ${{MORPHEUS_{name}}}"))
 }
 
 fn is_variable_name(name: &str) -> bool {
@@ -62,7 +63,7 @@ fn is_variable_name(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_')
 }
 
-/// Returns whether the whole value is a single variable reference. A variable's name is safe to display.
+/// Returns whether the whole configuration value is a single `${NAME}` reference. A variable's name is safe to display.
 pub(super) fn is_reference(text: &str) -> bool {
     text.strip_prefix("${").and_then(|rest| rest.strip_suffix('}')).is_some_and(is_variable_name)
 }

@@ -20,11 +20,11 @@ const CONFIG_FILE_NAME: &str = "config.yaml";
 /// Result of the search for the configuration file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigSearch {
-    /// The file to use, or `None` if none was found.
+    /// The configuration file to use, or `None` if none was found.
     pub path: Option<PathBuf>,
-    /// The paths that were searched.
+    /// The paths that were searched for a configuration file.
     pub searched: Vec<PathBuf>,
-    /// The path at which a new file should be created.
+    /// The path at which a new configuration file should be created.
     pub path_for_new_file: PathBuf,
 }
 
@@ -52,7 +52,7 @@ pub fn locate_config(explicit_path: Option<&Path>, env: &Environment) -> ConfigS
 }
 
 impl ConfigSearch {
-    /// Returns the path of the file to use.
+    /// Returns the path of the configuration file to use.
     ///
     /// # Errors
     /// Returns a [`CliError`] that lists the searched paths if no file was found.
@@ -73,7 +73,7 @@ impl ConfigSearch {
     }
 }
 
-/// Reads the file at `path`, which only the current user or root may be able to write.
+/// Reads the configuration file at `path`, which only the current user or root may be able to write.
 ///
 /// # Errors
 /// Returns a [`ConfigError`] if the file cannot be read or another user could have written it.
@@ -83,16 +83,16 @@ pub fn read_config_file(path: &Path) -> Result<String, ConfigError> {
     })
 }
 
-/// Checks that the user `current_uid` can trust a file with this owner and mode. An error holds the problem and the
-/// remedy.
+/// Checks that the user `current_uid` can trust a configuration file with this owner and mode. An error holds the
+/// problem and the remedy.
 fn check_owner_and_mode(owner: u32, mode: u32, current_uid: u32) -> Result<(), (String, &'static str)> {
     if owner != current_uid && owner != 0 {
         let problem =
-            format!("is owned by another user (uid {owner}), who could redirect your passwords and tokens");
+            format!("the file is owned by another user (uid {owner}), who could redirect your passwords and tokens");
         return Err((problem, "review the file, then use a copy that you own"));
     }
     if mode & 0o022 != 0 {
-        let problem = "is writable by other users, who could redirect your passwords and tokens".to_owned();
+        let problem = "the file is writable by other users, who could redirect your passwords and tokens".to_owned();
         return Err((problem, "review the file, then run chmod go-w on it"));
     }
     Ok(())

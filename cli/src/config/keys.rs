@@ -2,7 +2,7 @@
 
 use forest_core::yaml::KeySchema;
 
-/// All valid keys, by section.
+/// All valid configuration keys, by section.
 pub const CONFIG_KEYS: KeySchema = KeySchema {
     tables: &[
         ("", &["machine", "machines", "registry", "engine", "secrets"]),
@@ -22,7 +22,7 @@ fn unknown_key_hint(_key: &str) -> Option<&'static str> {
     None
 }
 
-/// Returns whether the value of this key is a secret that must never be displayed.
+/// Returns whether the value of this configuration key is a secret that must never be displayed.
 #[must_use]
 pub fn is_secret(name: &str) -> bool {
     name == "registry.password" || name.starts_with("secrets.")

@@ -4,11 +4,11 @@
 use forest_core::yaml::raw::{self, YamlKey, YamlNode, YamlValue};
 use forest_core::yaml::{ConfigProblem, FilePosition};
 
-/// Top-level sections that only the legacy tool uses.
+/// Top-level configuration sections that only the legacy version of morpheus uses.
 const LEGACY_SECTIONS: [&str; 6] =
     ["infrastructure", "integration", "provisioning", "guard", "dns", "storage"];
 
-/// (legacy key, current key) pairs, in order of precedence.
+/// Pairs of a legacy configuration key and its current key, in order of precedence.
 const LEGACY_KEY_MAPPING: [(&str, &str); 14] = [
     ("infrastructure.provider", "machine.provider"),
     ("infrastructure.ssh.key_name", "machine.ssh.key_name"),
@@ -34,7 +34,7 @@ pub fn parse_config(text: &str) -> Result<YamlNode, ConfigProblem> {
     raw::parse(text).map(|node| migrate(node).0)
 }
 
-/// Returns the names of the legacy sections that contain ignored values.
+/// Returns the names of the legacy configuration sections that contain ignored values.
 pub fn ignored_sections(text: &str) -> Vec<String> {
     raw::parse(text).map(|node| migrate(node).1).unwrap_or_default()
 }
@@ -57,7 +57,8 @@ fn migrate(mut root: YamlNode) -> (YamlNode, Vec<String>) {
     (root, remaining.into_iter().filter(|(_, node)| has_value(node)).map(|(key, _)| key.name).collect())
 }
 
-/// Removes placeholders. The legacy templates use `key: ""` for unset values and `none` for disabled providers.
+/// Removes placeholder values from a configuration. The legacy templates use `key: ""` for unset values and `none` for
+/// disabled providers.
 fn remove_placeholders(node: &mut YamlNode) {
     if let YamlValue::Map(entries) = &mut node.kind {
         entries.iter_mut().for_each(|(_, value)| remove_placeholders(value));
@@ -69,7 +70,7 @@ fn remove_placeholders(node: &mut YamlNode) {
     }
 }
 
-/// Returns whether the node contains a value at any depth.
+/// Returns whether the YAML node contains a value at any depth.
 fn has_value(node: &YamlNode) -> bool {
     match &node.kind {
         YamlValue::Map(entries) => entries.iter().any(|(_, value)| has_value(value)),
@@ -79,7 +80,8 @@ fn has_value(node: &YamlNode) -> bool {
     }
 }
 
-/// Reduces a list to its first item, because only the first of several legacy locations is used.
+/// Reduces a YAML list to its first item, because only the first of several server locations in a legacy configuration
+/// is used.
 fn first_list_item(value: YamlNode) -> YamlNode {
     match value.kind {
         YamlValue::List(items) if !items.is_empty() => {
@@ -102,7 +104,7 @@ fn remove_path(node: &mut YamlNode, path: &str) -> Option<YamlNode> {
     }
 }
 
-/// Inserts the value at the dotted `path` unless a value is already there.
+/// Inserts a value into the YAML tree at the dotted `path`, unless a value is already there.
 fn insert_if_absent(node: &mut YamlNode, path: &str, value: YamlNode) {
     let source_position = value.position;
     if matches!(node.kind, YamlValue::Empty) {
@@ -123,8 +125,8 @@ fn insert_if_absent(node: &mut YamlNode, path: &str, value: YamlNode) {
     }
 }
 
-/// Fills in `registry.url` for a Storage Box that has none. The legacy tool always stores the registry at the same
-/// path.
+/// Fills in `registry.url` for a Storage Box that has none. The legacy version of morpheus always stores the registry
+/// at the same path.
 fn fill_in_registry_url(root: &mut YamlNode) {
     let text = |root: &YamlNode, path: &str| -> Option<(FilePosition, String)> {
         let mut node = root;

@@ -12,11 +12,11 @@ use crate::environment::Environment;
 /// Settings for new cloud servers and for SSH access to them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineConfig {
-    /// Server type. `None` selects the cheapest adequate type.
+    /// Hetzner server type. `None` selects the cheapest adequate type.
     pub server_type: Option<String>,
     /// Server types to try, in order, if the preferred type is unavailable.
     pub fallback_types: Vec<String>,
-    /// Name of the OS image.
+    /// Name of the OS image for new cloud servers.
     pub image: String,
     pub location: String,
     /// Whether servers get an IPv4 address in addition to IPv6.
@@ -40,12 +40,13 @@ impl Default for MachineConfig {
     }
 }
 
-/// Reads the `machine` section of the file at `path`.
+/// Reads the `machine` section of the configuration file at `path`.
 pub fn load_machine_config(path: &Path, env: &Environment) -> Result<MachineConfig, ConfigError> {
     with_root_table(path, |root| parse_machine_section(&root.section("machine")?, env))
 }
 
-/// Reads the API token from the file at `path`. Returns `None` if the file has none or `HCLOUD_TOKEN` overrides it.
+/// Reads the Hetzner API token from the configuration file at `path`. Returns `None` if the file has none or
+/// `HCLOUD_TOKEN` overrides it.
 pub fn load_api_token(path: &Path, env: &Environment) -> Result<Option<Secret>, ConfigError> {
     with_root_table(path, |root| configured_token(root, env))
 }
@@ -87,7 +88,8 @@ fn parse_machine_section(
     })
 }
 
-/// Reads the configured token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset variable.
+/// Reads the configured Hetzner API token unless `HCLOUD_TOKEN` overrides it. An overridden value may refer to an unset
+/// variable.
 fn configured_token(root: &ConfigTable<'_>, env: &Environment) -> Result<Option<Secret>, ConfigProblem> {
     if env.get("HCLOUD_TOKEN").is_some() {
         return Ok(None);

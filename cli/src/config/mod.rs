@@ -32,7 +32,8 @@ use crate::environment::Environment;
 /// The configuration template that `morpheus init` writes.
 pub const TEMPLATE: &str = include_str!("../../config.example.yaml");
 
-/// The general settings. The other sections are only checked for their structure here.
+/// The general settings in the morpheus configuration file: provider, machines and engine. The other sections are only
+/// checked for their structure here.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CliConfig {
     /// The provider of machines, or `None` if none is configured.
@@ -43,21 +44,21 @@ pub struct CliConfig {
     pub engine: EngineConfig,
 }
 
-/// The value of `machine.provider`.
+/// The kind of provider that supplies machines for nodes, as set by `machine.provider`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ProviderKind {
-    /// Hetzner Cloud servers.
+    /// Nodes run on Hetzner Cloud servers.
     Hetzner,
-    /// The local machine.
+    /// Nodes run on the local machine.
     Local,
-    /// Existing machines, reached over SSH.
+    /// Nodes run on existing machines, reached over SSH.
     Ssh,
 }
 
-/// The `engine` section.
+/// The `engine` section of the configuration file, which selects the binary that nodes run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineConfig {
-    /// `nats-server` or `nimsforest`, if specified.
+    /// The kind of engine, `nats-server` or `nimsforest`, if specified.
     pub kind: Option<EngineKind>,
     /// Absolute path of the engine binary.
     pub binary: Option<PathBuf>,
@@ -66,7 +67,7 @@ pub struct EngineConfig {
 }
 
 impl CliConfig {
-    /// Reads and validates the file at `path`.
+    /// Reads and validates the configuration file at `path`.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] if the file is unreadable or invalid. A validation error includes the line and column.
@@ -74,7 +75,7 @@ impl CliConfig {
         Self::parse(&read_config_file(path)?, path, env)
     }
 
-    /// Parses and validates `text`. `path` is used only in error messages.
+    /// Parses and validates the configuration `text`. `path` is used only in error messages.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] with the line and column of the problem.
@@ -106,7 +107,7 @@ fn parse_root(node: &YamlNode, env: &Environment) -> Result<CliConfig, ConfigPro
     Ok(CliConfig { provider, machines, engine })
 }
 
-/// Checks the structure of the `machine` section, except for `provider`.
+/// Checks the structure of the configuration's `machine` section, except for `provider`.
 fn check_machine_section(machine: &ConfigTable<'_>) -> Result<(), ConfigProblem> {
     let hetzner = machine.section("hetzner")?;
     require_strings(&hetzner, &["server_type", "image", "location"])?;
@@ -159,7 +160,7 @@ fn parse_engine(table: &ConfigTable<'_>, env: &Environment) -> Result<EngineConf
     if binary.as_ref().is_some_and(|path| !path.is_absolute()) {
         return Err(table.problem(
             "engine.binary",
-            "is not an absolute path",
+            "the value is not an absolute path",
             "use a path that starts with /",
         ));
     }
@@ -170,33 +171,33 @@ fn parse_engine(table: &ConfigTable<'_>, env: &Environment) -> Result<EngineConf
             return Err(table.problem(
                 "engine.sha256",
                 "missing",
-                "set it to the output of `sha256sum FILE`, so that the download can be verified",
+                "set engine.sha256 to the output of `sha256sum FILE`, so that the download can be verified",
             ));
         }
         (None, Some(_)) => {
             return Err(table.problem(
                 "engine.download_url",
                 "missing",
-                "set it to the URL of the engine binary",
+                "set engine.download_url to the URL of the engine binary",
             ));
         }
     };
     Ok(EngineConfig { kind, binary, download })
 }
 
-/// Validates the download settings. Errors never include the URL because it may contain a token.
+/// Validates the engine's download URL and checksum. Errors never include the URL because it may contain a token.
 fn parse_download(table: &ConfigTable<'_>, url: &str, sha256: &str) -> Result<DownloadSource, ConfigProblem> {
     let parsed = Url::parse(url).ok().filter(|url| matches!(url.scheme(), "https" | "http" | "file"));
     let Some(url) = parsed else {
         return Err(table.problem(
             "engine.download_url",
-            "is not an https, http or file URL",
+            "the value is not an https, http or file URL",
             "use the form https://host/path",
         ));
     };
     if !url.username().is_empty() || url.password().is_some() {
-        let problem = "contains a user name or a password, which would end up in logs";
-        return Err(table.problem("engine.download_url", problem, "use a URL without them"));
+        let problem = "the URL contains a user name or a password, which would end up in logs";
+        return Err(table.problem("engine.download_url", problem, "use a URL without credentials"));
     }
     let sha256 = sha256.parse().map_err(|err: ParseSha256Error| {
         table.problem("engine.sha256", err.to_string(), "use the output of `sha256sum FILE`")

@@ -16,14 +16,14 @@ pub(super) const REGISTRY_TYPES: [&str; 2] = ["storagebox", "local"];
 /// Location of the registry.
 #[derive(Debug)]
 pub enum RegistryConfig {
-    /// On a WebDAV server, such as a Storage Box.
+    /// The registry is on a WebDAV server, such as a Storage Box.
     Storagebox(WebDavLocation, WebDavCredentials),
-    /// In a local or mounted directory. Holds the path of the registry file.
+    /// The registry is in a local or mounted directory. Holds the path of the registry file.
     Directory(PathBuf),
 }
 
-/// Reads the `registry` section of the file at `path`. Returns `None` if only the default registry for local forests
-/// applies.
+/// Reads the `registry` section of the configuration file at `path`. Returns `None` if only the default registry for
+/// local forests applies.
 pub fn load(path: &Path, env: &Environment) -> Result<Option<RegistryConfig>, ConfigError> {
     let text = super::read_config_file(path)?;
     parse(&text, env).map_err(|problem| ConfigError::invalid(path, problem))
@@ -43,7 +43,8 @@ pub(super) fn parse(text: &str, env: &Environment) -> Result<Option<RegistryConf
     }
 }
 
-/// Returns the registry password in `text`, if there is one, even if the rest of the section is incomplete.
+/// Returns the registry password in the configuration `text`, if there is one, even if the rest of the section is
+/// incomplete.
 pub fn password(text: &str, env: &Environment) -> Option<Secret> {
     let node = legacy::parse_config(text).ok()?;
     let table = ConfigTable::root(&node, &CONFIG_KEYS).ok()?.section("registry").ok()?;
@@ -55,7 +56,7 @@ pub fn password(text: &str, env: &Environment) -> Option<Secret> {
 pub struct SmbShare {
     /// Mount source in the form `//host/share/directory`.
     pub source: String,
-    /// The SMB user.
+    /// The SMB user with which nodes mount the share.
     pub username: String,
     pub password: Secret,
 }
@@ -89,8 +90,8 @@ pub(super) fn parse_storage_box(
     Ok(Some((location, credentials, share)))
 }
 
-/// Builds the SMB mount source. The main account's share is named `backup`, and a subaccount's share is named after its
-/// user. `dir_segments` is the directory part of the WebDAV URL.
+/// Builds the SMB mount source of a Hetzner Storage Box. The main account's share is named `backup`, and a subaccount's
+/// share is named after its user. `dir_segments` is the directory part of the WebDAV URL.
 pub fn smb_source(host: &str, username: &str, dir_segments: &[String]) -> String {
     let share = if username.contains("-sub") { username } else { "backup" };
     let subpath: String = dir_segments.iter().map(|segment| format!("/{segment}")).collect();
@@ -107,7 +108,7 @@ fn parse_directory_registry(
     let path = PathBuf::from(expand::expand_field(&field, env)?);
     if !path.is_absolute() || path.extension().is_none_or(|extension| extension != "json") {
         let remedy = "use the file's full path, such as /mnt/forest/registry.json";
-        return Err(field.problem("is not the absolute path of a .json file", remedy));
+        return Err(field.problem("the value is not the absolute path of a .json file", remedy));
     }
     Ok(Some(RegistryConfig::Directory(path)))
 }

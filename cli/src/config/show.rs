@@ -12,16 +12,16 @@ const MASK: &str = "********";
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DisplayValue {
     pub name: String,
-    /// The value as written, or a mask.
+    /// The configuration value as written, or asterisks if it is a secret.
     pub text: String,
 }
 
-/// Returns all values in the file, in the order in which the known keys are declared.
+/// Returns all values in the configuration file, in the order in which the known keys are declared.
 pub fn display_values(root: &YamlNode) -> Vec<DisplayValue> {
     CONFIG_KEYS.names().filter_map(|name| display_value(root, &name)).collect()
 }
 
-/// Returns the value of the dotted key `name`, if the file has it.
+/// Returns the value of the dotted key `name`, if the configuration file has it.
 pub fn display_value(root: &YamlNode, name: &str) -> Option<DisplayValue> {
     let mut node = root;
     for part in name.split('.') {

@@ -39,7 +39,7 @@ fn errors_name_key_line_and_column_but_no_secret() {
     for (lines, part) in [
         ("machin: {}", ":3:1: machin: unknown key; did you mean `machine`?"),
         ("machine: { provider: aws }", ":3:22: machine.provider: unknown value `aws`; use hetzner or local"),
-        ("engine: { binary: nats }", "engine.binary: is not an absolute path"),
+        ("engine: { binary: nats }", "engine.binary: the value is not an absolute path"),
         ("engine: { binary: \"${MORPHEUS_NOPE}\" }", "the variable MORPHEUS_NOPE is not set"),
         ("engine: { download_url: \"https://x/y\" }", "engine.sha256: missing"),
         (

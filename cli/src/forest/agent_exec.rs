@@ -21,7 +21,8 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 const CHECK_STATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The exit code with which ssh reports that it could not connect.
 const SSH_CONNECT_FAILED_EXIT_CODE: i32 = 255;
-/// Maximum number of bytes read from each output stream, because a compromised node could send output without end.
+/// Maximum number of bytes read from the stdout or stderr of an agent command, because a compromised node could send
+/// output without end.
 const MAX_OUTPUT_BYTES: u64 = 16 << 20;
 
 /// Returns whether the binary at `path` is a forest-agent that runs on this machine.
@@ -126,12 +127,13 @@ pub async fn run(
     Err(CliError::new(reason, format!("{node}: {}", sanitize::line(&message))))
 }
 
-/// Returns whether the JSON result of `leave` confirms that the node has moved or given up all its data.
+/// Returns whether the JSON result of `forest-agent leave` confirms that the node has moved or given up all its data.
 pub fn is_evacuated(result: &Value) -> bool {
     result["evacuated"] == true
 }
 
-/// Returns the streams that `leave` destroyed or that `forget` left without a leader, from the command's JSON result.
+/// Returns the streams that `forest-agent leave` destroyed or that `forest-agent forget` (the peer-remove of a dead
+/// node) left without a leader, from the command's JSON result.
 pub fn lost_streams(result: &Value) -> Vec<String> {
     let names = ["lost", "leaderless"].into_iter().filter_map(|key| result[key].as_array()).flatten();
     names.filter_map(|name| name.as_str().map(str::to_owned)).collect()

@@ -26,12 +26,12 @@ pub struct Binaries {
     pub witness: Option<Artifact>,
 }
 
-/// An artifact on the share.
+/// A binary or engine file that is stored on the share for nodes to fetch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Artifact {
-    /// The file name in `bin/`.
+    /// The artifact's file name in the share's `bin/` directory.
     pub file: String,
-    /// The SHA-256 digest, as 64 hexadecimal digits.
+    /// The artifact's SHA-256 digest, as 64 hexadecimal digits.
     pub sha256: String,
 }
 
@@ -73,11 +73,11 @@ impl Artifact {
         let url =
             Url::parse(&format!("file://{dir}/{}", self.file)).map_err(|err| invalid(err.to_string()))?;
         let sha256 =
-            self.sha256.parse().map_err(|err: ParseSha256Error| invalid(format!("its digest {err}")))?;
+            self.sha256.parse().map_err(|err: ParseSha256Error| invalid(format!("invalid SHA-256 digest: {err}")))?;
         Ok(DownloadSource { url, sha256 })
     }
 
-    /// Returns whether the file name is safe and the digest is well-formed.
+    /// Returns whether the artifact's file name is safe and its SHA-256 digest is well-formed.
     #[must_use]
     pub fn is_valid(&self) -> bool {
         is_safe_file_name(&self.file) && self.sha256.parse::<Sha256>().is_ok()
@@ -92,7 +92,7 @@ pub fn is_safe_file_name(text: &str) -> bool {
     text.bytes().all(is_plain) && text.starts_with(|c: char| c.is_ascii_alphanumeric())
 }
 
-/// Returns those of `files` that no forest in the registry uses.
+/// Returns the artifacts among `files` that no forest in the registry uses.
 #[must_use]
 pub fn unused_artifacts(registry: &Registry, files: &[Artifact]) -> Vec<Artifact> {
     let used: Vec<Artifact> =
@@ -100,7 +100,7 @@ pub fn unused_artifacts(registry: &Registry, files: &[Artifact]) -> Vec<Artifact
     files.iter().filter(|file| !used.iter().any(|artifact| artifact.file == file.file)).cloned().collect()
 }
 
-/// Returns the total number of nodes in all forests that use the share. Each holds one connection to it.
+/// Returns the total number of nodes in all forests that use the share. Each holds one connection to the share.
 #[must_use]
 pub fn share_connection_count(registry: &Registry) -> usize {
     ForestRecord::<Option<Binaries>>::all(registry).map(|record| record.members.len()).sum()

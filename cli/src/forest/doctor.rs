@@ -15,7 +15,7 @@ use crate::sanitize;
 /// timestamps are always slightly old.
 const MAX_CLOCK_AHEAD_SECS: i64 = 10;
 const MAX_CLOCK_BEHIND_SECS: i64 = 60;
-/// The order in which checks are examined: causes come before their consequences.
+/// The order in which `doctor` examines health checks: causes come before their consequences.
 const CHECK_ORDER: [CheckName; 7] = [
     CheckName::ShareMounted,
     CheckName::RegistryEntry,
@@ -26,16 +26,16 @@ const CHECK_ORDER: [CheckName; 7] = [
     CheckName::PeersReachable,
 ];
 
-/// The observed state of a forest.
+/// The observed state of a forest, which `morpheus doctor` diagnoses.
 #[derive(Debug, Clone, Copy)]
 pub struct ForestSnapshot<'a> {
     /// The name of the forest.
     pub forest: &'a str,
-    /// The probe results of its nodes.
+    /// The probe results of the forest's nodes.
     pub probes: &'a [NodeProbe],
     /// Nodes without a known address.
     pub absent: &'a [AbsentNode],
-    /// Leftover resources that belong to no node.
+    /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: &'a [OrphanedResource],
     /// The error, if the provider failed to list the forest's machines.
     pub provider_error: Option<&'a CliError>,
@@ -43,22 +43,22 @@ pub struct ForestSnapshot<'a> {
     pub now: Timestamp,
 }
 
-/// A problem and its remedy.
+/// A problem that `morpheus doctor` found, and its remedy.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct DoctorFinding {
     /// The severity: `fail` if something is broken, `warn` if it still works but is at risk.
     pub status: HealthStatus,
-    /// The affected nodes. It is empty if the finding concerns the whole forest.
+    /// The nodes that the problem affects. The list is empty if the problem concerns the whole forest.
     pub nodes: Vec<String>,
     pub reason: Option<ReasonCode>,
-    /// The description of the problem.
+    /// The description of the problem that `doctor` found.
     pub message: String,
-    /// The suggested remedy.
+    /// The suggested remedy for the problem that `doctor` found.
     pub next: String,
 }
 
 impl ForestSnapshot<'_> {
-    /// Returns all findings, the most urgent first.
+    /// Returns all problems found in the forest, the most urgent first.
     #[must_use]
     pub fn findings(&self) -> Vec<DoctorFinding> {
         let mut findings: Vec<_> =
@@ -104,13 +104,13 @@ impl ForestSnapshot<'_> {
             || self.probes.iter().any(|probe| probe.health.is_err() && probe.target.node.as_str() == node)
     }
 
-    /// Returns whether the node is unreachable or its server is down. Both have their own finding.
+    /// Returns whether the node is unreachable or its server is down. `doctor` reports both separately.
     fn is_node_down(&self, node: &str) -> bool {
         self.is_agent_unreachable(node)
             || self.reports().any(|report| report.node_id == node && !is_server_up(report))
     }
 
-    /// Returns whether the node's firewall check reports a problem, which has its own finding.
+    /// Returns whether the node's firewall check reports a problem, which `doctor` reports separately.
     fn has_firewall_problem(&self, node: &str) -> bool {
         let has_problem =
             |report: &HealthReport| report.checks[CheckName::FirewallRules].status != HealthStatus::Pass;
@@ -184,7 +184,7 @@ impl ForestSnapshot<'_> {
         finding(dead, &prefix, next).into_iter().chain(agent_only).collect()
     }
 
-    /// Reports the failing checks of responding nodes, with one finding for all nodes that share a reason code.
+    /// Reports the failing health checks of responding nodes, with one finding for all nodes that share a reason code.
     fn failing_check_findings(&self) -> Vec<DoctorFinding> {
         let mut findings: Vec<DoctorFinding> = Vec::new();
         for name in CHECK_ORDER {
@@ -226,7 +226,7 @@ impl ForestSnapshot<'_> {
         findings
     }
 
-    /// Returns whether this check's problem is a consequence of another one that is already reported.
+    /// Returns whether a health check's problem is a consequence of another one that is already reported.
     fn is_consequence(&self, report: &HealthReport, name: CheckName, check: &HealthCheck) -> bool {
         let fails = |name: CheckName| report.checks[name].status == HealthStatus::Fail;
         let is_degraded = |name: CheckName| report.checks[name].status != HealthStatus::Pass;

@@ -10,10 +10,10 @@ use crate::download;
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
 
-/// Timeout for connecting and for each read.
+/// Timeout for connecting and for each read while downloading the engine binary.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the contents of the binary after verifying them against the configured SHA-256.
+/// Downloads the engine binary, and returns its contents after verifying them against the configured SHA-256.
 pub(crate) async fn download_verified(
     name: &str,
     source: &DownloadSource,

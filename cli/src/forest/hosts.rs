@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use forest_core::id::NodeId;
 
-/// A trusted machine address. It is created only from the provider's data.
+/// A machine's IP address that is trusted because it comes from the provider, not from the registry, which any node can
+/// write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrustedHost(IpAddr);
 

@@ -18,7 +18,8 @@ use crate::environment::Environment;
 use crate::error::CliError;
 use crate::ui::Ui;
 
-/// Maximum wait for any node to report an ingress server. A busy machine can respond late.
+/// Maximum wait for any node to report an ingress server, which accepts external clients. A busy machine can respond
+/// late.
 const INGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between health probes.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -75,8 +76,8 @@ impl<P: Provider> LocatedForest<'_, P> {
     }
 }
 
-/// Refreshes the client contexts after the nodes have changed. That change has already succeeded, so a failure here is
-/// only printed as a note.
+/// Refreshes the `nats` CLI contexts after a forest's nodes have changed. That change has already succeeded, so a
+/// failure here is only printed as a note.
 pub(crate) async fn refresh_client_contexts<P: Provider>(
     provider: &P,
     id: &ForestId,
@@ -117,8 +118,8 @@ fn no_ingress_error(forest: &str, reports: &[Result<HealthReport, String>]) -> C
     }
 }
 
-/// Returns the comma-separated URLs of the ingress servers, or `None` if no node reports one. An unreachable node is
-/// listed with the port of the others, because it may come back.
+/// Returns the comma-separated URLs of the ingress servers, which accept external clients, or `None` if no node reports
+/// one. An unreachable node is listed with the port of the others, because it may come back.
 fn ingress_urls(targets: &[ProbeTarget], reports: &[Result<HealthReport, String>]) -> Option<String> {
     let port = |report: &Result<HealthReport, String>| Some(report.as_ref().ok()?.ingress.as_ref()?.port);
     let default_port = reports.iter().find_map(port)?;

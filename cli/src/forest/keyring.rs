@@ -18,7 +18,7 @@ use crate::error::CliError;
 /// The name prefix of temporary files.
 const TEMP_FILE_PREFIX: &str = ".new.";
 
-/// The client credentials of one forest.
+/// The client credentials of one forest on this machine: nkey seeds, the CA certificate and `nats` CLI contexts.
 pub(crate) struct Keyring {
     forest: ForestId,
     dir: PathBuf,
@@ -26,7 +26,7 @@ pub(crate) struct Keyring {
 }
 
 impl Keyring {
-    /// Locates the keyring under the XDG configuration directory.
+    /// Locates a forest's client credentials under the XDG configuration directory.
     ///
     /// # Errors
     /// Returns a [`CliError`] if neither `HOME` nor `XDG_CONFIG_HOME` is set.
@@ -44,7 +44,7 @@ impl Keyring {
         })
     }
 
-    /// Returns the path of a user's seed file.
+    /// Returns the path of a user's nkey seed file.
     pub(crate) fn seed_path(&self, name: &UserName) -> PathBuf {
         self.dir.join(format!("{name}.nk"))
     }
@@ -54,13 +54,14 @@ impl Keyring {
         self.dir.join("ca.pem")
     }
 
-    /// Returns the name of a user's context, `FOREST.USER`. It is unambiguous because neither part contains a dot.
+    /// Returns the name of a user's `nats` CLI context, `FOREST.USER`. It is unambiguous because neither part contains
+    /// a dot.
     pub(crate) fn context_name(&self, name: &UserName) -> String {
         format!("{}.{name}", self.forest)
     }
 
-    /// Returns the description that marks a context as written by morpheus. A context without it belongs to the
-    /// operator.
+    /// Returns the description that marks a `nats` CLI context as written by morpheus. A context without it belongs to
+    /// the operator.
     fn description(&self, name: Option<&UserName>) -> String {
         match name {
             Some(name) => format!("morpheus: user {name} of forest {}", self.forest),
@@ -89,7 +90,7 @@ impl Keyring {
         public_key_of(&key).map(Some)
     }
 
-    /// Generates a key for a user, saves the seed, and returns the public key.
+    /// Generates an nkey for a user, saves the seed, and returns the public key.
     pub(crate) fn generate_key(&self, name: &UserName) -> Result<PublicNkey, CliError> {
         let key = KeyPair::new_user();
         let seed = key.seed().map_err(|err| CliError::new(Reason::LocalState, err.to_string()))?;
@@ -110,8 +111,8 @@ impl Keyring {
         atomic_file::replace(&self.ca_path(), ca_pem)
     }
 
-    /// Writes a user's context with these servers, and returns its name. Returns `None` without writing if the operator
-    /// has their own context of that name.
+    /// Writes a user's `nats` CLI context with the given servers, and returns its name. Returns `None` without writing
+    /// if the operator has their own context of that name.
     pub(crate) fn write_user_context(
         &self,
         name: &UserName,
@@ -128,7 +129,7 @@ impl Keyring {
         self.write_context(self.context_name(name), &text)
     }
 
-    /// Writes a context, named after the forest, for local clients that need no key.
+    /// Writes a `nats` CLI context, named after the forest, for local clients that need no key.
     pub(crate) fn write_local_context(&self, servers: &str) -> Result<Option<String>, CliError> {
         let text = json!({"description": self.description(None), "url": servers});
         self.write_context(self.forest.to_string(), &text)
@@ -144,7 +145,8 @@ impl Keyring {
         Ok(Some(context))
     }
 
-    /// Deletes a user's seed and context. Deleting the last user also removes the directory.
+    /// Deletes a user's nkey seed and `nats` CLI context. Deleting the last user also removes the forest's key
+    /// directory.
     pub(crate) fn delete_user(&self, name: &UserName) -> Result<(), CliError> {
         let context = Some(self.context_path(&self.context_name(name)))
             .filter(|path| has_description(path, &self.description(Some(name))));
@@ -155,7 +157,7 @@ impl Keyring {
         if self.users().is_empty() { atomic_file::remove_dir_if_exists(&self.dir) } else { Ok(()) }
     }
 
-    /// Deletes the seeds and contexts of all users, and the context for local clients.
+    /// Deletes the nkey seeds and `nats` CLI contexts of all users, and the context for local clients.
     pub(crate) fn delete_all(&self) -> Result<(), CliError> {
         let local = self.context_path(self.forest.as_str());
         if has_description(&local, &self.description(None)) {
@@ -164,7 +166,7 @@ impl Keyring {
         self.users().iter().try_for_each(|name| self.delete_user(name))
     }
 
-    /// Returns the users whose seeds are on this machine, sorted by name.
+    /// Returns the users whose nkey seeds are on this machine, sorted by name.
     pub(crate) fn users(&self) -> Vec<UserName> {
         let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         let name = |file: fs::DirEntry| file.file_name().to_str()?.strip_suffix(".nk")?.parse().ok();

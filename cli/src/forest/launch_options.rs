@@ -23,14 +23,14 @@ use crate::error::CliError;
 
 /// The main configuration file of NimsForest. It refers to all other files.
 const FOREST_YAML: &str = "forest.yaml";
-/// Maximum size of an input file, in bytes.
+/// Maximum size of a file passed with `--file` or `--env-file`, in bytes.
 const MAX_FILE_BYTES: usize = 4 << 20;
 
-/// The launch options as stored in the forest record.
+/// The engines' launch options (environment variables and files) as stored in the forest record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LaunchOptions {
-    /// The names of the environment variables.
+    /// The names of the engines' environment variables.
     pub secrets: Vec<String>,
     /// The configuration files of NimsForest.
     pub files: Vec<EngineFile>,
@@ -39,21 +39,22 @@ pub struct LaunchOptions {
 /// A file that is delivered to the engines.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineFile {
-    /// The destination path, relative to the directory of `forest.yaml`.
+    /// The engine file's destination path, relative to the directory of `forest.yaml`.
     pub path: String,
-    /// The name and digest of the stored artifact.
+    /// The name and SHA-256 digest under which the engine file is stored on the share.
     #[serde(flatten)]
     pub artifact: Artifact,
 }
 
 impl LaunchOptions {
-    /// Returns whether there are no variables and no files.
+    /// Returns whether the engines get no environment variables and no files.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Returns the `agent.yaml` entries for the files, given the directory on the node that holds the artifacts.
+    /// Returns the `agent.yaml` entries for the engine's files, given the directory on the node that holds the
+    /// artifacts.
     ///
     /// # Errors
     /// Returns a [`CliError`] if a recorded name or digest is invalid.
@@ -67,7 +68,7 @@ impl LaunchOptions {
     }
 }
 
-/// Returns instructions for making remote engines use these variables.
+/// Returns instructions for making remote engines use changed environment variables.
 #[must_use]
 pub fn restart_instructions(launch_options: &LaunchOptions, values: &[(String, Secret)]) -> String {
     let unknown = values.iter().filter(|(name, _)| !launch_options.secrets.contains(name));
@@ -84,22 +85,23 @@ pub fn restart_instructions(launch_options: &LaunchOptions, values: &[(String, S
     )
 }
 
-/// An artifact and its contents.
+/// A file to store on the share: its name and digest, and its contents.
 pub type ArtifactContents = (Artifact, Arc<Vec<u8>>);
 
-/// The launch options that a command read from its arguments, including values and file contents.
+/// The engine environment variables and files that a command read from its arguments, including values and file
+/// contents.
 #[derive(Debug, Clone, Default)]
 pub struct LaunchInputs {
-    /// The names and digests to record.
+    /// The variable names and file digests to store in the forest record.
     pub launch_options: LaunchOptions,
-    /// The names and values of the variables.
+    /// The names and values of the engines' environment variables.
     pub values: Vec<(String, Secret)>,
-    /// The contents of the files.
+    /// The contents of the files for the engines.
     pub contents: Vec<ArtifactContents>,
 }
 
 impl LaunchInputs {
-    /// Reads the variables and files that the command line names.
+    /// Reads the engine environment variables and files that the command line names.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid input.
@@ -165,7 +167,8 @@ fn read_private_file(path: &Path) -> Result<Secret, CliError> {
     Secret::read(file, MAX_FILE_BYTES).map_err(read_error)
 }
 
-/// Reads the files and records each path relative to `forest.yaml`, which is how NimsForest resolves it.
+/// Reads NimsForest's configuration files and records each path relative to `forest.yaml`, which is how NimsForest
+/// resolves it.
 fn read_engine_files(paths: &[PathBuf]) -> Result<Vec<(EngineFile, ArtifactContents)>, CliError> {
     let usage = |message: String| CliError::new(Reason::Usage, message);
     let mut resolved = Vec::new();

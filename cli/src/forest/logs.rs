@@ -11,25 +11,25 @@ use serde_json::{Value, json};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogLine {
-    /// The node that wrote the line.
+    /// The node that wrote the log line.
     pub node: NodeId,
-    /// The process that wrote the line: `agent`, `engine` or another child of the agent.
+    /// The process that wrote the log line: `agent`, `engine` or another child of the agent.
     pub source: String,
-    /// The timestamp of this line, or of the last earlier line that had one.
+    /// The timestamp of this log line, or of the last earlier line that had one.
     pub time: Option<Timestamp>,
-    /// The text of the line.
+    /// The text of the log line.
     pub text: String,
 }
 
 impl LogLine {
-    /// Returns the JSON object for machine-readable output.
+    /// Returns the log line as a JSON object for machine-readable output.
     pub(crate) fn to_json(&self) -> Value {
         let Self { node, source, time, text } = self;
         json!({"node_id": node.as_str(), "source": source, "time": time.map(rfc3339), "line": text})
     }
 }
 
-/// Keeps the newest `limit` lines of each node, in their original order. `None` keeps all lines.
+/// Keeps the newest `limit` log lines of each node, in their original order. `None` keeps all lines.
 pub(crate) fn keep_newest(mut lines: Vec<LogLine>, limit: Option<usize>) -> Vec<LogLine> {
     let Some(limit) = limit else { return lines };
     let mut counts = BTreeMap::<NodeId, usize>::new();

@@ -13,22 +13,22 @@ use serde::{Deserialize, Serialize};
 #[serde(try_from = "String", into = "String")]
 pub struct LoopbackNetwork(u8, u8);
 
-/// The number of available networks.
+/// The number of `127.x.y` loopback networks that local forests can use.
 const NETWORK_COUNT: u64 = 255 * 256;
 
-/// The error for text that is not a valid network.
+/// The error for text that is not a valid `127.x.y` loopback network.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{0}` is not a loopback network prefix such as 127.33.7")]
 pub struct InvalidLoopbackNetwork(String);
 
 impl LoopbackNetwork {
-    /// Returns the address of the `n`th node, or `None` unless `n` is between 1 and 254.
+    /// Returns the loopback address of the `n`th node, or `None` unless `n` is between 1 and 254.
     pub fn address(self, n: u64) -> Option<Ipv4Addr> {
         let n = u8::try_from(n).ok().filter(|n| (1..255).contains(n))?;
         Some(Ipv4Addr::new(127, self.0, self.1, n))
     }
 
-    /// Returns the network that contains `address`, or `None` if it is outside the available range.
+    /// Returns the `127.x.y` loopback network that contains `address`, or `None` if it is outside the available range.
     pub fn containing(address: Ipv4Addr) -> Option<Self> {
         let [127, x, y, _] = address.octets() else {
             return None;
@@ -36,8 +36,8 @@ impl LoopbackNetwork {
         (x > 0).then_some(Self(x, y))
     }
 
-    /// Returns a network that is not `taken`, searching from a position derived from `seed`. Returns `None` if all are
-    /// taken.
+    /// Returns a loopback network that is not `taken`, searching from a position derived from `seed`. Returns `None` if
+    /// all are taken.
     pub fn choose(seed: u64, taken: &BTreeSet<Self>) -> Option<Self> {
         (0..NETWORK_COUNT)
             .filter_map(|step| {

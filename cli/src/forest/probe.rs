@@ -19,17 +19,17 @@ use serde_json::Value;
 use crate::error::{CliError, format_error_chain};
 use crate::forest::stream_stats::JszResponse;
 
-/// The client port of planted nodes.
+/// The NATS client port of the nodes that morpheus creates.
 const CLIENT_PORT: u16 = 4222;
-/// Total timeout for one request.
+/// Total timeout for one HTTP request to a node.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum duration of one event stream before it is reopened.
+/// Maximum duration of one connection to an agent's event stream before it is reopened.
 const EVENT_STREAM_TIMEOUT: Duration = Duration::from_hours(1);
 /// Idle timeout of an event stream. An agent sends three keep-alives in this time.
 const EVENT_STREAM_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A public IPv6 address for a route lookup. No packet is ever sent to it.
 const IPV6_ROUTE_CHECK_ADDRESS: &str = "[2a01:4f8::1]:443";
-/// Maximum size of a response, in bytes.
+/// Maximum size of a node's HTTP response, in bytes.
 const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// The address and ports at which a node is probed.
@@ -44,7 +44,7 @@ pub struct ProbeTarget {
 }
 
 impl ProbeTarget {
-    /// Builds the target for a registry entry. Returns `None` if its ID or address is invalid.
+    /// Builds the probe target for a registry entry. Returns `None` if its ID or address is invalid.
     pub fn from_entry(entry: &NodeEntry) -> Option<Self> {
         Some(Self {
             node: entry.id.parse().ok()?,
@@ -55,7 +55,7 @@ impl ProbeTarget {
         })
     }
 
-    /// Builds a target with the default ports.
+    /// Builds a node's probe target with the default ports.
     pub fn with_default_ports(node: NodeId, ip: IpAddr) -> Self {
         Self { node, ip, health_port: HEALTH_PORT, monitor_port: MONITOR_PORT, ca_pem: None }
     }
@@ -64,9 +64,9 @@ impl ProbeTarget {
 /// An agent's `/health` response.
 #[derive(Debug, Clone, PartialEq)]
 pub struct HealthResponse {
-    /// The parsed report.
+    /// The agent's parsed health report.
     pub report: HealthReport,
-    /// The raw JSON body.
+    /// The raw JSON body of the `/health` response.
     pub body: Value,
 }
 
@@ -75,16 +75,16 @@ pub struct HealthResponse {
 #[serde(default)]
 pub struct VarzResponse {
     pub version: String,
-    /// The listen address for clients.
+    /// The NATS server's listen address for clients.
     pub host: String,
-    /// The client port.
+    /// The NATS server's client port.
     pub port: u16,
-    /// CPU load, in percent of one core.
+    /// The NATS server's CPU load, in percent of one core.
     pub cpu: f64,
-    /// Resident memory in bytes.
+    /// The NATS server's resident memory in bytes.
     pub mem: f64,
     pub connections: u64,
-    /// Total number of messages received.
+    /// Total number of messages that the NATS server has received.
     pub in_msgs: u64,
 }
 
@@ -99,9 +99,9 @@ impl VarzResponse {
 #[derive(Debug, Clone, PartialEq)]
 pub struct NodeProbe {
     pub target: ProbeTarget,
-    /// The agent's response, or the reason that the request failed.
+    /// The agent's `/health` response, or the reason that the request failed.
     pub health: Result<HealthResponse, String>,
-    /// The engine's response, or the reason that the request failed.
+    /// The engine's `/varz` response, or the reason that the request failed.
     pub varz: Result<VarzResponse, String>,
 }
 
@@ -142,7 +142,7 @@ impl NodeProbe {
 pub struct NodeEvent {
     /// The time of the event, in RFC 3339.
     pub time: String,
-    /// The name of the step or check that changed.
+    /// The name of the agent's reconcile step or health check whose state changed.
     pub step: String,
     pub status: String,
     pub reason: Option<String>,
@@ -154,7 +154,7 @@ struct EventsResponse {
     events: Vec<NodeEvent>,
 }
 
-/// A stream of server-sent events, each of which carries one state change.
+/// A stream of server-sent events, each of which carries one state change of a node.
 pub struct NodeEventStream {
     response: Response,
     buffer: Vec<u8>,
@@ -194,7 +194,7 @@ pub struct ProbeClient {
 }
 
 impl ProbeClient {
-    /// Creates a client. The process-wide TLS provider must already be installed.
+    /// Creates an HTTP client for probing nodes. The process-wide TLS provider must already be installed.
     pub fn new() -> Result<Self, CliError> {
         // This client is for plain HTTP, so skip loading the system's certificates.
         let client = client_builder().tls_certs_only([]).build();
@@ -242,7 +242,7 @@ impl ProbeClient {
         .await
     }
 
-    /// Returns the targets whose agents fail three probes in a row. A node that is only slow or being upgraded responds
+    /// Returns the nodes whose agents fail three probes in a row. A node that is only slow or being upgraded responds
     /// within that time.
     pub async fn filter_unreachable(&self, mut targets: Vec<ProbeTarget>) -> Vec<ProbeTarget> {
         for attempt in 0..3 {
@@ -326,11 +326,11 @@ fn client_builder() -> ClientBuilder {
     Client::builder().no_proxy().connect_timeout(REQUEST_TIMEOUT * 3 / 4).timeout(REQUEST_TIMEOUT)
 }
 
-/// A prepared GET request.
+/// A prepared GET request to a node's agent or engine.
 struct ProbeRequest {
     client: Client,
     url: String,
-    /// The URL for messages, which has the IP address instead of the node name.
+    /// The request URL to show in messages, which has the IP address instead of the node name.
     display_url: String,
 }
 

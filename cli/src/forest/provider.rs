@@ -59,8 +59,8 @@ pub trait RegistryAccess {
 
     /// Deletes those of the forest's artifacts (`files`) from the share that no forest in `registry` uses.
     ///
-    /// It is called under the lease, so a forest that is being recorded concurrently is either seen here or finds the
-    /// artifacts already gone.
+    /// It is called under the registry's write lease, so a forest that is being recorded concurrently is either seen
+    /// here or finds the artifacts already gone.
     fn delete_unused_artifacts(&self, registry: &Registry, forest: &ForestId, files: &[Artifact]);
 }
 
@@ -89,11 +89,11 @@ pub fn update_record<P>(
 /// The selection of log lines to show.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogQuery {
-    /// The time of the oldest line to include.
+    /// The time of the oldest log line to include.
     pub(crate) from: Option<Timestamp>,
-    /// Whether to keep streaming new lines.
+    /// Whether to keep streaming new log lines.
     pub(crate) follow: bool,
-    /// Number of newest lines per node. `None` selects the provider's default.
+    /// Number of newest log lines to show per node. `None` selects the provider's default.
     pub(crate) tail: Option<usize>,
 }
 
@@ -108,11 +108,11 @@ pub(crate) struct UpgradePaths<'a> {
 
 /// A source of machines for a forest's nodes.
 pub(crate) trait Provider: RegistryAccess {
-    /// The record of the binaries that the nodes run.
+    /// The description of the nodes' binaries that this provider stores in the forest record.
     type Binaries: RecordedBinaries;
     /// The result of the preflight checks that run before nodes are created.
     type Preflight;
-    /// The inspected binaries for an upgrade.
+    /// The new binaries for an upgrade, after the provider has inspected and validated them.
     type UpgradeBinaries;
 
     /// Default wait for new nodes to become healthy.
@@ -187,7 +187,7 @@ pub(crate) trait Provider: RegistryAccess {
         downloader: ServerDownloader<'_>,
     ) -> Result<Self::Preflight, CliError>;
 
-    /// Returns the notes to show the operator before nodes are created.
+    /// Returns the notes from the preflight checks to show the operator before nodes are created.
     fn notes<'a>(&self, prepared: &'a Self::Preflight) -> &'a [String];
 
     /// Returns the settings to record for a new forest.
@@ -222,7 +222,8 @@ pub(crate) trait Provider: RegistryAccess {
         progress: &mut ProgressReporter,
     ) -> Result<Vec<AwaitedNode>, CliError>;
 
-    /// Repairs drift, and returns the members whose machines must be recreated or restarted.
+    /// Repairs provider resources that have drifted from the forest record, and returns the members whose machines must
+    /// be recreated or restarted.
     async fn repair(
         &self,
         forest: &ForestId,
@@ -321,36 +322,36 @@ pub(crate) trait Provider: RegistryAccess {
 /// Teardown options for machines that the operator owns.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct DestroyOptions {
-    /// Whether to delete the nodes' data too.
+    /// Whether a teardown deletes the nodes' data too.
     pub(crate) delete_data: bool,
-    /// Whether to abandon machines that are unreachable.
+    /// Whether a teardown abandons machines that are unreachable.
     pub(crate) force: bool,
 }
 
 /// Options for restarting a server during an upgrade.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RestartOptions {
-    /// Maximum wait for the restart.
+    /// Maximum wait for a server's restart during an upgrade.
     pub(crate) timeout: Duration,
-    /// Whether an older server version is allowed.
+    /// Whether an upgrade may switch to an older nats-server version.
     pub(crate) allow_downgrade: bool,
 }
 
-/// The located nodes of a forest, and any missing or leftover resources.
+/// The nodes of a forest that the provider found, and any missing or leftover resources.
 #[derive(Debug)]
 pub(crate) struct LocatedNodes {
     /// The nodes that can be probed.
     pub(crate) targets: Vec<ProbeTarget>,
     /// Nodes without a known address.
     pub(crate) absent: Vec<AbsentNode>,
-    /// Leftover resources that belong to no node.
+    /// Leftover servers, directories or registry entries that belong to no node.
     pub(crate) orphans: Vec<OrphanedResource>,
     /// The nodes' machines, or the reason that the provider could not list them.
     pub(crate) hosts: Result<TrustedHosts, CliError>,
 }
 
-/// Sets the forest's CA on the non-loopback targets that serve HTTPS, because their traffic could be intercepted. If
-/// the CA cannot be read, they are probed unencrypted.
+/// Sets the forest's CA on the non-loopback probe targets that serve HTTPS, because their traffic could be intercepted.
+/// If the CA cannot be read, they are probed unencrypted.
 fn attach_ca_to_targets(
     registry_client: &RegistryClient,
     registry: &Registry,
@@ -375,7 +376,7 @@ fn attach_ca_to_targets(
     }
 }
 
-/// A forest together with its provider and its located nodes.
+/// A forest together with its provider and the addresses of its nodes.
 pub(crate) struct LocatedForest<'a, P: Provider> {
     pub(crate) provider: &'a P,
     pub(crate) record: ForestRecord<P::Binaries>,
@@ -383,7 +384,7 @@ pub(crate) struct LocatedForest<'a, P: Provider> {
 }
 
 impl<'a, P: Provider> LocatedForest<'a, P> {
-    /// Locates the nodes of a forest.
+    /// Finds the addresses of a forest's nodes through its provider.
     pub(crate) async fn locate(
         provider: &'a P,
         registry: &Registry,
@@ -394,12 +395,12 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
         Self { provider, record, nodes }
     }
 
-    /// Returns a waiter for this forest's nodes with the given timeout.
+    /// Returns a poller that waits up to `timeout` for this forest's nodes to become healthy.
     pub(crate) fn health_waiter(&self, timeout: Duration) -> HealthWaiter<'a> {
         HealthWaiter { http: self.provider.http(), timeout, unreachable_hint: P::unreachable_hint }
     }
 
-    /// Returns the probe target of one node.
+    /// Returns the address and ports at which one node is probed.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the node does not exist or has no known address.
@@ -417,7 +418,7 @@ impl<'a, P: Provider> LocatedForest<'a, P> {
         Err(CliError::not_found(Reason::NodeUnknown, name, &known))
     }
 
-    /// Returns the probe targets of all nodes.
+    /// Returns the addresses and ports at which all nodes are probed.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the first node without a known address.

@@ -26,9 +26,9 @@ pub(crate) struct ProvisionOutcome {
     forest: ForestId,
     /// The nodes that were to be provisioned.
     pub(crate) nodes: Vec<NodeId>,
-    /// The addresses of those nodes, where known.
+    /// The addresses of the provisioned nodes, where known.
     pub(crate) addresses: BTreeMap<NodeId, IpAddr>,
-    /// The result of waiting for each node. It is empty if provisioning failed before the wait.
+    /// The result of waiting for each node to become healthy. The map is empty if provisioning failed before the wait.
     pub(crate) wait_outcomes: BTreeMap<NodeId, WaitOutcome>,
     /// The error that aborted provisioning.
     pub(crate) error: Option<CliError>,
@@ -39,14 +39,14 @@ pub(crate) struct NodeProvisioner<'a, P: Provider> {
     pub(crate) provider: &'a P,
     /// The result of the provider's preflight checks.
     pub(crate) prepared: &'a P::Preflight,
-    /// The launch options for the engines of a new forest.
+    /// The environment variables and files for the engines of a new forest.
     pub(crate) launch_inputs: &'a LaunchInputs,
     /// Maximum wait for the nodes to become healthy.
     pub(crate) timeout: Duration,
 }
 
 impl<P: Provider> NodeProvisioner<'_, P> {
-    /// Provisions the recorded nodes and waits for them to become healthy.
+    /// Provisions the nodes that were added to the forest record, and waits for them to become healthy.
     pub(crate) async fn run(
         &self,
         (mut record, nodes): (ForestRecord<P::Binaries>, Vec<NodeId>),
@@ -121,7 +121,7 @@ impl ProvisionOutcome {
             .map(|(node, _)| node)
     }
 
-    /// Returns the error, if any, with the next steps. `resume` is the command that continues the work.
+    /// Returns the provisioning error, if any, with the next steps. `resume` is the command that continues the work.
     pub(crate) fn to_error(&self, resume: &str) -> Option<CliError> {
         let forest = &self.forest;
         let advice =

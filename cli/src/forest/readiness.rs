@@ -9,9 +9,10 @@ use crate::sanitize;
 /// The conditions under which a node counts as ready.
 #[derive(Debug, Clone, Default)]
 pub struct ReadinessCriteria {
-    /// Number of other nodes that it must know.
+    /// Number of other nodes that a node must know to count as ready.
     pub peers: usize,
-    /// Peers that were already unreachable before the node was added. Failing to reach them does not count against it.
+    /// Peers that were already unreachable before the node was added. Failing to reach them does not count against the
+    /// new node.
     pub unreachable_peers: Vec<NodeId>,
 }
 
@@ -68,7 +69,7 @@ impl ReadinessCriteria {
                 format!("step {}: {}", sanitize::line(&report.step), describe_root_cause(report))
             }
             undiscovered if report.is_settled() && undiscovered > 0 => {
-                format!("{undiscovered} of its {} peers not found in the registry yet", self.peers)
+                format!("{undiscovered} of the node's {} peers not found in the registry yet", self.peers)
             }
             _ if report.is_settled() && self.has_unneeded_witness(report) => {
                 "removing the witness from the meta group, which no longer needs it".to_owned()
@@ -78,7 +79,7 @@ impl ReadinessCriteria {
     }
 }
 
-/// Returns how many peers the node has not found in the registry yet. Its checks do not cover those peers.
+/// Returns how many peers the node has not found in the registry yet. Its health checks do not cover those peers.
 pub(super) fn undiscovered_peer_count(report: &HealthReport, peers: usize) -> usize {
     let known_peers = report.checks[CheckName::PeersReachable].peers.as_ref();
     known_peers.map_or(0, |known_peers| peers.saturating_sub(known_peers.len()))
@@ -92,7 +93,7 @@ pub(super) fn startup_progress_message(report: &HealthReport) -> Option<&'static
         return transient_reasons
             .iter()
             .any(|reason| check.has_reason(*reason))
-            .then_some("adding itself to the registry");
+            .then_some("the node is adding itself to the registry");
     }
     let checks = report.checks.iter();
     [
@@ -115,14 +116,14 @@ pub(super) fn startup_progress_message(report: &HealthReport) -> Option<&'static
     .or_else(|| (report.step != "ready" && report.is_settled()).then_some("finishing startup"))
 }
 
-/// Explains why a node is unhealthy. The check of its current step comes first, because the other failures follow from
-/// it. Otherwise the worst check is used.
+/// Explains why a node is unhealthy. The health check of the agent's current reconcile step comes first, because the
+/// other failures follow from it. Otherwise the worst check is used.
 pub fn describe_root_cause(report: &HealthReport) -> String {
     failing_check_of_step(report)
         .map_or_else(|| describe_worst_check(report), |(check_name, check)| describe_check(check_name, check))
 }
 
-/// Returns the check that belongs to the node's current step, if that check reports a problem.
+/// Returns the health check that belongs to the agent's current reconcile step, if that check reports a problem.
 fn failing_check_of_step(report: &HealthReport) -> Option<(CheckName, &HealthCheck)> {
     let name = match report.step.as_str() {
         "share" => CheckName::ShareMounted,
@@ -134,7 +135,7 @@ fn failing_check_of_step(report: &HealthReport) -> Option<(CheckName, &HealthChe
     (check.status != HealthStatus::Pass && !check.has_reason(Reason::Starting)).then_some((name, check))
 }
 
-/// Describes the worst check that does not pass: its name, output and reason code.
+/// Describes the worst health check that does not pass: its name, output and reason code.
 pub fn describe_worst_check(report: &HealthReport) -> String {
     let checks = report.checks.iter();
     // Take the first of equally bad checks, because the later ones are its consequences.
@@ -157,7 +158,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns the report of a node at this step whose checks all pass.
+    /// Returns the health report of a node at this reconcile step whose checks all pass.
     fn passing_report(step: &str) -> HealthReport {
         let check = json!([{"status": "pass", "time": "", "observedValue": null, "observedUnit": ""}]);
         let checks = json!({

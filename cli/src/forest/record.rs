@@ -38,7 +38,7 @@ pub use change::{
     tombstone_and_remove_entries,
 };
 
-/// Age after which a pending node counts as abandoned. No command works on a node for longer.
+/// Age after which a node that is still being created counts as abandoned. No command works on a node for longer.
 const PENDING_NODE_TTL: SignedDuration = SignedDuration::from_hours(2);
 
 /// The provider-specific record of the binaries that a forest's nodes run.
@@ -48,7 +48,7 @@ pub trait RecordedBinaries: Clone + PartialEq + Serialize + DeserializeOwned {
         requested.clone()
     }
 
-    /// Discards unsafe file names, because every node can write the record.
+    /// Discards unsafe file names, because every node can write the forest record in the registry.
     fn sanitize(self) -> Self {
         self
     }
@@ -62,7 +62,7 @@ pub trait RecordedBinaries: Clone + PartialEq + Serialize + DeserializeOwned {
     fn engine_kind(&self) -> Option<EngineKind>;
 }
 
-/// The desired state of a forest: the part of its record that morpheus owns.
+/// The desired state of a forest: the part of its registry record that morpheus owns.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForestRecord<P> {
     #[serde(skip_serializing)]
@@ -73,26 +73,26 @@ pub struct ForestRecord<P> {
     /// A unique ID of this forest instance, because another registry may have a forest with the same name.
     #[serde(default, rename = "provisioning", skip_serializing_if = "String::is_empty")]
     pub provisioning_id: String,
-    /// The number of the next node. It never decreases.
+    /// The number in the name of the next node to be created. It never decreases.
     pub next_node: u64,
     /// The loopback network of a local forest.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub network: Option<LoopbackNetwork>,
     pub members: Vec<NodeId>,
-    /// Members that have not been seen healthy yet.
+    /// Nodes of the forest that have not been seen healthy yet.
     #[serde(default)]
     pub pending: Vec<PendingNode>,
     pub binaries: P,
     /// The node that is currently being upgraded. It is `None` when no upgrade is in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upgrading: Option<NodeId>,
-    /// Previous binaries that some nodes may still run.
+    /// Binaries from before an upgrade that some nodes may still run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub previous: Vec<Artifact>,
     /// The access policy for the engines' monitoring port.
     #[serde(default, skip_serializing_if = "is_default_monitoring")]
     pub monitoring: MonitoringAccess,
-    /// The launch options of the engines.
+    /// The environment variables and files of the engines.
     #[serde(default, skip_serializing_if = "LaunchOptions::is_empty")]
     pub launch_options: LaunchOptions,
     /// The time at which nodes were last added.
@@ -100,7 +100,7 @@ pub struct ForestRecord<P> {
     pub grown_at: Option<Timestamp>,
 }
 
-/// Returns whether `monitoring` is the default, which the record omits.
+/// Returns whether `monitoring` is the default, which the forest record omits.
 fn is_default_monitoring(monitoring: &MonitoringAccess) -> bool {
     *monitoring == MonitoringAccess::Open
 }
@@ -111,7 +111,7 @@ fn is_default_monitoring(monitoring: &MonitoringAccess) -> bool {
 pub enum ForestStatus {
     /// The forest has not been seen healthy yet.
     Provisioning,
-    /// The forest is planted.
+    /// The forest is fully planted, and has been seen healthy.
     Active,
     /// The forest is being torn down.
     Removing,
@@ -121,12 +121,13 @@ pub enum ForestStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PendingNode {
-    /// A local node. It needs no owner, because only one command at a time works on a local forest.
+    /// A local node that is being created. It needs no owner, because only one command at a time works on a local
+    /// forest.
     Local(NodeId),
     /// A remote node, which any operator's machine may be creating.
     Remote {
         id: NodeId,
-        /// The time at which the work began, in RFC 3339.
+        /// The time at which the node's creation began, in RFC 3339.
         since: String,
         /// The process that is creating the node.
         owner: ProcessIdentity,
@@ -140,7 +141,7 @@ impl PendingNode {
         }
     }
 
-    /// Returns whether the node's creation has been abandoned, as far as `writer` can determine.
+    /// Returns whether the node's creation has been abandoned, as far as the process `writer` can determine.
     fn is_abandoned(&self, writer: &RecordWriter) -> bool {
         let Self::Remote { since, owner, .. } = self else { return true };
         let since: Option<Timestamp> = since.parse().ok();
@@ -149,7 +150,7 @@ impl PendingNode {
     }
 }
 
-/// The process that changes a record, and the time of the change.
+/// The process that changes a forest record, and the time of the change.
 #[derive(Debug, Clone)]
 pub struct RecordWriter {
     pub owner: ProcessIdentity,
@@ -157,15 +158,15 @@ pub struct RecordWriter {
 }
 
 impl RecordWriter {
-    /// Returns this process with the current time.
+    /// Returns this process and the current time, as the author of a change to a forest record.
     pub fn current() -> Self {
         Self { owner: ProcessIdentity::current("morpheus"), now: Timestamp::now() }
     }
 }
 
 impl<P: RecordedBinaries> ForestRecord<P> {
-    /// Returns the forest's record, if it exists and has this provider's format. Nodes with a tombstone are removed
-    /// from the members, because a node can leave through its own agent without updating the record.
+    /// Returns the forest's record in the registry, if it exists and has this provider's format. Nodes with a tombstone
+    /// are removed from the members, because a node can leave through its own agent without updating the record.
     pub fn find(registry: &Registry, forest: &ForestId) -> Option<Self> {
         let mut record = Self::parse_stored(registry, forest)?;
         // During a teardown every member has a tombstone, but the members are still needed for the report.
@@ -189,13 +190,13 @@ impl<P: RecordedBinaries> ForestRecord<P> {
         }
     }
 
-    /// Returns the records of all forests that have this provider's format.
+    /// Returns the registry records of all forests that have this provider's format.
     pub fn all(registry: &Registry) -> impl Iterator<Item = Self> {
         let forests = registry.forest_names().into_iter().filter_map(|name| name.parse::<ForestId>().ok());
         forests.filter_map(|forest| Self::find(registry, &forest))
     }
 
-    /// Like [`Self::find`], but keeps the members that have left.
+    /// Like [`Self::find`], but keeps the nodes that have left the forest in the parsed forest record.
     fn parse_stored(registry: &Registry, forest: &ForestId) -> Option<Self> {
         let mut stored = registry.forest(forest)?.clone();
         stored.insert("id".to_owned(), forest.as_str().into());
@@ -217,7 +218,7 @@ impl<P: RecordedBinaries> ForestRecord<P> {
         Some(record)
     }
 
-    /// Returns the forest's artifacts on the share, without duplicates.
+    /// Returns the forest's binaries and engine files on the share, without duplicates.
     pub fn artifacts(&self) -> Vec<Artifact> {
         if self.network.is_some() {
             return Vec::new();
@@ -240,7 +241,7 @@ impl<P: RecordedBinaries> ForestRecord<P> {
         self.pending.iter().any(|pending| pending.id() == node && !pending.is_abandoned(writer))
     }
 
-    /// Returns the pending entry that assigns this node to `writer`.
+    /// Returns the forest record entry that marks this node as being created by the process `writer`.
     fn pending_entry(&self, id: NodeId, writer: &RecordWriter) -> PendingNode {
         match self.network {
             Some(_) => PendingNode::Local(id),
@@ -248,7 +249,7 @@ impl<P: RecordedBinaries> ForestRecord<P> {
         }
     }
 
-    /// Adds `count` pending members that are assigned to `writer`, and returns their IDs.
+    /// Adds `count` nodes to the forest record, marked as being created by the process `writer`, and returns their IDs.
     fn add_members(&mut self, count: usize, writer: &RecordWriter) -> Result<Vec<NodeId>, CliError> {
         let mut added = Vec::new();
         for _ in 0..count {
@@ -296,7 +297,7 @@ pub fn node_number(node: &str) -> Option<u64> {
     node.rsplit('-').next()?.parse().ok()
 }
 
-/// Returns the size name for a number of nodes.
+/// Returns the forest size name, such as `small`, for a number of nodes.
 pub fn size_name(count: u8) -> &'static str {
     match count {
         1 => "small",

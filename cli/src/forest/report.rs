@@ -19,13 +19,13 @@ use crate::ui::table::render_table;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ForestListing {
     pub forest_id: String,
-    /// The provider of its machines.
+    /// The provider of the forest's machines.
     pub provider: Option<String>,
     pub location: Option<String>,
-    /// The size at planting: `small`, `medium`, `large` or `custom`.
+    /// The forest's size at planting: `small`, `medium`, `large` or `custom`.
     pub size: Option<String>,
     pub status: Option<String>,
-    /// The creation time, in RFC 3339.
+    /// The forest's creation time, in RFC 3339.
     pub created_at: Option<String>,
     pub nodes: usize,
     /// Number of nodes with a running agent. It is `None` for a remote forest.
@@ -36,14 +36,14 @@ pub struct ForestListing {
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct StatusReport {
     pub forest_id: String,
-    /// The overall health, as computed by [`forest_status`].
+    /// The forest's overall health, as computed by [`forest_status`].
     pub status: HealthStatus,
-    /// The provider of its machines.
+    /// The provider of the forest's machines.
     pub provider: String,
     /// The client URLs of the engines that are reachable from this machine.
     pub client_urls: Vec<String>,
     pub nodes: Vec<NodeStatus>,
-    /// Leftover resources that belong to no node.
+    /// Leftover servers, directories or registry entries that belong to no node.
     pub orphans: Vec<OrphanedResource>,
 }
 
@@ -51,17 +51,17 @@ pub struct StatusReport {
 pub struct NodeStatus {
     pub node_id: String,
     pub ip: String,
-    /// Whether its agent responds.
+    /// Whether the node's agent responds.
     pub reachable: bool,
-    /// The body of its `/health` response.
+    /// The body of the agent's `/health` response.
     pub health: Option<Value>,
     pub error: Option<String>,
 }
 
-/// A leftover resource that belongs to no node.
+/// A leftover server, directory or registry entry that belongs to no node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct OrphanedResource {
-    /// The kind of resource: `entry`, `directory` or `server`.
+    /// The kind of leftover resource: `entry`, `directory` or `server`.
     pub kind: &'static str,
     pub id: String,
 }
@@ -75,22 +75,22 @@ pub struct GrowReport {
     pub reachable_nodes: usize,
     /// Total client connections of the engines that reported their load.
     pub total_connections: u64,
-    /// Average CPU load of those engines, in percent of one core.
+    /// Average CPU load of the responding engines, in percent of one core.
     pub avg_cpu_percent: f64,
-    /// Average resident memory of those engines, in MiB.
+    /// Average resident memory of the responding engines, in MiB.
     pub avg_mem_mb: f64,
     /// Whether the average CPU load is above the threshold.
     pub cpu_high: bool,
-    /// The CPU threshold, in percent.
+    /// The CPU load, in percent, above which `grow` considers the load high.
     pub threshold: f64,
     pub nodes: Vec<NodeLoad>,
     pub added: Vec<String>,
     /// Sentences that explain the decision to add a node or not, and any health problems.
     pub reasons: Vec<String>,
-    /// An object with `reason` and `message`, if the requested action failed.
+    /// A JSON object with `reason` and `message`, if `grow` failed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<Value>,
-    /// Descriptions of the unhealthy nodes, which are included in the reasons.
+    /// Descriptions of the unhealthy nodes, which are included in the reasons that `grow` prints.
     #[serde(skip)]
     unhealthy_nodes: Vec<String>,
 }
@@ -100,7 +100,7 @@ pub struct GrowReport {
 pub struct NodeLoad {
     pub node_id: String,
     pub ip: String,
-    /// Whether its agent responds.
+    /// Whether the node's agent responds.
     pub reachable: bool,
     /// CPU load of the engine, in percent of one core.
     pub cpu_percent: Option<f64>,
@@ -126,9 +126,9 @@ pub fn unreachable_node_remedy(forest: &str, node: &str) -> String {
 pub struct ActionReport {
     pub forest_id: String,
     pub action: &'static str,
-    /// The affected nodes.
+    /// The nodes that the command acted on.
     pub nodes: Vec<NodeAction>,
-    /// An object with `reason` and `message`, or null on success.
+    /// The command's error as a JSON object with `reason` and `message`, or null on success.
     pub error: Option<Value>,
     /// The machines, prices and user data that a dry run on a cloud provider would use.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -145,12 +145,12 @@ pub struct ActionReport {
 pub struct NodeAction {
     pub node_id: String,
     pub ip: String,
-    /// The result for this node.
+    /// The result of the command for this node, such as `failed`.
     pub status: String,
 }
 
 impl ActionReport {
-    /// Creates a report from the nodes' results and the overall error.
+    /// Creates a command's report from the nodes' results and the overall error.
     pub fn new(
         forest: &ForestId,
         action: &'static str,
@@ -161,7 +161,7 @@ impl ActionReport {
         Self { forest_id: forest.to_string(), action, nodes, error, plan: None, lost: Vec::new(), cost: None }
     }
 
-    /// Adds the current cost to the report, and appends its summary to `text`.
+    /// Adds the current monthly cloud cost to the report, and appends its summary to `text`.
     pub fn with_cost(mut self, cost: Option<MonthlyCost>, text: &mut String) -> Self {
         if let Some(line) = cost.as_ref().and_then(MonthlyCost::summary) {
             text.push('\n');
@@ -251,7 +251,7 @@ pub fn grow_report(forest: &str, probes: &[NodeProbe], threshold: f64) -> GrowRe
 }
 
 impl GrowReport {
-    /// Adds the nodes without a known address as unreachable.
+    /// Adds the nodes without a known address to the `grow` report as unreachable.
     pub fn with_absent(mut self, absent: Vec<AbsentNode>) -> Self {
         self.total_nodes += absent.len();
         self.nodes.extend(absent.into_iter().map(|node| NodeLoad {
@@ -293,24 +293,24 @@ impl GrowReport {
 /// Describes a node that responds but is unhealthy, including the cause.
 fn describe_unhealthy_node(probe: &NodeProbe) -> Option<String> {
     let report = &probe.health.as_ref().ok()?.report;
-    let label = match report.status {
-        HealthStatus::Pass => return None,
-        HealthStatus::Warn => "has a warning",
-        HealthStatus::Fail => "is unhealthy",
-    };
-    Some(format!("{} {label}: {}", probe.target.node, describe_root_cause(report)))
+    let node = &probe.target.node;
+    match report.status {
+        HealthStatus::Pass => None,
+        HealthStatus::Warn => Some(format!("{node} has a warning: {}", describe_root_cause(report))),
+        HealthStatus::Fail => Some(format!("{node} is unhealthy: {}", describe_root_cause(report))),
+    }
 }
 
 /// A node without a known address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AbsentNode {
     pub node_id: String,
-    /// The reason that it cannot be probed.
+    /// The reason that the node cannot be probed.
     pub error: String,
 }
 
 impl StatusReport {
-    /// Adds the nodes without a known address as unreachable, and recomputes the overall status.
+    /// Adds the nodes without a known address to the `status` report as unreachable, and recomputes the overall status.
     pub fn with_absent(mut self, absent: Vec<AbsentNode>) -> Self {
         self.nodes.extend(absent.into_iter().map(|node| NodeStatus {
             node_id: node.node_id,

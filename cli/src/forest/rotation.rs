@@ -20,14 +20,15 @@ use crate::error::CliError;
 use crate::registry_client::RegistryClient;
 use crate::ui::progress;
 
-/// Maximum wait for transient health problems, such as those right after a plant or grow, before a rotation is refused.
+/// Maximum wait for transient health problems, such as those right after a plant or grow, before a credential rotation
+/// is refused.
 const HEALTH_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The suffix of error messages about a rotation that was not started.
+/// The suffix of error messages about a credential rotation that was not started.
 const UNCHANGED_SUFFIX: &str = "; nothing was changed";
 /// Interval between health probes.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of probes between reads of the registry and the secrets. Nodes may join or leave, and another operator may
-/// advance the rotation.
+/// advance the credential rotation.
 const PROBES_PER_READ: u32 = 8;
 
 /// The health response of one node.
@@ -39,17 +40,18 @@ pub struct NodeHealth {
 
 #[derive(Debug, PartialEq, Eq)]
 enum RotationAction {
-    /// No rotation is in progress. Start one if the forest is ready for it.
+    /// No credential rotation is in progress. Start one if the forest is ready for it.
     Begin,
-    /// All nodes have completed this stage.
+    /// All nodes have completed this stage of the credential rotation.
     Advance(RotationProgress),
-    /// These nodes have not completed the stage, each for the given reason.
+    /// These nodes have not completed the current stage of the credential rotation, each for the given reason.
     Wait(Vec<(NodeId, String)>),
-    /// The rotation is complete.
+    /// The credential rotation is complete.
     Done,
 }
 
-/// Decides the next action. `has_started` means that this command has started or resumed a rotation.
+/// Decides the next action of a credential rotation. `has_started` means that this command has started or resumed a
+/// rotation.
 fn next_action(record: &ClusterRecord, node_health: &[NodeHealth], has_started: bool) -> RotationAction {
     let progress = record.rotation_progress();
     if !record.is_rotating {
@@ -64,14 +66,15 @@ fn next_action(record: &ClusterRecord, node_health: &[NodeHealth], has_started: 
     if lagging.is_empty() { RotationAction::Advance(progress) } else { RotationAction::Wait(lagging) }
 }
 
-/// Returns why a node has not completed `progress`, or `None` if it has and is fully back in the cluster.
+/// Returns why a node has not completed the credential rotation stage `progress`, or `None` if it has and is fully back
+/// in the cluster.
 fn lag_cause(node_health: &NodeHealth, progress: RotationProgress) -> Option<String> {
     let stage = progress.stage.as_str();
     match &node_health.health {
         Err(cause) => Some(cause.clone()),
         Ok(report) if report.rotation == Some(progress) && is_fully_connected(report) => None,
         Ok(report) if report.status == HealthStatus::Pass => {
-            Some(format!("has not reached rotation stage {stage} yet"))
+            Some(format!("the node has not reached rotation stage {stage} yet"))
         }
         Ok(report) => Some(describe_worst_check(report)),
     }
@@ -84,8 +87,8 @@ fn is_fully_connected(report: &HealthReport) -> bool {
         && required_checks.iter().all(|name| report.checks[*name].status == HealthStatus::Pass)
 }
 
-/// Returns why a rotation cannot start, naming the first node that prevents it. Unreachable nodes come first, because
-/// they make the others unhealthy.
+/// Returns why a credential rotation cannot start, naming the first node that prevents it. Unreachable nodes come
+/// first, because they make the others unhealthy.
 fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProgress) -> Option<CliError> {
     let refuse = |reason, cause: String| CliError::new(reason, format!("{cause}{UNCHANGED_SUFFIX}"));
     let unreachable =
@@ -102,8 +105,10 @@ fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProg
     let blocker_of = |(node_health, report): (&NodeHealth, &HealthReport)| {
         let node = &node_health.node;
         if report.engine.kind != "nats-server" {
-            let detail = "which has no route password or system account to rotate";
-            return Some((Reason::NotSupported, format!("{node} runs {}, {detail}", report.engine.kind)));
+            let engine = &report.engine.kind;
+            let message =
+                format!("{node} runs {engine}, which has no route password or system account to rotate");
+            return Some((Reason::NotSupported, message));
         }
         let routes = &report.checks[CheckName::PeersReachable];
         if report.status == HealthStatus::Fail
@@ -111,14 +116,17 @@ fn start_blocker(forest: &ForestId, nodes: &[NodeHealth], progress: RotationProg
             || undiscovered_peer_count(report, nodes.len() - 1) > 0
         {
             let cause = match report.status {
-                HealthStatus::Pass => "it has not discovered all of its peers yet".to_owned(),
+                HealthStatus::Pass => "the node has not discovered all of its peers yet".to_owned(),
                 _ => describe_worst_check(report),
             };
             return Some((Reason::NotHealthy, format!("{node} is unhealthy: {cause}")));
         }
-        let detail = "has not loaded the forest's current secrets";
-        (report.rotation != Some(progress))
-            .then(|| (Reason::NotHealthy, format!("{node} {detail}; check `morpheus logs {forest} {node}`")))
+        (report.rotation != Some(progress)).then(|| {
+            let message = format!(
+                "{node} has not loaded the forest's current secrets; check `morpheus logs {forest} {node}`"
+            );
+            (Reason::NotHealthy, message)
+        })
     };
     reports.filter_map(blocker_of).map(|(reason, cause)| refuse(reason, cause)).next()
 }
@@ -129,14 +137,14 @@ pub struct SecretRotator<'a> {
     /// The client for the registry and the secrets.
     pub registry_client: &'a RegistryClient,
     pub http: &'a ProbeClient,
-    /// Returns the current nodes. It is called repeatedly.
+    /// Returns the forest's current nodes. It is called repeatedly during a credential rotation.
     pub targets: &'a dyn Fn() -> Result<Vec<ProbeTarget>, CliError>,
-    /// Whether to replace the CA too.
+    /// Whether the credential rotation also replaces the forest's CA.
     pub rotate_ca: bool,
 }
 
 impl SecretRotator<'_> {
-    /// Runs a rotation for at most `timeout`, and returns the probed nodes and the outcome.
+    /// Runs a credential rotation for at most `timeout`, and returns the probed nodes and the outcome.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the rotation cannot be started or recorded. A rotation that started but timed out is
@@ -228,7 +236,7 @@ impl SecretRotator<'_> {
         .await
     }
 
-    /// Records the start of a rotation, unless another command has started one first.
+    /// Records the start of a credential rotation in the cluster record, unless another command has started one first.
     fn begin(&self, observed: RotationProgress) -> Result<ClusterDocument, CliError> {
         self.registry_client.update_secrets(self.forest, |secrets| {
             let record = self.require_record(secrets)?;

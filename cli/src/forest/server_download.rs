@@ -15,7 +15,7 @@ use crate::forest::upgrade_check;
 use crate::nats_release::{self, BASE_URL_VARIABLE, NatsRelease, ReleaseError};
 use crate::ui::Ui;
 
-/// Maximum wait for a connection, and for each read.
+/// Maximum wait for a connection, and for each read, while downloading nats-server.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Downloads official nats-server releases with the user's consent.
@@ -23,16 +23,16 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct ServerDownloader<'a> {
     pub(crate) ui: &'a Ui,
     pub(crate) env: &'a Environment,
-    /// If set, nothing is asked, downloaded or written.
+    /// If set, the nats-server download is only planned: nothing is asked, downloaded or written.
     pub(crate) dry_run: bool,
 }
 
-/// The result of [`ServerDownloader::obtain`].
+/// A nats-server binary in the cache, or in a dry run the URL from which it would be downloaded.
 #[derive(Debug)]
 pub(crate) enum ObtainedServer {
-    /// The path of a verified binary in the cache.
+    /// The path of a verified nats-server binary in the cache.
     Cached(PathBuf),
-    /// The URL that a real run would download. Only a dry run returns this.
+    /// The nats-server release URL that a real run would download. Only a dry run returns this.
     Planned(Url),
 }
 

@@ -20,10 +20,10 @@ use crate::error::CliError;
 use crate::ui::interrupt::ResumeHint;
 use crate::ui::progress::ProgressReporter;
 
-/// The result of a shrink.
+/// The result of removing nodes from a forest with `morpheus shrink`.
 #[derive(Debug, Default)]
 pub(crate) struct ShrinkOutcome {
-    /// The result for each processed node. Processing stops at the first failure.
+    /// The result for each node that `shrink` processed. Processing stops at the first failure.
     pub(crate) outcomes: Vec<NodeOutcome>,
     /// Streams that `--force` destroyed or left without a leader.
     pub(crate) lost_streams: Vec<String>,
@@ -109,7 +109,7 @@ impl<P: Provider> LocatedForest<'_, P> {
         })
     }
 
-    /// Runs `leave` on the node, and returns the streams that were lost.
+    /// Runs `forest-agent leave` on the node, and returns the streams that were lost.
     async fn run_leave(
         &self,
         node: &NodeId,
@@ -142,7 +142,7 @@ impl<P: Provider> LocatedForest<'_, P> {
             );
             return Err(CliError::new(unreachable_error.reason, message));
         }
-        progress.set_status(node.as_str(), "unreachable; asking another node to peer-remove it");
+        progress.set_status(node.as_str(), "the node is unreachable; asking another node to peer-remove it");
         self.peer_remove_dead_node(node, unreachable_error, progress).await
     }
 
@@ -171,7 +171,8 @@ impl<P: Provider> LocatedForest<'_, P> {
     }
 }
 
-/// Resolves names to members, without duplicates. Fails if a name is unknown or all members are named.
+/// Resolves node names to members of the forest, without duplicates. Fails if a name is unknown or all members are
+/// named.
 fn select_nodes(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Result<Vec<NodeId>, CliError> {
     let mut leaving_nodes: Vec<NodeId> = Vec::new();
     for node in nodes {
@@ -193,7 +194,7 @@ fn select_nodes(forest: &ForestId, members: &[NodeId], nodes: &[String]) -> Resu
     Ok(leaving_nodes)
 }
 
-/// Returns the resume hint for an interrupted shrink.
+/// Returns the message and the command with which the operator resumes an interrupted shrink.
 pub(crate) fn resume_hint(forest: &ForestId, nodes: &[String], force: bool) -> ResumeHint {
     let force = if force { " --force" } else { "" };
     ResumeHint {

@@ -56,9 +56,9 @@ struct JszConsumer {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct StreamStats {
     state: JszStreamState,
-    /// Whether the state was reported by the stream's leader.
+    /// Whether the stream's state was reported by the stream's leader.
     is_from_leader: bool,
-    /// Whether retention or limits remove messages automatically.
+    /// Whether retention or limits remove the stream's messages automatically.
     removes_messages: bool,
     consumers: BTreeSet<String>,
     /// The highest JetStream API level that the stream or one of its consumers requires.
@@ -70,8 +70,8 @@ pub struct StreamStats {
 pub struct StreamInventory(BTreeMap<String, StreamStats>);
 
 impl StreamInventory {
-    /// Merges the responses of all servers. A stream's state comes from its leader, or from the replica with the most
-    /// messages if it has no leader.
+    /// Merges the `/jsz` responses of all servers. A stream's state comes from its leader, or from the replica with the
+    /// most messages if it has no leader.
     pub fn from_responses(responses: &[(NodeId, JszResponse)]) -> Self {
         let mut streams: BTreeMap<String, StreamStats> = BTreeMap::new();
         for (node, jsz) in responses {

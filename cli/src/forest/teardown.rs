@@ -11,11 +11,11 @@ use super::provider::RegistryAccess;
 use super::record::{self, ForestRecord, RecordedBinaries};
 use crate::error::CliError;
 
-/// A node, its address, and the result of the operation on it.
+/// A node, its address, and the result of destroying, removing or upgrading it.
 pub type NodeOutcome = (NodeId, String, Result<(), CliError>);
 
 /// Tears down a forest, using the callback to destroy its machines, and returns the result for each node. If any node
-/// fails, the record is kept.
+/// fails, the forest's record in the registry is kept.
 ///
 /// # Errors
 /// Returns a [`CliError`] if the forest does not exist or a step fails. The record is kept, so the command can be run

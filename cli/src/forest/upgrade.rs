@@ -155,7 +155,7 @@ fn upgrade_arguments(binaries: &[(&str, DownloadSource)], restart: RestartOption
 /// The state that determines the order of nodes when an upgrade is resumed.
 #[derive(Debug, Default)]
 struct UpgradeOrder {
-    /// The node at which the previous run stopped.
+    /// The node at which the previous upgrade run stopped.
     interrupted_at: Option<NodeId>,
     /// Nodes whose servers are down, with the reasons.
     down_nodes: Vec<(NodeId, String)>,
@@ -166,7 +166,8 @@ impl UpgradeOrder {
         self.down_nodes.iter().any(|(id, _)| id == node)
     }
 
-    /// Returns the nodes that must accept the new binaries before they are recorded, given the upgrade's `order`.
+    /// Returns the nodes that must accept the new binaries before they are stored in the forest record, given the
+    /// upgrade's `order`.
     ///
     /// A node that is down is skipped unless it is first, so that it cannot block the recovery of the nodes before it.
     fn nodes_to_check<'a>(&self, order: impl Iterator<Item = &'a NodeId>) -> Vec<&'a NodeId> {

@@ -99,7 +99,7 @@ pub struct UpgradeBaseline {
     running_versions: BTreeMap<NodeId, NatsVersion>,
     /// The newest version that has written each node's store, or the older version that the operator downgraded to.
     store_versions: BTreeMap<NodeId, NatsVersion>,
-    /// Nodes for which that version is unknown.
+    /// Nodes for which it is unknown which nats-server version wrote the store.
     unknown_store_nodes: Vec<NodeId>,
     /// The forest's streams, or the reason that they could not be listed.
     streams: Result<StreamInventory, String>,
@@ -109,25 +109,25 @@ pub struct UpgradeBaseline {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VersionChange {
     pub node: NodeId,
-    /// The version before the upgrade.
+    /// The node's nats-server version before the upgrade.
     pub before: Option<NatsVersion>,
-    /// The version after the upgrade.
+    /// The node's nats-server version after the upgrade.
     pub after: Option<NatsVersion>,
 }
 
 /// The comparison of a forest before and after an upgrade.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpgradeComparison {
-    /// The version change of every node.
+    /// The nats-server version change of every node.
     pub changes: Vec<VersionChange>,
-    /// One description for each stream that lost messages or consumers.
+    /// One description for each stream that lost messages or consumers during the upgrade.
     pub stream_losses: Vec<String>,
-    /// The reason that the streams could not be compared.
+    /// The reason that the streams could not be compared before and after the upgrade.
     pub comparison_error: Option<String>,
 }
 
 impl VersionChange {
-    /// Returns a JSON object with the keys `node_id`, `before` and `after`.
+    /// Returns a node's version change as a JSON object with the keys `node_id`, `before` and `after`.
     pub fn to_json(&self) -> Value {
         let Self { node, before, after } = self;
         json!({"node_id": node.as_str(), "before": before, "after": after})
@@ -135,8 +135,8 @@ impl VersionChange {
 }
 
 impl UpgradeBaseline {
-    /// Reads versions and streams from the nodes and their registry entries. It waits for agents that have just started
-    /// and do not know their server's version yet.
+    /// Reads the server versions and streams before an upgrade, from the nodes and their registry entries. It waits for
+    /// agents that have just started and do not know their server's version yet.
     pub async fn capture(
         http: &ProbeClient,
         targets: &[ProbeTarget],
@@ -202,7 +202,7 @@ impl UpgradeBaseline {
             };
             if !streams.is_empty() {
                 let cause =
-                    format!("these streams use features that it does not support: {}", streams.join(", "));
+                    format!("these streams use features that the older server does not support: {}", streams.join(", "));
                 return Err(downgrade_error(node, *newest, new_version, &cause));
             }
         }

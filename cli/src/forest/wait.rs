@@ -17,14 +17,14 @@ use super::readiness::{ReadinessCriteria, startup_progress_message};
 use crate::error::CliError;
 use crate::ui::progress::ProgressReporter;
 
-/// Time that a booting machine may be unreachable before the progress line shows the wait.
+/// Time that a booting machine may be unreachable before the progress line shows the elapsed time.
 const BOOT_NOTICE_DELAY: Duration = Duration::from_secs(90);
-/// Time that a node may stay in one stage before the progress line shows the details and the wait.
+/// Time that a node may stay in one startup stage before the progress line shows the details and the elapsed time.
 const STALL_NOTICE_DELAY: Duration = Duration::from_secs(30);
 /// Number of trailing bytes of an agent's log that are searched for its last line.
 const MAX_LOG_TAIL_BYTES: usize = 4096;
 
-/// A node that is being waited for.
+/// A node that morpheus is waiting for to become healthy.
 #[derive(Debug)]
 pub struct AwaitedNode {
     pub target: ProbeTarget,
@@ -32,7 +32,7 @@ pub struct AwaitedNode {
     pub agent: Option<(Child, PathBuf)>,
 }
 
-/// The result of waiting for one node.
+/// The result of waiting for one node to become healthy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum WaitOutcome {
     /// The node is healthy.
@@ -44,7 +44,7 @@ pub enum WaitOutcome {
 }
 
 impl WaitOutcome {
-    /// Returns the status name for JSON and text output.
+    /// Returns the name of a node's wait result, for JSON and text output.
     pub fn status_label(&self) -> &'static str {
         match self {
             Self::Ready | Self::TimedOut(Some(HealthStatus::Pass), _) => "pass",
@@ -68,13 +68,13 @@ impl WaitOutcome {
 #[derive(Clone, Copy)]
 pub struct HealthWaiter<'a> {
     pub http: &'a ProbeClient,
-    /// The maximum wait.
+    /// The maximum wait for the nodes to become healthy.
     pub timeout: Duration,
     /// Returns troubleshooting advice for a machine that does not respond.
     pub unreachable_hint: fn(IpAddr) -> String,
 }
 
-/// A node's last observed stage, and when it entered that stage.
+/// A node's last observed startup stage, and when it entered that stage.
 struct ObservedStage {
     description: String,
     since: Instant,
@@ -217,7 +217,7 @@ fn poll_interval<'a>(targets: impl IntoIterator<Item = &'a ProbeTarget>) -> Dura
     Duration::from_millis(if all_local { 50 } else { 700 })
 }
 
-/// Describes a node's stage. The text changes only when the node's state does.
+/// Describes a node's startup stage. The text changes only when the node's state does.
 fn describe_stage(
     target: &ProbeTarget,
     response: &Result<HealthReport, String>,
@@ -254,7 +254,7 @@ fn last_log_line(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text[text.len().saturating_sub(MAX_LOG_TAIL_BYTES)..]).into_owned();
     let last = text.lines().rev().map(str::trim).find(|line| !line.is_empty());
-    last.map_or_else(|| format!("its log {} is empty", log.display()), str::to_owned)
+    last.map_or_else(|| format!("the agent's log {} is empty", log.display()), str::to_owned)
 }
 
 /// Returns the reason that a node's server is unavailable, or `None` if it responds.

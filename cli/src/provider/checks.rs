@@ -26,7 +26,7 @@ pub enum CheckArea {
     Storage,
 }
 
-/// Result of one check.
+/// Result of one check of the operator's setup by `morpheus check`.
 #[derive(Debug, Serialize)]
 struct SetupCheckResult {
     part: &'static str,
@@ -36,7 +36,7 @@ struct SetupCheckResult {
     reason: Option<&'static str>,
 }
 
-/// Collector of check results.
+/// Collector of the results of `morpheus check`.
 pub(super) struct SetupChecks<'a> {
     results: Vec<SetupCheckResult>,
     pub(super) config_path: Option<&'a Path>,
@@ -75,7 +75,7 @@ impl<'a> SetupChecks<'a> {
         locate_config(self.config_path, self.env).require_path()
     }
 
-    /// Warns if other users can access the file, because it may contain secrets.
+    /// Warns if other users can access the configuration file, because it may contain secrets.
     pub(super) fn check_file_permissions(&mut self, path: &Path) {
         use std::os::unix::fs::PermissionsExt as _;
         let is_exposed = path.metadata().is_ok_and(|meta| meta.permissions().mode() & 0o077 != 0);
@@ -106,7 +106,7 @@ impl<'a> SetupChecks<'a> {
             let first_name = format!("{} {}", result.part, result.name);
             CliError::new(
                 Reason::CheckFailed,
-                format!("{} failed, starting with: {first_name}", pluralize(count, "check")),
+                format!("{} failed; the first failed check is: {first_name}", pluralize(count, "check")),
             )
         });
         let rows = self.results.iter().map(|result| {

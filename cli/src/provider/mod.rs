@@ -32,7 +32,7 @@ use hetzner::storage_box::{self, DesiredStorageBox};
 use local::LocalProvider;
 use ssh::SshProvider;
 
-/// The context in which a command runs.
+/// The configuration path, environment and terminal UI with which a CLI command runs.
 pub(crate) struct CommandContext<'a> {
     /// Value of `--config`.
     pub(crate) config_path: Option<&'a Path>,
@@ -74,9 +74,9 @@ pub(crate) struct ProvisionedShare {
 /// Directory of the forests on a Storage Box.
 const SHARE_HOME_DIR: &str = "morpheus";
 
-/// Provisions the share on the Storage Box `box_name`, or else on one that morpheus manages, and an account on it for
-/// this CLI host. `saved_password` is the account's password from an interrupted attempt. The password is passed to
-/// `save_password` before anything is created.
+/// Provisions the registry share on the Storage Box `box_name`, or else on one that morpheus manages, and an account on
+/// it for this CLI host. `saved_password` is the account's password from an interrupted attempt. The password is passed
+/// to `save_password` before anything is created.
 pub(crate) async fn provision_share(
     token: &Secret,
     location: &str,
@@ -203,7 +203,7 @@ pub(crate) async fn run_on_forest(
 
 /// A command that creates a forest.
 pub(crate) trait PlantCommand {
-    /// Runs the command. `taken_names` holds the names of forests outside this provider's registry.
+    /// Runs a command that creates a forest. `taken_names` holds the names of forests outside this provider's registry.
     async fn run<P: Provider>(
         &self,
         provider: &P,

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use crate::sanitize;
 use crate::shell_quote::quote;
 
-/// Maximum wait for a running registry update, because an aborted update would block the next writer.
+/// Maximum wait for a running registry update after an interruption, because an aborted update would block the next
+/// writer.
 const REGISTRY_UPDATE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -21,11 +22,11 @@ static UPDATES_IN_PROGRESS: AtomicUsize = AtomicUsize::new(0);
 /// A resume hint: what an interruption leaves behind, and how to continue or undo it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResumeHint {
-    /// A description of what keeps running without the command.
+    /// A description of what keeps running after the command is interrupted.
     pub notice: String,
-    /// The command that resumes the work.
+    /// The command that resumes the interrupted work.
     pub resume_command: String,
-    /// The command that undoes the work, if there is one.
+    /// The command that undoes the interrupted work, if there is one.
     pub undo_command: Option<String>,
 }
 
@@ -36,10 +37,10 @@ impl fmt::Display for ResumeHint {
     }
 }
 
-/// The current effect of an interruption.
+/// What morpheus does if Ctrl-C or SIGTERM arrives now.
 #[derive(Debug, Clone, Default)]
 enum InterruptEffect {
-    /// Nothing would be left behind.
+    /// An interruption would leave nothing behind, so no resume hint is printed.
     #[default]
     NoHint,
     Hint(ResumeHint),
@@ -55,7 +56,7 @@ pub struct InterruptState {
 }
 
 impl InterruptState {
-    /// Creates the state for a process with this command line.
+    /// Creates the Ctrl-C handling state for a process with this command line.
     pub fn new(args: Vec<String>) -> Self {
         Self { effect: Arc::default(), args: args.into() }
     }

@@ -31,19 +31,19 @@ const CLEAR_SCREEN: &str = "\u{1b}[H\u{1b}[2J";
 /// The output of a command.
 #[derive(Debug, Clone)]
 pub struct CommandOutput {
-    /// The result for `--json`. Null means that the output has already been streamed.
+    /// The command's result for `--json`. Null means that the output has already been streamed.
     pub json: Value,
-    /// The result as text, which may be empty.
+    /// The command's result as text, which may be empty.
     pub text: String,
-    /// An error that accompanies the result and determines the exit code. The JSON includes it only if its format has a
-    /// field for it.
+    /// An error that accompanies the command's result and determines the exit code. The JSON includes it only if its
+    /// format has a field for it.
     pub error: Option<CliError>,
     /// Whether to print JSON even if it was not requested.
     pub always_json: bool,
 }
 
 impl CommandOutput {
-    /// Creates a successful output.
+    /// Creates the output of a command that succeeded.
     pub fn new(json: impl Into<Value>, text: impl Into<String>) -> Self {
         Self { json: json.into(), text: text.into(), error: None, always_json: false }
     }
@@ -62,16 +62,16 @@ pub struct Ui {
     /// Whether debug log lines share stderr, which rules out spinners.
     verbose: bool,
     stderr_is_terminal: bool,
-    /// Whether full-screen drawing is allowed.
+    /// Whether full-screen drawing on the terminal is allowed.
     allows_full_screen: bool,
     colours: ColourSupport,
     spinners: SharedSpinners,
     interrupt_state: InterruptState,
-    /// The terminal settings at startup.
+    /// The terminal settings at startup, which are restored after an interruption.
     initial_termios: Option<Termios>,
 }
 
-/// Colour support of each output stream.
+/// Whether stdout and stderr each support colour.
 #[derive(Debug, Clone, Copy)]
 struct ColourSupport {
     stdout: bool,
@@ -79,8 +79,8 @@ struct ColourSupport {
 }
 
 impl Ui {
-    /// Configures the interface from the global options, the environment and the terminal. `args` is the full command
-    /// line.
+    /// Configures the terminal user interface from the global options, the environment and the terminal. `args` is the
+    /// full command line.
     pub fn new(global: &GlobalArgs, env: &Environment, args: impl IntoIterator<Item = OsString>) -> Self {
         let args = args.into_iter().map(|arg| arg.to_string_lossy().into_owned());
         let format = global.output_format();
@@ -116,7 +116,7 @@ impl Ui {
         matches!(self.format, OutputFormat::Json | OutputFormat::Yaml)
     }
 
-    /// Returns whether wide output was requested.
+    /// Returns whether wide table output (`-o wide`) was requested.
     pub fn is_wide(&self) -> bool {
         self.format == OutputFormat::Wide
     }
@@ -129,7 +129,7 @@ impl Ui {
         }
     }
 
-    /// Serializes one item of a stream, as a YAML document or as a line of JSON.
+    /// Serializes one item of streamed output, as a YAML document or as a line of JSON.
     fn serialize_stream_item(&self, value: &Value) -> String {
         match self.format {
             OutputFormat::Yaml => format!("---\n{}", self.serialize(value)),
@@ -269,7 +269,7 @@ impl Ui {
         }
     }
 
-    /// Prints one line of a stream, such as a log. Returns `false` if the reader has closed the pipe.
+    /// Prints one line of streamed output, such as a log. Returns `false` if the reader has closed the pipe.
     pub fn print_stream_item(&self, json: &Value, text: &str) -> Result<bool, CliError> {
         match self.is_machine_readable() {
             true => print_stdout(&self.serialize_stream_item(json)),
@@ -277,8 +277,8 @@ impl Ui {
         }
     }
 
-    /// Prints a result in place of the previous one, or below it if stdout is not a terminal. Returns `false` if the
-    /// reader has closed the pipe.
+    /// Prints a command's result in place of the previous one, or below it if stdout is not a terminal. Returns `false`
+    /// if the reader has closed the pipe.
     pub fn redraw_result(&self, output: &CommandOutput) -> Result<bool, CliError> {
         if self.is_machine_readable() {
             return print_stdout(&self.serialize_stream_item(&output.json));
@@ -290,7 +290,7 @@ impl Ui {
         print_stdout(&format!("{clear}{text}{}", error.unwrap_or_default()))
     }
 
-    /// Prints a result and returns the exit code. A write error is a failure, even if the command succeeded.
+    /// Prints a command's result and returns the exit code. A write error is a failure, even if the command succeeded.
     pub fn print_result(&self, output: &CommandOutput) -> ExitCode {
         let write_result = if output.json.is_null() {
             // The output has already been streamed.

@@ -11,7 +11,7 @@ use crate::sanitize;
 use crate::ui::interrupt::{InterruptState, ResumeHint};
 use crate::ui::print_stderr;
 
-/// The label of the line that counts the ready nodes.
+/// The label of the progress line that counts the ready nodes.
 const SUMMARY_LABEL: &str = "nodes";
 
 /// A progress reporter with one line per node.
@@ -38,7 +38,7 @@ pub(crate) struct ProgressBars {
 }
 
 impl ProgressReporter {
-    /// Returns a reporter that prints nothing.
+    /// Returns a progress reporter that prints nothing.
     pub fn silent() -> Self {
         Self::with_mode(ProgressMode::Silent, InterruptState::default())
     }
@@ -65,13 +65,13 @@ impl ProgressReporter {
         self.interrupt_state.set_resume_hint(hint);
     }
 
-    /// Sets the resume hint and returns the reporter, for use at construction.
+    /// Sets the hint to print if the command is interrupted, and returns the progress reporter for chaining.
     pub fn with_resume_hint(self, hint: ResumeHint) -> Self {
         self.set_resume_hint(hint);
         self
     }
 
-    /// Returns the command line that resumes the work. See [`InterruptState::resume_command`].
+    /// Returns the command line that resumes the work after an interruption. See [`InterruptState::resume_command`].
     pub fn resume_command(&self, extra_options: &[(&str, &str)]) -> String {
         self.interrupt_state.resume_command(extra_options)
     }

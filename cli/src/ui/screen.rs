@@ -26,7 +26,7 @@ impl FullScreen {
         Ok(Some((screen, KeyStream(EventStream::new()))))
     }
 
-    /// Draws a frame. Only the cells that have changed are written.
+    /// Draws a frame on the terminal. Only the cells that have changed are written.
     ///
     /// # Errors
     /// Returns a [`CliError`] if writing to the terminal fails.

@@ -43,9 +43,10 @@ use super::location::WebDavLocation;
 use super::propfind::{self, ListingError};
 use super::status::{HttpStatusError, error_kind, is_success};
 
-/// Name prefix of directories that were moved away for deletion. Later lease holders clean up any leftovers.
+/// Name prefix of WebDAV directories that were moved away for deletion. Later holders of the registry lease clean up
+/// any leftovers.
 pub(super) const TRASH_PREFIX: &str = ".registry.gone.";
-/// Name of the lease directory. Its contents are deleted with it.
+/// Name of the directory that acts as the registry's write lease. Its contents are deleted with it.
 const LEASE_DIR: &str = ".registry.lease";
 /// An ETag that matches no file.
 const UNMATCHABLE_ETAG: &str = "\"no-such-etag\"";
@@ -56,21 +57,21 @@ type HttpHeader = (&'static str, String);
 pub struct WebDavBackend {
     location: WebDavLocation,
     http: Box<dyn HttpTransport>,
-    /// Whether the server has ever responded.
+    /// Whether the WebDAV server has ever responded.
     has_responded: AtomicBool,
-    /// Whether the server honours `If-Match`, once that has been tested.
+    /// Whether the WebDAV server honours `If-Match`, once that has been tested.
     if_match_support: OnceLock<bool>,
-    /// Whether the server has passed the conformance check.
+    /// Whether the WebDAV server has passed the check that it can safely hold the registry.
     pub(super) passed_conformance: AtomicBool,
     /// Whether MKCOL succeeds on an existing directory. This indicates rclone, which may serve stale listings for
     /// minutes.
     pub(super) may_serve_stale_listings: AtomicBool,
-    /// Number of consecutive conformance checks in which the server rejected a step.
+    /// Number of consecutive conformance checks in which the WebDAV server rejected a test request.
     pub(super) conformance_failures: AtomicU32,
 }
 
 impl WebDavBackend {
-    /// Creates the backend for the directory of `location`, without sending any request.
+    /// Creates the WebDAV registry backend for the directory of `location`, without sending any request.
     pub fn new(location: WebDavLocation, http: Box<dyn HttpTransport>) -> Self {
         let [has_responded, passed_conformance, may_serve_stale_listings] =
             [const { AtomicBool::new(false) }; 3];
@@ -85,17 +86,17 @@ impl WebDavBackend {
         }
     }
 
-    /// Returns the backend's location.
+    /// Returns the registry's WebDAV URL.
     pub fn location(&self) -> &WebDavLocation {
         &self.location
     }
 
-    /// Creates the directory at `url`.
+    /// Creates a WebDAV directory at `url`.
     pub(super) fn mkcol(&self, url: &Url) -> Result<(), BackendError> {
         self.send_checked(BackendOp::Mkdir, "MKCOL", url, &[], &[]).map(drop)
     }
 
-    /// Sends one request and returns the response, whatever its status.
+    /// Sends one WebDAV request and returns the response, whatever its status.
     fn send(
         &self,
         op: BackendOp,
@@ -138,7 +139,7 @@ impl WebDavBackend {
         Ok(())
     }
 
-    /// Sends a request and turns an unsuccessful status into an error.
+    /// Sends a WebDAV request and turns an unsuccessful status into an error.
     fn send_checked(
         &self,
         op: BackendOp,
@@ -172,7 +173,8 @@ impl WebDavBackend {
         self.send_checked(op, "PUT", &self.location.url(path), &headers, bytes).map(drop)
     }
 
-    /// Moves a file. rclone responds with 403 if the source is missing, which is mapped to "not found".
+    /// Moves a file on the WebDAV server. rclone responds with 403 if the source is missing, which is mapped to "not
+    /// found".
     fn move_file(
         &self,
         op: BackendOp,
@@ -189,8 +191,9 @@ impl WebDavBackend {
         }
     }
 
-    /// Moves a directory to an unused name. If a server that passed the conformance check rejects the move, the outcome
-    /// is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone: 403).
+    /// Moves a WebDAV directory to an unused name. If a server that passed the conformance check rejects the move, the
+    /// outcome is ambiguous. It either raced with another client (nginx: 405) or has a stale directory cache (rclone:
+    /// 403).
     pub(super) fn rename_dir(&self, op: BackendOp, from: &str, to: &str) -> Result<(), BackendError> {
         let move_result = self.send_move(op, &self.location.dir_url(from), &self.location.dir_url(to), "F");
         move_result.map_err(|err| match err.kind {
@@ -203,8 +206,8 @@ impl WebDavBackend {
         })
     }
 
-    /// Confirms that a file reported as missing is really absent, on a server with a stale cache. It briefly creates a
-    /// directory at `path`, which fails if a file is there.
+    /// Confirms that a file reported as missing is really absent, on a WebDAV server with a stale cache. It briefly
+    /// creates a directory at `path`, which fails if a file is there.
     fn confirm_absent(&self, path: &str) -> Result<(), BackendError> {
         if !self.may_serve_stale_listings.load(Ordering::Relaxed) {
             return Ok(());
@@ -263,12 +266,13 @@ impl WebDavBackend {
         BackendError { op, path: url.to_string(), kind, source: err.into() }
     }
 
-    /// Returns whether the server honours `If-Match`. The result is `false` until the first update has tested it.
+    /// Returns whether the WebDAV server honours `If-Match`. The result is `false` until the first registry update has
+    /// tested it.
     pub fn supports_if_match(&self) -> bool {
         self.if_match_support.get().copied().unwrap_or_default()
     }
 
-    /// Returns whether the server honours `If-Match`. The first call tests this on the file at `path`, which is
+    /// Returns whether the WebDAV server honours `If-Match`. The first call tests this on the file at `path`, which is
     /// overwritten with `bytes` if the server ignores the header.
     pub(super) fn if_match_support(&self, path: &str, bytes: &[u8]) -> Result<bool, BackendError> {
         if let Some(is_supported) = self.if_match_support.get() {
@@ -288,7 +292,7 @@ impl WebDavBackend {
         Ok(*self.if_match_support.get_or_init(|| is_supported))
     }
 
-    /// Returns the precondition header under which `publish` may replace its target.
+    /// Returns the HTTP precondition header under which `publish` may replace its target file on the WebDAV server.
     fn publish_precondition(&self, publish: &PublishRequest<'_>) -> Result<Option<HttpHeader>, BackendError> {
         let base = match publish.base {
             CommitBase::Absent => return Ok(Some(("If-None-Match", "*".to_owned()))),
@@ -323,7 +327,7 @@ impl WebDavBackend {
         Err(BackendError { op: BackendOp::Publish, path, kind: BackendErrorKind::Changed, source })
     }
 
-    /// Removes a directory recursively if `should_remove` accepts its listing. The listing is checked before the
+    /// Removes a WebDAV directory recursively if `should_remove` accepts its listing. The listing is checked before the
     /// directory is moved to a private name, and again afterwards.
     fn remove_dir_if(
         &self,
@@ -354,7 +358,8 @@ impl WebDavBackend {
             if let Err(err) = self.rename_dir(BackendOp::Rmdir, &private_name, path) {
                 // A third client has taken the name. The displaced owner will find its directory gone and start over,
                 // so it can be deleted.
-                tracing::info!(%err, "failed to restore a directory that another client had written to");
+                tracing::info!(%err, "failed to move back a WebDAV directory whose deletion was cancelled because another client \
+                     had written to it");
                 self.delete_private_dir(&private_name);
             }
             return not_empty_error();
@@ -363,7 +368,8 @@ impl WebDavBackend {
         Ok(())
     }
 
-    /// Deletes a directory that already has a private name. A failure only leaves it for a later cleanup.
+    /// Deletes a WebDAV directory that was already moved to a name that only this client uses. A failure only leaves it
+    /// for a later cleanup.
     pub(super) fn delete_private_dir(&self, private_name: &str) {
         let url = self.location.dir_url(private_name);
         match self.send_checked(BackendOp::Rmdir, "DELETE", &url, &[], &[]) {
@@ -383,8 +389,8 @@ impl Backend for WebDavBackend {
         self.location.url(path).to_string()
     }
 
-    /// Reads a file. A truncated body is an error here, and a body cut to an older file's length fails to parse. The
-    /// read is retried in both cases.
+    /// Reads a file over WebDAV. A truncated body is an error here, and a body cut to an older file's length fails to
+    /// parse. The read is retried in both cases.
     fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError> {
         let response =
             self.send_checked(BackendOp::Read, "GET", &self.location.url(path), &no_cache_headers(), &[])?;
@@ -468,7 +474,8 @@ impl Backend for WebDavBackend {
         propfind::parse_modified(&xml, &url).map_err(|err| self.listing_error(BackendOp::Modified, &url, err))
     }
 
-    /// Writes the bytes to the staging file, which proves that there is space. Publishing sends them again with PUT.
+    /// Writes a registry update to a staging file, which proves that the share has space. Publishing sends the bytes
+    /// again with PUT.
     fn stage(&self, path: &str, bytes: &[u8]) -> Result<(), BackendError> {
         if self.if_match_support(path, bytes)? {
             return self.put(BackendOp::Stage, path, Some(("If-Match", "*".to_owned())), bytes);
@@ -494,7 +501,7 @@ impl Backend for WebDavBackend {
     }
 }
 
-/// Returns the headers that bypass caches.
+/// Returns the HTTP headers that bypass caches.
 fn no_cache_headers() -> Vec<HttpHeader> {
     vec![("Cache-Control", "no-cache".to_owned())]
 }

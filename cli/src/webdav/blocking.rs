@@ -9,7 +9,8 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-/// Handle to the runtime thread, which exits when this is dropped.
+/// Handle to the thread that runs async WebDAV requests for blocking callers. The thread exits when the handle is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct BlockingRuntime {
     handle: Handle,
@@ -28,7 +29,8 @@ impl BlockingRuntime {
         Ok(Self { handle, _shutdown: shutdown_tx })
     }
 
-    /// Runs `future` to completion. Returns `None` if it panicked or the thread has exited.
+    /// Runs `future` to completion on the WebDAV client's runtime thread. Returns `None` if it panicked or the thread
+    /// has exited.
     pub(super) fn block_on<T: Send + 'static>(
         &self,
         future: impl Future<Output = T> + Send + 'static,

@@ -10,15 +10,15 @@ use forest_core::registry::{Backend as _, BackendError, BackendErrorKind, Backen
 use super::backend::{TRASH_PREFIX, WebDavBackend};
 use super::status::HttpStatusError;
 
-/// Number of consecutive checks with a rejected step after which the failure is considered permanent. With the delays
-/// between attempts, this takes several seconds.
+/// Number of consecutive WebDAV conformance checks with a rejected request after which the failure is considered
+/// permanent. With the delays between attempts, this takes several seconds.
 const FAILURE_THRESHOLD: u32 = 12;
 
-/// Error message for a stale directory cache, which rclone has with its default options.
+/// Error message for a WebDAV server's stale directory cache, which rclone has with its default options.
 pub(super) const STALE_CACHE_MESSAGE: &str =
     "the WebDAV server serves stale directory listings (for rclone, serve with --dir-cache-time 0s)";
 
-/// Runs the conformance check unless it has already passed.
+/// Checks that the WebDAV server can safely hold the registry, unless the check has already passed.
 pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), BackendError> {
     if backend.passed_conformance.load(Ordering::Relaxed) {
         return Ok(());
@@ -39,7 +39,8 @@ pub(super) fn check_once(backend: &WebDavBackend) -> Result<(), BackendError> {
     }
 }
 
-/// Classifies a failed check. A reachable server that keeps rejecting a step for seconds is declared unsuitable.
+/// Classifies a failed WebDAV conformance check. A reachable server that keeps rejecting a test request for seconds is
+/// declared unsuitable.
 fn classify_failure(backend: &WebDavBackend, err: BackendError) -> BackendError {
     let is_rejection = err.kind == BackendErrorKind::Ambiguous && err.source.is::<HttpStatusError>();
     if !is_rejection || backend.list("").is_err() {
@@ -54,7 +55,7 @@ fn classify_failure(backend: &WebDavBackend, err: BackendError) -> BackendError 
     BackendError { kind, ..err }
 }
 
-/// Checks that a directory can be moved to an unused name but not onto an existing one.
+/// Checks that a directory on the WebDAV server can be moved to an unused name but not onto an existing one.
 fn check_exclusive_move(backend: &WebDavBackend, first: &str, second: &str) -> Result<(), BackendError> {
     create_dir_with_file(backend, first, "one")?;
     backend.move_dir(first, second, "one")?;
@@ -78,7 +79,7 @@ fn create_dir_with_file(backend: &WebDavBackend, dir: &str, name: &str) -> Resul
     backend.write_new(&format!("{dir}/{name}"), b"")
 }
 
-/// Checks that a read returns the contents that were last written to a file.
+/// Checks that a read from the WebDAV server returns the contents that were last written to a file.
 fn check_read_after_write(backend: &WebDavBackend, path: &str) -> Result<(), BackendError> {
     backend.if_match_support(path, b"1")?;
     let expected: &[u8] = b"second write";

@@ -5,7 +5,7 @@ use url::Url;
 
 use super::backend::WebDavBackend;
 
-/// Creates the backend's directory and any missing parents. Existing directories are left unchanged.
+/// Creates the registry's WebDAV directory and any missing parents. Existing directories are left unchanged.
 ///
 /// # Errors
 /// Returns a [`BackendError`] if the server rejects a request or a file occupies the path.

@@ -5,7 +5,7 @@ use forest_core::registry::VersionTag;
 
 use super::http::HttpResponse;
 
-/// The validators of a file in one response.
+/// The `ETag` and `Last-Modified` values of a file in one HTTP response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct HttpValidators {
     etag: Option<String>,
@@ -17,8 +17,8 @@ impl HttpValidators {
         Self { etag: response.etag.clone(), last_modified: response.last_modified.clone() }
     }
 
-    /// Encodes the validators as the tag that the update algorithm carries from read to commit. A newline separates
-    /// them because header values cannot contain one.
+    /// Encodes `ETag` and `Last-Modified` as the version tag that a registry update carries from read to commit. A
+    /// newline separates them because header values cannot contain one.
     pub(super) fn to_tag(&self) -> VersionTag {
         let text = |part: &Option<String>| part.clone().unwrap_or_default();
         VersionTag(
@@ -40,8 +40,8 @@ impl HttpValidators {
         etag.or_else(|| Some(("If-Unmodified-Since", self.last_modified.clone()?)))
     }
 
-    /// Returns whether both describe the same version. The weak prefix is ignored because a weak ETag becomes strong
-    /// over time.
+    /// Returns whether two sets of HTTP validators describe the same version of a file. The weak prefix is ignored
+    /// because a weak ETag becomes strong over time.
     pub(super) fn is_same_version(&self, other: &Self) -> bool {
         let opaque = |validators: &Self| {
             validators.etag.as_deref().map(|etag| etag.trim_start_matches("W/").to_owned())

@@ -18,11 +18,12 @@ use super::blocking::BlockingRuntime;
 use super::location::WebDavLocation;
 use crate::error::{CliError, format_error_chain};
 
-/// Timeout for a whole request. It is much shorter than the age at which a lease is considered abandoned.
+/// Timeout for a whole WebDAV request. It is much shorter than the age at which the registry lease is considered
+/// abandoned.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum size of a listing in bytes, enough for about 8,000 files.
+/// Maximum size of a WebDAV directory listing in bytes, enough for about 8,000 files.
 const MAX_LISTING_BYTES: u64 = 4 << 20;
 /// Idle timeout of pooled connections. Many servers close idle connections after five seconds, and a request must not
 /// race with that.
@@ -31,10 +32,10 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// An HTTP request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HttpRequest {
-    /// Method, such as `GET` or `MKCOL`.
+    /// HTTP method, such as `GET` or `MKCOL`.
     pub method: &'static str,
     pub url: Url,
-    /// Headers, excluding authentication.
+    /// HTTP request headers, excluding authentication.
     pub headers: Vec<(&'static str, String)>,
     pub body: Vec<u8>,
 }
@@ -84,14 +85,14 @@ pub enum HttpError {
     /// The request may have been sent, and it is unknown whether it took effect.
     #[error("no response: {0}")]
     NoResponse(String),
-    /// The response is too large. Holds its size and the limit, in bytes.
+    /// The HTTP response is too large. Holds its size and the limit, in bytes.
     #[error("the response of {0} bytes exceeds the limit of {1} bytes")]
     ResponseTooLarge(u64, u64),
 }
 
 impl HttpError {
-    /// Returns the backend error kind. `has_responded` is whether the server has responded before, in which case a
-    /// connection failure is treated as transient.
+    /// Returns the registry backend's error kind for an HTTP failure. `has_responded` is whether the server has
+    /// responded before, in which case a connection failure is treated as transient.
     pub fn kind(&self, has_responded: bool) -> BackendErrorKind {
         match self {
             Self::ResponseTooLarge(..) => BackendErrorKind::TooLarge,
@@ -106,7 +107,7 @@ impl HttpError {
 #[derive(Clone)]
 pub struct WebDavCredentials {
     pub username: String,
-    /// The password. It is sent only over TLS or to a loopback address.
+    /// The WebDAV password. It is sent only over TLS or to a loopback address.
     pub password: Secret,
 }
 
@@ -116,7 +117,7 @@ impl fmt::Debug for WebDavCredentials {
     }
 }
 
-/// The real transport: HTTP/1.1 with basic authentication, without redirects or retries.
+/// The production WebDAV transport: HTTP/1.1 with basic authentication, without redirects or retries.
 #[derive(Debug)]
 pub struct WebDavClient {
     runtime: BlockingRuntime,
@@ -125,7 +126,7 @@ pub struct WebDavClient {
 }
 
 impl WebDavClient {
-    /// Creates a client for the server of `location`. The process's TLS provider must already be installed.
+    /// Creates a WebDAV client for the server of `location`. The process's TLS provider must already be installed.
     ///
     /// # Errors
     /// Returns a [`CliError`] if TLS cannot be initialized or the thread cannot be started.
@@ -204,7 +205,7 @@ async fn send_and_read(request: reqwest::RequestBuilder, max_bytes: u64) -> Resu
     Ok(result)
 }
 
-/// Classifies a client error by its root cause. The rest of the error chain adds little besides the URL.
+/// Classifies an HTTP client error by its root cause. The rest of the error chain adds little besides the URL.
 fn classify_error(err: &reqwest::Error) -> HttpError {
     let mut causes = Vec::new();
     let mut tls = None;

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use percent_encoding::percent_decode_str;
 use url::{Host, Url};
 
-/// The validated URL of a document.
+/// The validated WebDAV URL of the registry file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebDavLocation {
-    /// URL of the directory, with a trailing slash.
+    /// URL of the registry's WebDAV directory, with a trailing slash.
     dir: Url,
     file: String,
 }
@@ -17,16 +17,16 @@ pub struct WebDavLocation {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{problem}")]
 pub struct InvalidLocationError {
-    /// Description of the problem. It omits the URL, which may contain a password.
+    /// Description of what is wrong with the registry URL. It omits the URL, which may contain a password.
     pub problem: &'static str,
-    /// Suggested correction.
+    /// Suggested correction of an invalid registry URL.
     pub remedy: &'static str,
 }
 
 const URL_FORMAT_HINT: &str = "use the form https://HOST/DIRECTORY/registry.json";
 
 impl WebDavLocation {
-    /// Parses and validates the document's URL.
+    /// Parses and validates the WebDAV URL of the registry file.
     ///
     /// # Errors
     /// Returns an [`InvalidLocationError`] if the text is not the URL of a JSON file, contains credentials, or uses
@@ -34,24 +34,24 @@ impl WebDavLocation {
     pub fn parse(text: &str) -> Result<Self, InvalidLocationError> {
         let reject = |problem, remedy| Err(InvalidLocationError { problem, remedy });
         let Ok(mut dir) = Url::parse(text) else {
-            return reject("is not a valid URL", URL_FORMAT_HINT);
+            return reject("the value is not a valid URL", URL_FORMAT_HINT);
         };
         if !matches!(dir.scheme(), "https" | "http") {
-            return reject("is not an https URL", URL_FORMAT_HINT);
+            return reject("the value is not an https URL", URL_FORMAT_HINT);
         }
         if !dir.username().is_empty() || dir.password().is_some() {
-            let remedy = "remove them from the URL, and set registry.username and registry.password";
-            return reject("contains a user name or a password, which would end up in logs", remedy);
+            let remedy = "remove the credentials from the URL, and set registry.username and registry.password";
+            return reject("the URL contains a user name or a password, which would end up in logs", remedy);
         }
         if dir.scheme() == "http" && !is_loopback(&dir) {
-            return reject("would send the password without TLS", "use https://");
+            return reject("the URL would send the password without TLS", "use https://");
         }
         if dir.query().is_some() || dir.fragment().is_some() {
-            return reject("must not contain a `?` or a `#`", URL_FORMAT_HINT);
+            return reject("the URL must not contain a `?` or a `#`", URL_FORMAT_HINT);
         }
         let file = dir.path_segments().and_then(|mut parts| parts.next_back()).map(percent_decode);
         let Some(file) = file.filter(|file| file.len() > ".json".len() && file.ends_with(".json")) else {
-            return reject("does not end in a JSON file name such as registry.json", URL_FORMAT_HINT);
+            return reject("the URL does not end in a JSON file name such as registry.json", URL_FORMAT_HINT);
         };
         if let Ok(mut parts) = dir.path_segments_mut() {
             parts.pop().push("");
@@ -67,7 +67,7 @@ impl WebDavLocation {
         &self.dir
     }
 
-    /// Returns the decoded segments of the directory's path, outermost first.
+    /// Returns the decoded segments of the path of the registry's WebDAV directory, outermost first.
     pub fn dir_segments(&self) -> Vec<String> {
         decoded_segments(&self.dir)
     }
@@ -76,12 +76,13 @@ impl WebDavLocation {
         self.dir.host_str().unwrap_or_default()
     }
 
-    /// Returns whether the host is a loopback address.
+    /// Returns whether the WebDAV host is a loopback address.
     pub fn is_local(&self) -> bool {
         is_loopback(&self.dir)
     }
 
-    /// Returns the URL of a file, given its path relative to the directory. The empty path is the directory itself.
+    /// Returns the URL of a file, given its path relative to the registry's WebDAV directory. The empty path is the
+    /// directory itself.
     pub fn url(&self, path: &str) -> Url {
         let mut url = self.dir.clone();
         if let Ok(mut parts) = url.path_segments_mut() {

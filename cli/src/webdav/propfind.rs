@@ -16,28 +16,28 @@ pub const PROPFIND_BODY: &str = "<?xml version=\"1.0\" encoding=\"utf-8\"?><prop
 
 /// Maximum length of a URL-encoded path, in bytes.
 const MAX_PATH_BYTES: usize = 16 << 10;
-/// Limits on the length of a tag in bytes and on the nesting depth. Real servers need a few hundred bytes and six
-/// levels.
+/// Limits on the length of an XML tag in a WebDAV listing, in bytes, and on the nesting depth. Real servers need a few
+/// hundred bytes and six levels.
 const MAX_TAG_BYTES: usize = 2048;
 const MAX_XML_DEPTH: u32 = 32;
 
-/// Reason why a response is not a usable listing.
+/// Reason why a WebDAV PROPFIND response is not a usable directory listing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ListingError {
-    /// The XML is malformed, truncated or exceeds a limit.
+    /// The XML of a WebDAV listing is malformed, truncated or exceeds a limit.
     #[error("failed to parse the server's directory listing: {0}")]
     Xml(String),
-    /// The listing does not include the requested resource.
+    /// The WebDAV listing does not include the requested resource.
     #[error("the server's directory listing does not include the requested path")]
     ResourceMissing,
     #[error("the path is a file, not a directory")]
     NotADirectory,
-    /// The listing has no modification time for the resource.
-    #[error("the server did not report a modification time")]
+    /// The WebDAV listing has no modification time for the requested file or directory.
+    #[error("the WebDAV server did not report the file's modification time")]
     NoModificationTime,
 }
 
-/// One `<response>`.
+/// One `<response>` element of a WebDAV listing, which describes a file or directory.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct ListingEntry {
     segments: Vec<String>,
@@ -94,7 +94,7 @@ fn parse_entries(xml: &[u8], base: &Url) -> Result<Vec<ListingEntry>, ListingErr
             Event::Start(start) | Event::Empty(start)
                 if nesting > MAX_XML_DEPTH || start.len() > MAX_TAG_BYTES =>
             {
-                return Err(xml_error(&"a tag is too long or nested too deeply"));
+                return Err(xml_error(&"an XML tag is too long or nested too deeply"));
             }
             Event::Start(start) | Event::Empty(start) => {
                 content.clear();

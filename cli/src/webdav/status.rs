@@ -4,7 +4,7 @@ use forest_core::registry::{BackendErrorKind, BackendOp};
 
 use super::http::HttpResponse;
 
-/// Error for an unsuccessful response. Its message includes a remedy.
+/// Error for an unsuccessful WebDAV response. Its message includes a remedy.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the server returned HTTP {status}{}", status_explanation(*.status, .method, .location.as_deref()))]
 pub struct HttpStatusError {
@@ -19,13 +19,13 @@ impl HttpStatusError {
     }
 }
 
-/// Returns whether the status means that the request succeeded completely.
+/// Returns whether an HTTP status means that the request succeeded completely.
 pub fn is_success(status: u16) -> bool {
     // 207 is the response to a DELETE or MOVE that partly failed.
     (200..300).contains(&status) && status != 207
 }
 
-/// Returns the error kind that an unsuccessful status means for `op`.
+/// Returns the registry backend's error kind for an unsuccessful HTTP status of the operation `op`.
 pub fn error_kind(op: BackendOp, status: u16) -> BackendErrorKind {
     match (status, op) {
         (401 | 407, _) => BackendErrorKind::Unauthorized,
@@ -46,7 +46,7 @@ pub fn error_kind(op: BackendOp, status: u16) -> BackendErrorKind {
     }
 }
 
-/// Returns the explanation and remedy for a status, as a suffix for the error message.
+/// Returns the explanation and remedy for a WebDAV server's HTTP status, as a suffix for the error message.
 fn status_explanation(status: u16, method: &str, location: Option<&str>) -> String {
     match (status, location) {
         (300..400, Some(target)) => {

@@ -19,11 +19,12 @@ use super::http::WebDavCredentials;
 use super::location::WebDavLocation;
 use crate::error::{CliError, format_error_chain};
 
-/// Timeout for connecting, and for requests without a body.
+/// Timeout for connecting to the WebDAV server, and for requests without a body.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Base timeout of an upload, regardless of its size.
 const BASE_UPLOAD_TIMEOUT: Duration = Duration::from_secs(120);
-/// Slowest supported upload rate in bytes per second, from which the rest of the timeout is calculated.
+/// Slowest supported upload rate in bytes per second, from which the size-dependent part of an upload's timeout is
+/// calculated.
 const MIN_UPLOAD_BYTES_PER_SEC: u64 = 20_000;
 /// Size of an upload chunk, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -40,7 +41,8 @@ pub struct ArtifactStore {
 }
 
 impl ArtifactStore {
-    /// Creates a client for the directory of `location`. The process's TLS provider must already be installed.
+    /// Creates a WebDAV upload client for the directory of `location`. The process's TLS provider must already be
+    /// installed.
     pub fn new(location: WebDavLocation, credentials: WebDavCredentials) -> Result<Self, CliError> {
         let builder =
             reqwest::Client::builder().redirect(Policy::none()).http1_only().connect_timeout(REQUEST_TIMEOUT);
@@ -54,7 +56,7 @@ impl ArtifactStore {
         Ok(Self { location, credentials, client })
     }
 
-    /// Returns the URL of a file.
+    /// Returns the WebDAV URL of a file on the share.
     pub fn url(&self, path: &str) -> Url {
         self.location.url(path)
     }
@@ -141,7 +143,8 @@ impl ArtifactStore {
         Ok(())
     }
 
-    /// Moves the upload into place. Also succeeds if another client has uploaded the same file in the meantime.
+    /// Moves an uploaded file from its temporary name to its final one. Also succeeds if another client has uploaded
+    /// the same file in the meantime.
     async fn move_into_place(&self, from: &str, to: &str) -> Result<(), CliError> {
         let method = Method::from_bytes(b"MOVE").unwrap_or_default();
         let request = self.request(method, &self.location.url(from)).timeout(REQUEST_TIMEOUT);

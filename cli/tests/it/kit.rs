@@ -10,7 +10,7 @@ use rustix::pty::{OpenptFlags, ioctl_tiocgptpeer, openpt, unlockpt};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A generous timeout that only detects hangs.
+/// A generous timeout that only detects hangs in a test.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A temporary home directory. Dropping it kills the processes that use it.
@@ -77,7 +77,7 @@ impl TempHome {
         CapturedOutput::from_output(&self.command(arguments).output().expect("failed to run morpheus"))
     }
 
-    /// Builds a `plant local` command with the fake binaries and these additional arguments.
+    /// Builds a `plant local` command with the fake agent and nats-server binaries and these additional arguments.
     pub(crate) fn plant_command(&self, arguments: &[&str]) -> Command {
         let engine = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fake-nats-server");
         let mut command = self.command(&["plant", "local", "--engine-binary", engine, "--agent-binary"]);
@@ -119,7 +119,7 @@ impl TempHome {
         serde_json::from_str(&text).expect("registry.json must always be valid JSON")
     }
 
-    /// Asserts that no process, directory, record, entry or lock file of `forest` remains.
+    /// Asserts that no process, directory, forest record, registry entry or lock file of `forest` remains.
     pub(crate) fn assert_forest_removed(&self, forest: &str) {
         assert_eq!(self.pids_using(&format!("forests/{forest}")), [0; 0]);
         assert!(!self.state_dir().join("forests").join(forest).exists());

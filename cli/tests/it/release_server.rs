@@ -10,14 +10,14 @@ use flate2::write::GzEncoder;
 use forest_core::binary::Sha256;
 use morpheus::nats_release::DEFAULT_VERSION;
 
-/// The contents of the binary in a valid archive.
+/// The contents of the nats-server binary in a valid release archive.
 pub(crate) const SERVER_BINARY: &[u8] = include_bytes!("../fake-nats-server");
 
-/// The server's response for one path.
+/// The fake release download server's response for one path.
 #[derive(Clone)]
 pub(crate) enum CannedResponse {
     File(Vec<u8>),
-    /// Announces the whole file, but closes the connection after half of it.
+    /// A response that announces the whole file, but closes the connection after half of it.
     Interrupted(Vec<u8>),
     Redirect(String),
 }
@@ -34,7 +34,7 @@ pub(crate) struct ReleaseServer {
 }
 
 impl ReleaseServer {
-    /// Starts a server with a valid release for this machine's architecture.
+    /// Starts a fake download server with a valid nats-server release for this machine's architecture.
     pub(crate) fn start() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a free port");
         let base_url = format!(
@@ -56,7 +56,7 @@ impl ReleaseServer {
         self.state.lock().expect("the server state lock is poisoned").request_count
     }
 
-    /// Serves `archive` with a matching checksum.
+    /// Serves the release archive `archive` with a matching checksum.
     pub(crate) fn publish(&self, archive: &[u8]) {
         let checksums = format!(
             "{}  nats-server-v{DEFAULT_VERSION}-darwin-arm64.tar.gz\n{}  {}\n",
@@ -78,7 +78,7 @@ impl ReleaseServer {
     }
 }
 
-/// Returns the file name of the archive for this machine's architecture.
+/// Returns the file name of the nats-server release archive for this machine's architecture.
 pub(crate) fn archive_name() -> String {
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     format!("nats-server-v{DEFAULT_VERSION}-linux-{architecture}.tar.gz")

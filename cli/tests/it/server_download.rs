@@ -14,7 +14,7 @@ use crate::release_server::{
 
 const OLD_SERVER: &[u8] = b"#!/bin/sh\necho nats-server: v2.9.10\n";
 
-/// A home directory whose `bin` is the only directory in PATH, and a release server.
+/// A home directory whose `bin` is the only directory in PATH, and a fake server for nats-server release downloads.
 struct DownloadFixture {
     home: TempHome,
     releases: ReleaseServer,

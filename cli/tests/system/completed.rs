@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use crate::kit::TempHome;
 
-/// Returns the completions for the last of these words, excluding options.
+/// Returns the shell completions for the last of the command line `words`, excluding options.
 fn completions(home: &TempHome, words: &[&str]) -> Vec<String> {
     let dir = Path::new(env!("CARGO_BIN_EXE_morpheus"))
         .parent()

@@ -27,7 +27,7 @@ struct WriteFileEntry {
     content: String,
 }
 
-/// Serves one request. Returns the URL and a thread that yields the request's Basic credentials.
+/// Serves one HTTP request. Returns the URL and a thread that yields the request's Basic credentials.
 fn serve_once(status: &'static str) -> (String, thread::JoinHandle<Option<String>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}/agent", listener.local_addr().unwrap());

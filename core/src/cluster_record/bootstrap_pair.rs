@@ -14,7 +14,8 @@ use serde_json::{Map, Value};
 use super::{ClusterDocument, ClusterRecord, join_slots};
 use crate::id::NodeId;
 
-/// Set to `true` until the pair has elected a leader or the founder has started a witness.
+/// Cluster record key that is `true` until the forest's first two nodes have elected a leader or the founder has
+/// started a witness.
 pub(super) const BOOTSTRAP_PAIR_KEY: &str = "bootstrap_pair";
 
 /// Returns whether the meta group is still waiting to be bootstrapped by a pair of nodes.
@@ -23,13 +24,14 @@ pub(super) fn is_pair_bootstrap(json: &Map<String, Value>) -> bool {
 }
 
 impl ClusterRecord {
-    /// Returns the bootstrap peer while it is forming the meta group with the founder.
+    /// Returns the bootstrap peer (the forest's second node) while it is forming the meta group with the founder.
     #[must_use]
     pub fn bootstrap_peer(&self) -> Option<&str> {
         self.join_slots.first().filter(|_| self.is_pair_bootstrap).map(|slot| slot.node.as_str())
     }
 
-    /// Returns whether the founder has neither a bootstrap peer nor a witness yet.
+    /// Returns whether the founder has neither a second node (bootstrap peer) nor a witness to form the meta group with
+    /// yet.
     #[must_use]
     pub fn needs_bootstrap_peer(&self) -> bool {
         self.is_pair_bootstrap && self.join_slots.is_empty()
@@ -37,7 +39,8 @@ impl ClusterRecord {
 }
 
 impl ClusterDocument {
-    /// Changes the result of [`Self::bootstrap`] to wait for a bootstrap peer instead of starting the first witness.
+    /// Changes the result of [`Self::bootstrap`] to wait for a second node (bootstrap peer) instead of starting the
+    /// first witness.
     #[must_use]
     pub fn with_pair_bootstrap(&self) -> Option<Self> {
         let mut json = self.json.clone();
@@ -47,7 +50,8 @@ impl ClusterDocument {
         Self::from_json(json).ok()
     }
 
-    /// Makes `node` the bootstrap peer. Returns `None` if no peer is needed any more, or if `node` is the founder.
+    /// Makes `node` the bootstrap peer, which forms the first meta group with the founder. Returns `None` if no peer is
+    /// needed any more, or if `node` is the founder.
     #[must_use]
     pub fn set_bootstrap_peer(&self, node: &NodeId) -> Option<Self> {
         self.record().filter(|record| record.needs_bootstrap_peer() && record.founder != node.as_str())?;
@@ -56,8 +60,8 @@ impl ClusterDocument {
         Self::from_json(json).ok()
     }
 
-    /// Makes the `founder` use a witness instead of the bootstrap peer `peer`, or instead of waiting for one.
-    /// Returns `None` if the peer has changed or the bootstrap has finished.
+    /// Makes the `founder` use a witness instead of the second node `peer` to form the first meta group, or instead of
+    /// waiting for one. Returns `None` if the peer has changed or the bootstrap has finished.
     #[must_use]
     pub fn fall_back_to_witness(&self, founder: &NodeId, peer: Option<&str>) -> Option<Self> {
         self.record().filter(|record| record.is_pair_bootstrap && record.bootstrap_peer() == peer)?;

@@ -10,20 +10,20 @@ use crate::secret::Secret;
 pub(super) const ENV_KEY: &str = "env";
 
 impl ClusterDocument {
-    /// Returns the value of a variable.
+    /// Returns the value of an engine environment variable that is stored in the cluster record.
     #[must_use]
     pub fn env_var(&self, name: &str) -> Option<Secret> {
         self.json.get(ENV_KEY)?.get(name)?.as_str().map(Secret::from)
     }
 
-    /// Returns the valid names of all variables.
+    /// Returns the valid names of all engine environment variables in the cluster record.
     pub fn env_var_names(&self) -> impl Iterator<Item = &str> {
         let env = self.json.get(ENV_KEY).and_then(Value::as_object);
         env.into_iter().flatten().map(|(name, _)| name.as_str()).filter(|name| env_var::is_valid_name(name))
     }
 
-    /// Sets these variables and removes those whose value is `None`. Returns `None` if nothing changes. This also works
-    /// before the forest is bootstrapped.
+    /// Sets these engine environment variables in the cluster record, and removes those whose value is `None`. Returns
+    /// `None` if nothing changes. This also works before the forest is bootstrapped.
     #[must_use]
     pub fn with_env_vars(&self, changes: &[(String, Option<Secret>)]) -> Option<Self> {
         let mut json = self.json.clone();

@@ -11,20 +11,22 @@ use super::{ClusterDocument, bootstrap_pair, parse_url_safe};
 use crate::id::NodeId;
 use crate::registry::CorruptDocument;
 
-/// The key of the join slots: a list of `{"node", "expected_voters"}`, oldest first.
+/// The cluster record's key for the permits to join the meta group: a list of `{"node", "expected_voters"}`, oldest
+/// first.
 const JOIN_SLOTS_KEY: &str = "join_slots";
 
-/// A join slot.
+/// A join slot: one node's permit to join the meta group with an empty store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinSlot {
-    /// The node that holds the slot.
+    /// The node that holds this permit to join the meta group.
     pub node: String,
-    /// The number of voters that the node's empty server expects, or `None` if the slot is exclusive.
+    /// The number of voters that the joining node's empty server expects in the meta group, or `None` if the node must
+    /// join alone.
     pub expected_voters: Option<usize>,
 }
 
 /// Returns whether a node that expects this many voters may join concurrently with `others`. Together they must never
-/// be able to form a meta group. `None` requests an exclusive slot.
+/// be able to form a meta group. `None` means that the node must join alone.
 #[must_use]
 pub fn may_join(expected_voters: Option<usize>, others: &[JoinSlot]) -> bool {
     let joining_count = others.len() + 1;
@@ -49,8 +51,8 @@ pub(super) fn parse_slots(json: &Map<String, Value>) -> Result<Vec<JoinSlot>, Co
     slots.iter().map(read_slot).collect()
 }
 
-/// Replaces the join slots in `json`. Also ends the paired bootstrap, so no later slot holder counts as the bootstrap
-/// peer.
+/// Replaces the join slots (permits to join the meta group) in the cluster record `json`. Also ends the two-node
+/// bootstrap, so no later slot holder counts as the bootstrap peer.
 pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[JoinSlot]) {
     json.shift_remove(bootstrap_pair::BOOTSTRAP_PAIR_KEY);
     let slots =
@@ -59,8 +61,8 @@ pub(super) fn write_slots(json: &mut Map<String, Value>, join_slots: &[JoinSlot]
 }
 
 impl ClusterDocument {
-    /// Gives `node` a join slot and revokes the slots of the `stale` nodes. `expected_voters` is `None` for an
-    /// exclusive slot.
+    /// Gives `node` a join slot (a permit to join the meta group) and revokes the slots of the `stale` nodes.
+    /// `expected_voters` is `None` for an exclusive slot.
     ///
     /// Returns `None` if the node already has a slot or must wait for other joining nodes.
     #[must_use]
@@ -81,7 +83,7 @@ impl ClusterDocument {
         })
     }
 
-    /// Releases the join slot of `node`. Returns `None` if it has none.
+    /// Releases the join slot (permit to join the meta group) of `node`. Returns `None` if it has none.
     #[must_use]
     pub fn release_join_slot(&self, node: &NodeId) -> Option<Self> {
         let mut slots = self.record.as_ref()?.join_slots.clone();

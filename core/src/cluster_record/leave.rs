@@ -15,11 +15,12 @@ use crate::time::rfc3339;
 /// The stage of a leaving node. Stages only advance, but a leave can be cancelled during [`LeaveStage::Moving`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LeaveStage {
-    /// The node still serves while its data is evacuated.
+    /// The leaving node still serves while its data is evacuated.
     Moving,
-    /// The node has no data left to keep. Its engine stops and is not restarted.
+    /// The leaving node has no data left to keep. Its engine stops and is not restarted.
     Stopping,
-    /// The engine has stopped or the node is dead. Another node peer-removes it and removes it from the registry.
+    /// The leaving node's engine has stopped or the node is dead. Another node peer-removes it and removes it from the
+    /// registry.
     Stopped,
 }
 
@@ -35,17 +36,17 @@ impl LeaveStage {
     }
 }
 
-/// The record of a node that is leaving permanently.
+/// The cluster record's entry for a node that is leaving the forest permanently.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LeaveRecord {
     /// The node id.
     pub node: String,
-    /// The start of the leave, RFC 3339.
+    /// The time at which the node began to leave the forest, RFC 3339.
     pub since: String,
-    /// The current stage.
+    /// The current stage of the node's departure from the forest.
     pub stage: LeaveStage,
-    /// The witness that the node still runs after the assignment has moved to another node. `None` if it runs no
-    /// witness or still has the assignment.
+    /// The witness that the leaving node still runs after the witness assignment has moved to another node. `None` if
+    /// it runs no witness or still has the assignment.
     pub witness: Option<WitnessAssignment>,
 }
 
@@ -73,7 +74,7 @@ impl LeaveRecord {
 }
 
 impl ClusterDocument {
-    /// Records that `node` starts to leave. Returns `None` if a node is already leaving.
+    /// Records that `node` starts to leave the forest. Returns `None` if a node is already leaving.
     #[must_use]
     pub fn begin_leave(&self, node: &NodeId, now: Timestamp) -> Option<Self> {
         self.begin_leave_at_stage(node, LeaveStage::Moving, now)
@@ -122,8 +123,8 @@ impl ClusterDocument {
         (leaving.stage == LeaveStage::Moving).then(|| self.with_leave_record(None))?
     }
 
-    /// Records that `node` has left, and clears its join slot and witness assignment. If it was the founder, the given
-    /// successor becomes the founder. Returns `None` if `node` is not leaving.
+    /// Records that `node` has left the forest, and clears its join slot and witness assignment. If it was the founder,
+    /// the given successor becomes the founder. Returns `None` if `node` is not leaving.
     #[must_use]
     pub fn finish_leave(&self, node: &NodeId, successor: &NodeId) -> Option<Self> {
         self.leave_record_of(node.as_str())?;

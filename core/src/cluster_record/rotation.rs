@@ -30,7 +30,7 @@ use crate::ca::CertificateAuthority;
 use crate::registry::CorruptDocument;
 use crate::time::rfc3339;
 
-/// The stage of a rotation. Stages only advance.
+/// The stage of a credential rotation. Stages only advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RotationStage {
@@ -38,15 +38,15 @@ pub enum RotationStage {
     Offered,
     /// Servers accept routes only with the new password, and the system account has only the new credentials.
     Accepted,
-    /// The old credentials have been removed from the record.
+    /// The old credentials have been removed from the cluster record.
     Done,
 }
 
 impl RotationStage {
-    /// All stages, in order.
+    /// All credential rotation stages, in order.
     pub const ALL: [Self; 3] = [Self::Offered, Self::Accepted, Self::Done];
 
-    /// Returns the name used in JSON and messages.
+    /// Returns the rotation stage's name used in JSON and messages.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -56,37 +56,37 @@ impl RotationStage {
         }
     }
 
-    /// Returns the next stage, or `None` after the last one.
+    /// Returns the next credential rotation stage, or `None` after the last one.
     #[must_use]
     pub fn next(self) -> Option<Self> {
         Self::ALL.into_iter().find(|stage| *stage > self)
     }
 }
 
-/// A rotation's number and stage. A forest that was never rotated is at epoch 0, stage `done`.
+/// A credential rotation's number and stage. A forest that was never rotated is at epoch 0, stage `done`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RotationProgress {
-    /// The rotation's sequence number in the forest.
+    /// The credential rotation's sequence number in the forest.
     pub epoch: u64,
-    /// The stage reached.
+    /// The stage that the credential rotation has reached.
     pub stage: RotationStage,
 }
 
 impl RotationProgress {
-    /// The progress of a forest that was never rotated.
+    /// The rotation progress of a forest whose credentials were never rotated.
     pub const NONE: Self = Self { epoch: 0, stage: RotationStage::Done };
 }
 
-/// A rotation in progress.
+/// A credential rotation in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CredentialRotation {
-    /// The epoch and stage. The stage is never `done`.
+    /// The epoch and stage of the credential rotation. The stage is never `done`.
     pub progress: RotationProgress,
     /// The new route credentials.
     pub route: Credentials,
     /// The new credentials of the system account.
     pub sys: Credentials,
-    /// The new CA, or `None` if the CA does not change.
+    /// The new CA, or `None` if the credential rotation does not change the CA.
     pub ca: Option<CertificateAuthority>,
 }
 
@@ -95,7 +95,7 @@ pub struct CredentialRotation {
 pub struct ActiveCredentials<'a> {
     /// The credentials with which a server accepts and dials routes.
     pub accept: &'a Credentials,
-    /// Additional credentials with which it dials routes during a rotation.
+    /// Additional credentials with which a server dials routes during a credential rotation.
     pub also_dial: Option<&'a Credentials>,
     /// The user of the system account.
     pub sys: &'a Credentials,
@@ -136,7 +136,7 @@ impl ClusterRecord {
         }
     }
 
-    /// Returns the progress of the latest rotation.
+    /// Returns the progress of the latest credential rotation.
     #[must_use]
     pub fn rotation_progress(&self) -> RotationProgress {
         match &self.rotation {
@@ -162,7 +162,7 @@ impl ClusterRecord {
 }
 
 impl ClusterDocument {
-    /// Starts a rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
+    /// Starts a credential rotation, which also replaces the CA if `ca` is given. Returns `None` if a rotation is in
     /// progress, a node is leaving or joining, or the forest is not bootstrapped.
     #[must_use]
     pub fn begin_rotation(&self, ca: Option<&CertificateAuthority>, now: Timestamp) -> Option<Self> {
@@ -188,8 +188,8 @@ impl ClusterDocument {
         Self::from_json(json).ok()
     }
 
-    /// Advances or finishes the rotation after all nodes have completed `from`. Returns `None` if the record is no
-    /// longer at `from`.
+    /// Advances or finishes the credential rotation after all nodes have completed `from`. Returns `None` if the
+    /// cluster record is no longer at `from`.
     #[must_use]
     pub fn advance_rotation(&self, from: RotationProgress) -> Option<Self> {
         let record =
@@ -217,7 +217,7 @@ impl ClusterDocument {
     }
 }
 
-/// Replaces the user and password at `key`, and preserves any other keys there.
+/// Replaces the user and password at `key` of the cluster record, and preserves any other keys there.
 fn replace_credentials(json: &mut Map<String, Value>, key: &str, credentials: &Credentials) {
     match (json.get_mut(key).and_then(Value::as_object_mut), credentials.to_json()) {
         (Some(old), Value::Object(new)) => old.extend(new),

@@ -83,7 +83,7 @@ impl NatsSubject {
 impl FromStr for InboxPrefix {
     type Err = InvalidUserField;
 
-    /// Parses a prefix. A trailing `.>` is accepted and dropped.
+    /// Parses an inbox prefix. A trailing `.>` is accepted and dropped.
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
         let prefix = text.strip_suffix(".>").unwrap_or(text);
         let suffix = prefix.strip_prefix(DEFAULT_INBOX);
@@ -107,7 +107,7 @@ impl InboxPrefix {
 impl FromStr for PublicNkey {
     type Err = InvalidUserField;
 
-    /// Validates the key, because one invalid key makes nats-server reject its whole configuration.
+    /// Validates the public nkey, because one invalid key makes nats-server reject its whole configuration.
     fn from_str(text: &str) -> Result<Self, InvalidUserField> {
         let is_valid = text.starts_with(USER_NKEY_PREFIX) && nkeys::from_public_key(text).is_ok();
         is_valid.then(|| Self(text.to_owned())).ok_or(InvalidUserField("not a valid public user nkey"))
@@ -143,7 +143,7 @@ pub enum UserPermissions {
     Limited(AllowLists),
 }
 
-/// The subjects that a limited user may use. An empty list allows nothing.
+/// The subjects that a NATS user with limited permissions may use. An empty list allows nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AllowLists {
     /// Subjects that the user may publish to.
@@ -155,7 +155,7 @@ pub struct AllowLists {
 }
 
 impl UserPermissions {
-    /// Returns the allow lists, or `None` for an unrestricted user.
+    /// Returns the user's subject allow lists, or `None` for an unrestricted user.
     #[must_use]
     pub fn allow_lists(&self) -> Option<&AllowLists> {
         match self {
@@ -164,8 +164,9 @@ impl UserPermissions {
         }
     }
 
-    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form that is stored on the
-    /// share and printed by `morpheus user`. The lists of an unrestricted user are empty.
+    /// Returns `{"unrestricted": bool, "publish": [], "subscribe": [], "respond": []}`, the form of a user's
+    /// permissions that is stored on the share and printed by `morpheus user`. The lists of an unrestricted user are
+    /// empty.
     #[must_use]
     pub fn to_json(&self) -> Value {
         let lists = self.allow_lists().cloned().unwrap_or_default();
@@ -177,7 +178,8 @@ impl UserPermissions {
         })
     }
 
-    /// Parses the form of [`Self::to_json`]. A missing key grants nothing, so a damaged entry never gains permissions.
+    /// Parses a user's permissions in the form of [`Self::to_json`]. A missing key grants nothing, so a damaged entry
+    /// never gains permissions.
     fn from_json(entry: &Value) -> Option<Self> {
         let lists = AllowLists {
             publish: parse_list(&entry["publish"])?,
@@ -200,7 +202,7 @@ fn parse_list<T: FromStr>(list: &Value) -> Option<Vec<T>> {
     list.as_array()?.iter().map(|item| item.as_str()?.parse().ok()).collect()
 }
 
-/// An external client.
+/// The NATS user of a client outside the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExternalUser {
     /// The user name.
@@ -223,14 +225,14 @@ impl ExternalUser {
     }
 }
 
-/// The settings for all external clients.
+/// The settings for all NATS clients outside the forest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExternalClients {
-    /// The users, sorted by name.
+    /// The NATS users of external clients, sorted by name.
     pub users: Vec<ExternalUser>,
-    /// The allowed source networks, or `None` to allow any source.
+    /// The networks from which external clients may connect, or `None` to allow any source.
     pub from: Option<Vec<String>>,
-    /// The names of stored entries that are invalid.
+    /// The names of stored user entries that are invalid.
     pub invalid_entries: Vec<String>,
 }
 
@@ -243,8 +245,8 @@ impl ExternalClients {
 }
 
 impl ClusterDocument {
-    /// Returns the external clients. Any client of the share can write this data, so a malformed entry grants no
-    /// access.
+    /// Returns the users and allowed networks of external NATS clients. Any client of the share can write this data, so
+    /// a malformed entry grants no access.
     #[must_use]
     pub fn clients(&self) -> ExternalClients {
         let field = |key: &str| self.json.get(CLIENTS_KEY).and_then(|clients| clients.get(key));
@@ -275,13 +277,15 @@ impl ClusterDocument {
         ExternalClients { users, from, invalid_entries }
     }
 
-    /// Returns whether an entry is stored under `name`, even one that [`Self::clients`] rejects as invalid.
+    /// Returns whether an external user's entry is stored under `name`, even one that [`Self::clients`] rejects as
+    /// invalid.
     #[must_use]
     pub fn has_user_entry(&self, name: &UserName) -> bool {
         self.json.get(CLIENTS_KEY).is_some_and(|clients| clients["users"].get(name.as_str()).is_some())
     }
 
-    /// Adds the user, replacing any user with the same name. Returns `None` if nothing changes.
+    /// Adds the external user to the cluster record, replacing any user with the same name. Returns `None` if nothing
+    /// changes.
     #[must_use]
     pub fn with_user(&self, user: &ExternalUser) -> Option<Self> {
         self.update_clients(|clients| {
@@ -290,7 +294,7 @@ impl ClusterDocument {
         })
     }
 
-    /// Removes the user `name`, even if its entry is invalid. Returns `None` if there is no such entry.
+    /// Removes the external user `name`, even if its entry is invalid. Returns `None` if there is no such entry.
     #[must_use]
     pub fn without_user(&self, name: &str) -> Option<Self> {
         self.update_clients(|clients| {
@@ -300,8 +304,8 @@ impl ClusterDocument {
         })
     }
 
-    /// Restricts all clients to these source networks, or lifts the restriction for `None`. Returns `None` if nothing
-    /// changes.
+    /// Restricts all external clients to these source networks, or lifts the restriction for `None`. Returns `None` if
+    /// nothing changes.
     #[must_use]
     pub fn with_clients_from(&self, networks: Option<&[String]>) -> Option<Self> {
         self.update_clients(|clients| match networks {
@@ -400,7 +404,7 @@ mod tests {
         assert_eq!(bootstrapped().with_clients_from(None), None);
     }
 
-    /// Returns the document without its `clients` key.
+    /// Returns the cluster record without its `clients` key.
     fn without_clients(document: &ClusterDocument) -> ClusterDocument {
         let mut json = document.json.clone();
         json.shift_remove(CLIENTS_KEY);

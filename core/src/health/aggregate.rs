@@ -20,8 +20,8 @@ pub fn forest_status(nodes: &[Option<HealthStatus>]) -> HealthStatus {
     }
 }
 
-/// Returns a node's role labels. `is_leader` is separate from the report, because other nodes may name an unreachable
-/// node as the leader.
+/// Returns a node's role labels for display, such as leader. `is_leader` is separate from the report, because other
+/// nodes may name an unreachable node as the leader.
 #[must_use]
 pub fn role_labels(report: Option<&HealthReport>, is_leader: bool) -> Vec<&'static str> {
     let role = report.map(|report| report.role).unwrap_or_default();

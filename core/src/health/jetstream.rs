@@ -20,9 +20,9 @@ pub struct JetStreamReport {
     pub memory_bytes: u64,
     /// Number of streams with a replica on this node.
     pub streams: u64,
-    /// Number of consumers of those streams.
+    /// Number of consumers of the streams with a replica on this node.
     pub consumers: u64,
-    /// Number of messages in those streams.
+    /// Number of messages in the streams with a replica on this node.
     pub messages: u64,
     /// Number of streams with a replica on this node and no leader. They accept no messages.
     pub leaderless: u64,
@@ -61,11 +61,11 @@ pub struct StreamReport {
     pub name: String,
     /// The leader's node id, or `null` if the stream has no leader.
     pub leader: Option<String>,
-    /// Number of messages.
+    /// Number of messages in the stream.
     pub messages: u64,
-    /// Total size of the messages, in bytes.
+    /// Total size of the stream's messages, in bytes.
     pub bytes: u64,
-    /// The follower replicas. The leader reports all of them, and any other node reports only its own.
+    /// The stream's follower replicas. The leader reports all of them, and any other node reports only its own.
     pub replicas: Vec<ReplicaReport>,
 }
 
@@ -80,7 +80,8 @@ pub struct ReplicaReport {
     pub lag: u64,
 }
 
-/// Merges the streams of all reports, listing each stream once. Leaderless streams come first, then the largest.
+/// Merges the streams of all nodes' health reports, listing each stream once. Leaderless streams come first, then the
+/// largest.
 #[must_use]
 pub fn merge_streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) -> Vec<StreamReport> {
     let mut streams: BTreeMap<&str, StreamReport> = BTreeMap::new();
@@ -101,7 +102,7 @@ pub fn merge_streams<'a>(reports: impl IntoIterator<Item = &'a HealthReport>) ->
 }
 
 impl StreamReport {
-    /// Merges a follower's report: its replica, and the leader if none is known yet.
+    /// Merges a follower's report of a stream: its replica, and the leader if none is known yet.
     fn merge_follower_report(&mut self, other: &Self) {
         if self.leader.is_none() {
             self.leader.clone_from(&other.leader);

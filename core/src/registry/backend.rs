@@ -15,40 +15,41 @@ use super::flock::QueueGuard;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
-/// Maximum document size in bytes. Even a registry with thousands of nodes is far smaller.
+/// Maximum size of a shared document, such as the registry, in bytes. Even a registry with thousands of nodes is far
+/// smaller.
 pub const MAX_DOCUMENT_BYTES: u64 = 2 << 20;
 
 /// A backend's version marker for a file: the ETag for WebDAV, and `None` for a file system.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct VersionTag(pub Option<String>);
 
-/// The state of the target file from which a commit was computed.
+/// The state that a file must still have for a commit to replace it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommitBase {
-    /// The target may be replaced in any state.
+    /// The target file may be replaced in any state.
     Any,
-    /// The target did not exist.
+    /// The target file did not exist when the commit was computed.
     Absent,
-    /// The target had this version marker.
+    /// The target file had this version tag (ETag) when the commit was computed.
     Tag(VersionTag),
 }
 
 /// A request to replace a file with a staged one.
 #[derive(Debug, Clone, Copy)]
 pub struct PublishRequest<'a> {
-    /// The file in the lease directory that [`Backend::stage`] wrote.
+    /// The file in the registry lease's directory that [`Backend::stage`] wrote.
     pub staged: &'a str,
-    /// The destination path.
+    /// The destination path of the staged file.
     pub target: &'a str,
     /// The staged content, for backends that cannot atomically rename one file over another.
     pub bytes: &'a [u8],
-    /// The expected state of the target.
+    /// The expected state of the target file, which is replaced only in that state.
     pub base: &'a CommitBase,
 }
 
 /// Storage operations that the registry needs, on a file system or over WebDAV.
 pub trait Backend: Send + Sync {
-    /// Waits in the queue of updaters for at most `timeouts.queue_wait`.
+    /// Waits in the queue of registry updaters for at most `timeouts.queue_wait`.
     ///
     /// The queue only orders waiters and provides no mutual exclusion. A backend without a queue returns `None`
     /// immediately. While waiting, the backend calls `should_stop` on each poll and returns `None` once that is true.
@@ -62,8 +63,8 @@ pub trait Backend: Send + Sync {
         None
     }
 
-    /// Verifies, before the first lease is taken, that the storage provides mutual exclusion. Renames on a file system
-    /// do, but the moves of some WebDAV servers do not.
+    /// Verifies, before the first registry lease is taken, that the storage provides mutual exclusion. Renames on a
+    /// file system do, but the moves of some WebDAV servers do not.
     ///
     /// # Errors
     /// Fails with [`BackendErrorKind::UnsupportedStorage`] if the storage could lose updates.
@@ -80,8 +81,8 @@ pub trait Backend: Send + Sync {
     /// Fails with [`BackendErrorKind::NotFound`] if the file does not exist.
     fn read(&self, path: &str) -> Result<(Vec<u8>, VersionTag), BackendError>;
 
-    /// Reads the file for the lease holder, whose update is based on the result. It never reuses a handle that another
-    /// process on this machine opened earlier.
+    /// Reads a file for the holder of the registry lease, whose update is based on the result. It never reuses a handle
+    /// that another process on this machine opened earlier.
     ///
     /// # Errors
     /// Fails like [`read`](Self::read).
@@ -158,8 +159,8 @@ pub trait Backend: Send + Sync {
     /// Fails with [`BackendErrorKind::NotFound`] if the path does not exist.
     fn modified(&self, path: &str) -> Result<Timestamp, BackendError>;
 
-    /// Writes a staging file in the lease directory durably. The file must exist, so that a holder that has lost its
-    /// lease creates nothing.
+    /// Writes a staging file in the registry lease's directory durably. The file must exist, so that a holder that has
+    /// lost its lease creates nothing.
     ///
     /// # Errors
     /// Fails with [`BackendErrorKind::NotFound`] if the lease is lost.
@@ -184,7 +185,7 @@ pub trait Backend: Send + Sync {
     }
 }
 
-/// A backend operation, as named in errors.
+/// A registry storage operation, as named in errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant names the backend method")]
 pub enum BackendOp {
@@ -222,7 +223,7 @@ impl fmt::Display for BackendOp {
     }
 }
 
-/// The category of a failed backend operation.
+/// The category of a failed registry storage operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BackendErrorKind {
     /// The path does not exist.
@@ -239,27 +240,27 @@ pub enum BackendErrorKind {
     Denied,
     /// The user name or password was rejected.
     Unauthorized,
-    /// The server is unreachable or untrusted, and no earlier request has reached it.
+    /// The registry's WebDAV server is unreachable or untrusted, and no earlier request has reached it.
     Unreachable,
     /// The file has changed since the commit was computed.
     Changed,
-    /// The response was lost, so the operation may or may not have taken effect.
+    /// The storage server's response was lost, so the operation may or may not have taken effect.
     Ambiguous,
     /// The file exceeds the document size limit. `source` has the details.
     TooLarge,
     /// The path is a directory, link, pipe or other non-regular file. `source` has the details.
     NotRegularFile,
-    /// The storage lacks a guarantee that the algorithm depends on. `source` has the details.
+    /// The storage lacks a guarantee that the registry's update algorithm depends on. `source` has the details.
     UnsupportedStorage,
-    /// The document declares a format version that this build cannot read.
+    /// The shared document declares a format version that this build cannot read.
     UnknownFormat,
     /// The storage rejects names that begin with a dot.
     DotNamesRejected,
-    /// Any other failure. The operation had no effect.
+    /// Any other failure of the registry's storage. The operation had no effect.
     Other,
 }
 
-/// A failed backend operation.
+/// A failed registry storage operation.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot {op} {path}")]
 pub struct BackendError {
@@ -267,7 +268,7 @@ pub struct BackendError {
     pub op: BackendOp,
     /// The full path or URL, for messages.
     pub path: String,
-    /// The category of the failure.
+    /// The category of the storage failure.
     pub kind: BackendErrorKind,
     /// The underlying error.
     pub source: Box<dyn Error + Send + Sync>,
@@ -294,7 +295,8 @@ impl BackendError {
 }
 
 impl BackendError {
-    /// Returns whether the failure is transient and happened before publishing, so that the update can start over.
+    /// Returns whether the storage failure is transient and happened before the file was replaced, so that the registry
+    /// update can start over.
     pub(super) fn is_retryable(&self) -> bool {
         self.kind == BackendErrorKind::Ambiguous && !matches!(self.op, BackendOp::Publish | BackendOp::Sync)
     }

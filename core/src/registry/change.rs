@@ -10,18 +10,18 @@ use crate::time::rfc3339;
 /// The effect of a registration on the registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum RegistrationAction {
-    /// The node's entry is added.
+    /// The node's entry is added to the registry.
     Add,
-    /// The node's existing entry is updated.
+    /// The node's existing registry entry is updated.
     Update,
-    /// The node's entry replaces the entries with these ids.
+    /// The node's registry entry replaces the entries with these ids.
     Replace(Vec<String>),
-    /// The entry is already up to date.
+    /// The node's registry entry is already up to date.
     None,
 }
 
 impl RegistrationAction {
-    /// Returns the name used by `register --json`.
+    /// Returns the registration action's name used by `register --json`.
     #[must_use]
     pub fn as_str(&self) -> &'static str {
         match self {
@@ -33,18 +33,18 @@ impl RegistrationAction {
     }
 }
 
-/// The computed result of a registration.
+/// The computed result of registering a node in the registry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RegistrationChange {
     /// The updated registry, or `None` if nothing changes.
     pub registry: Option<Registry>,
-    /// The kind of change.
+    /// The kind of change to the node's registry entry.
     pub action: RegistrationAction,
-    /// The node's entry after the change.
+    /// The node's registry entry after the change.
     pub entry: Value,
 }
 
-/// Builds the result of a registration. `updated_at` changes only if something else has changed.
+/// Builds the result of a node's registration. `updated_at` changes only if something else has changed.
 pub(super) fn build_change(
     before: &Registry,
     mut after: Registry,

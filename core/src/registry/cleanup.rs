@@ -10,13 +10,14 @@ use super::group_commit::INTENT_PREFIX;
 use super::lease::{MOVED_OUT_PREFIX, PREPARED_PREFIX, UpdateContext};
 use super::quarantine::QUARANTINE_TEMP_PREFIX;
 
-/// Maximum number of leftovers to examine in one pass, because other updaters are waiting for the lease.
+/// Maximum number of leftover files of dead lease holders to examine in one pass, because other updaters are waiting
+/// for the registry lease.
 const MAX_LEFTOVERS_PER_PASS: usize = 100;
-/// Maximum depth of recursive removal. A lease directory has only one level.
+/// Maximum depth of recursive removal of leftover directories. A lease directory has only one level.
 const MAX_REMOVAL_DEPTH: usize = 4;
 
-/// Removes old leftovers. Runs under the lease, after a commit. `listing` is a recent directory listing, if there is
-/// one. A failed removal is left to the next pass.
+/// Removes old files that dead holders of the registry lease left behind. Runs under the lease, after a commit.
+/// `listing` is a recent directory listing, if there is one. A failed removal is left to the next pass.
 pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<String>>) {
     let names = listing.unwrap_or_else(|| cx.backend.list("").unwrap_or_default());
     let is_leftover = |name: &&String| {
@@ -26,7 +27,7 @@ pub(super) fn remove_leftovers(cx: &UpdateContext<'_>, listing: Option<Vec<Strin
     };
     for name in names.iter().filter(is_leftover).take(MAX_LEFTOVERS_PER_PASS) {
         if let Err(err) = remove_if_expired(cx, name) {
-            tracing::debug!(%err, name, "failed to remove a leftover file of a dead lease holder");
+            tracing::debug!(%err, name, "failed to remove a file left by a dead registry lease holder");
         }
     }
 }
@@ -38,7 +39,7 @@ fn remove_if_expired(cx: &UpdateContext<'_>, name: &str) -> Result<(), BackendEr
     if !is_expired(modified, cx) {
         return Ok(());
     }
-    tracing::info!(name, "removing a leftover file of a dead lease holder");
+    tracing::info!(name, "removing a file left by a dead registry lease holder");
     remove_recursively(cx.backend, name)
 }
 

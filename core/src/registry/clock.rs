@@ -5,7 +5,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The time operations that the update algorithm needs.
+/// The time operations that the registry's update algorithm needs.
 pub trait Clock: Send + Sync {
     /// Returns the time since boot. It includes suspension, because a resumed host must notice that its lease has
     /// expired.
@@ -51,7 +51,7 @@ impl Backoff {
         Self { next: min, max }
     }
 
-    /// Sleeps for the next delay.
+    /// Sleeps for the next backoff delay.
     pub(super) fn wait(&mut self, clock: &dyn Clock) {
         clock.sleep(self.next.mul_f64(rand::random_range(0.5..1.5)));
         self.next = (self.next * 2).min(self.max);

@@ -4,8 +4,8 @@ use super::backend::{BackendError, BackendErrorKind, CommitBase, PublishRequest,
 use super::document::DocumentPaths;
 use super::lease::{Lease, UpdateContext};
 
-/// Runs steps 4 and 5 of the update algorithm. Returns `false` if the lease was lost or another writer replaced the
-/// document.
+/// Replaces a shared document and its last good copy, and reads it back (update steps 4 and 5). Returns `false` if the
+/// lease was lost or another writer replaced the document.
 ///
 /// A holder that dies while replacing a file may leave that file missing, so the valid one of the document and its last
 /// good copy is replaced last. When restoring from the copy (`is_restore`), the document is therefore written first.
@@ -53,8 +53,8 @@ pub(super) fn commit_document(
     has_content(cx, &files.file, bytes)
 }
 
-/// Publishes a staged file, retrying transient errors until the lease's hold time expires. A server may refuse to
-/// replace a file that a client has open.
+/// Publishes a staged file, retrying transient errors until the registry lease's hold time expires. A server may refuse
+/// to replace a file that a client has open.
 fn publish_with_retry(
     cx: &UpdateContext<'_>,
     lease: &Lease<'_>,
@@ -64,7 +64,7 @@ fn publish_with_retry(
     loop {
         match cx.backend.publish(publish) {
             Err(err) if may_be_transient(err.kind) && lease.is_within_hold_time() => {
-                tracing::debug!(%err, "failed to publish a staged file, retrying");
+                tracing::debug!(%err, "failed to move a staged registry file into place, retrying");
                 backoff.wait(cx.clock);
             }
             result => return result,
@@ -72,8 +72,8 @@ fn publish_with_retry(
     }
 }
 
-/// Returns whether a server may report `kind` for a file that is open. Staging has succeeded, so write permission is
-/// not the cause.
+/// Returns whether a file server may report the error `kind` for a file that is open. Staging has succeeded, so write
+/// permission is not the cause.
 fn may_be_transient(kind: BackendErrorKind) -> bool {
     matches!(kind, BackendErrorKind::Denied | BackendErrorKind::Exists | BackendErrorKind::Other)
 }

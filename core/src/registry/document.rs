@@ -3,8 +3,8 @@
 
 use super::backend::MAX_DOCUMENT_BYTES;
 
-/// Maximum number of commas and opening brackets in a document, enough for a few thousand nodes. Each may represent a
-/// value whose two or three bytes take a hundred times as much memory once parsed.
+/// Maximum number of commas and opening brackets in a shared JSON document, enough for a few thousand nodes. Each may
+/// represent a value whose two or three bytes take a hundred times as much memory once parsed.
 const MAX_JSON_VALUES: usize = 50_000;
 
 /// A human-readable description of why a file is not a valid document. It names only keys and positions, because values
@@ -14,14 +14,14 @@ const MAX_JSON_VALUES: usize = 50_000;
 pub struct CorruptDocument(pub String);
 
 impl CorruptDocument {
-    /// Returns the error for a document file that is empty.
+    /// Returns the error for a shared document's file that is empty.
     pub(super) fn empty() -> Self {
         Self("the file is empty".to_owned())
     }
 }
 
-/// Checks that the content is small enough to parse in little memory. Writers check it too, so that they never write a
-/// document that readers reject.
+/// Checks that a shared document's content is small enough to parse in little memory. Writers check it too, so that
+/// they never write a document that readers reject.
 pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
     if bytes.len() as u64 > MAX_DOCUMENT_BYTES {
         return Err(CorruptDocument(format!(
@@ -49,7 +49,7 @@ pub(crate) fn check_size(bytes: &[u8]) -> Result<(), CorruptDocument> {
     Ok(())
 }
 
-/// The content of one shared file.
+/// The content of one file on the share, such as the registry.
 pub trait SharedDocument: Clone {
     /// Parses the document from a file's bytes.
     ///
@@ -57,41 +57,43 @@ pub trait SharedDocument: Clone {
     /// Returns [`CorruptDocument`] if the bytes are not a valid document.
     fn parse(bytes: &[u8]) -> Result<Self, CorruptDocument>;
 
-    /// Returns the complete file content.
+    /// Returns the complete file content of the shared document.
     fn render(&self) -> String;
 
-    /// Returns the document that represents a missing file.
+    /// Returns the empty shared document that represents a missing file.
     fn empty() -> Self;
 
-    /// Returns the document with its revision advanced past that of `previous`, which it replaces. Revisions identify
-    /// the newer of two copies.
+    /// Returns the shared document with its revision advanced past that of `previous`, which it replaces. Revisions
+    /// identify the newer of two copies.
     #[must_use]
     fn with_next_revision(self, previous: &Self) -> Self;
 
-    /// Returns the document with lost data repaired from `copy`, or `None` if nothing was lost.
+    /// Returns the shared document with lost data repaired from `copy`, or `None` if nothing was lost.
     fn repaired_from(&self, copy: &Self) -> Option<Self>;
 
-    /// Applies another updater's intent ([`UpdateOptions::intent`](super::UpdateOptions)). Returns `None` if nothing
-    /// changes, or if only that updater can apply it.
+    /// Applies the change that a waiting updater has queued, its intent
+    /// ([`UpdateOptions::intent`](super::UpdateOptions)). Returns `None` if nothing changes, or if only that updater
+    /// can apply it.
     ///
     /// # Errors
     /// Returns [`CorruptDocument`] if the intent is invalid or not completely written yet.
     fn with_intent(&self, _intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
-        Err(CorruptDocument("this document type does not support intents".to_owned()))
+        Err(CorruptDocument("this kind of shared document does not support queued changes".to_owned()))
     }
 
-    /// Returns whether the content suggests that another program has dropped keys that it does not know.
+    /// Returns whether the shared document's content suggests that another program has dropped keys that it does not
+    /// know.
     fn may_have_lost_keys(&self) -> bool {
         false
     }
 }
 
-/// The paths of one document's files, relative to the backend's directory and separated by `/`.
+/// The paths of one shared document's files, relative to the backend's directory and separated by `/`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DocumentPaths {
-    /// The document itself, such as `registry.json`.
+    /// The path of the shared document itself, such as `registry.json`.
     pub file: String,
-    /// The copy written before each commit, such as `.registry.last-good.json`.
+    /// The path of the backup copy written before each commit, such as `.registry.last-good.json`.
     pub last_good: String,
 }
 
@@ -104,7 +106,7 @@ impl DocumentPaths {
         Self { file: file.to_owned(), last_good: join(dir, &format!(".{stem}.last-good.json")) }
     }
 
-    /// Returns the path prefix of quarantined copies. A timestamp follows it.
+    /// Returns the path prefix of quarantined copies of a corrupt document. A timestamp follows it.
     pub(super) fn corrupt_prefix(&self) -> String {
         format!("{}.corrupt-", self.file)
     }

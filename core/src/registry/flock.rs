@@ -49,7 +49,7 @@ fn read_holder(file: &mut File) -> String {
     if result.is_err() || text.is_empty() { "unknown".to_owned() } else { text.trim().to_owned() }
 }
 
-/// The queue for the lease: a lock on a local file, followed by a lock on a file on the share.
+/// The queue for the registry lease: a lock on a local file, followed by a lock on a file on the share.
 ///
 /// On CIFS, a second open of the share's lock file on the same host silently drops the first lock, so that file is
 /// opened only under the local lock. The queue orders updaters but provides no mutual exclusion. An updater that times
@@ -60,7 +60,7 @@ pub struct UpdateQueue {
     bypass_until: Mutex<Duration>,
 }
 
-/// Guard for the head of the queue. Dropping it admits the next updater.
+/// Guard for the head of the queue for the registry lease. Dropping it admits the next updater.
 #[derive(Debug)]
 pub struct QueueGuard {
     // The drop order matters: the share's file must be closed before the next updater on this host opens it.
@@ -82,14 +82,14 @@ impl Drop for LockedFile {
 }
 
 impl UpdateQueue {
-    /// Creates a queue with the local lock file `local`. Use one such file per share. The file and its directory are
-    /// created on first use.
+    /// Creates a queue of registry updaters with the local lock file `local`. Use one such file per share. The file and
+    /// its directory are created on first use.
     #[must_use]
     pub fn new(local: PathBuf) -> Self {
         Self { local, bypass_until: Mutex::new(Duration::ZERO) }
     }
 
-    /// Waits for the head of the queue. `share` opens the lock file on the share.
+    /// Waits for the head of the queue for the registry lease. `share` opens the lock file on the share.
     ///
     /// Returns `None` on a timeout or error, while the queue is bypassed after one, or once `should_stop` returns true.
     pub(super) fn wait_for_head(
@@ -153,19 +153,19 @@ impl UpdateQueue {
     }
 }
 
-/// Parameters for polling a lock.
+/// Parameters for polling a file lock.
 struct LockPoll<'a> {
-    /// The deadline, as time since boot.
+    /// The deadline for acquiring the file lock, as time since boot.
     deadline: Duration,
     clock: &'a dyn Clock,
-    /// The initial and maximum poll interval.
+    /// The initial and maximum poll interval for the file lock.
     intervals: (Duration, Duration),
 }
 
-/// The result of polling a lock.
+/// The result of polling a file lock.
 enum LockPollOutcome {
     Acquired(File),
-    /// The wait timed out. The value names the holder.
+    /// The wait for the file lock timed out. The value names the holder.
     TimedOut(String),
     /// The caller no longer needs the lock.
     Cancelled,
@@ -190,7 +190,8 @@ fn poll_lock(
     Ok(LockPollOutcome::Acquired(file))
 }
 
-/// Maximum wait for the child of a dead holder to exec and so release the lock. Its binary may be on a slow disk.
+/// Maximum wait for the child of a dead agent to exec and so release the inherited single-instance lock. Its binary may
+/// be on a slow disk.
 const CHILD_EXEC_TIMEOUT: Duration = Duration::from_secs(10);
 const CHILD_EXEC_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -204,29 +205,29 @@ pub struct InstanceLock {
     path: PathBuf,
 }
 
-/// Error returned when the instance lock cannot be acquired.
+/// Error returned when the agent's single-instance lock cannot be acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum InstanceLockError {
-    /// Another process holds the lock.
+    /// Another process holds the agent's single-instance lock.
     #[error("{} is held by {}", .path.display(), .pid.map_or("an unknown process".to_owned(), |pid| format!("pid {pid}")))]
     Held {
         /// The lock file.
         path: PathBuf,
-        /// The holder's pid, if the file contains it.
+        /// The lock holder's pid, if the lock file contains it.
         pid: Option<u32>,
     },
-    /// The file cannot be opened or locked.
+    /// The lock file cannot be opened or locked.
     #[error("cannot lock {}", .path.display())]
     Io {
         /// The lock file.
         path: PathBuf,
-        /// The cause.
+        /// The I/O error from opening or locking the lock file.
         source: io::Error,
     },
 }
 
 impl InstanceLock {
-    /// Acquires the lock at `path`. The file is created if necessary and never removed.
+    /// Acquires the agent's single-instance lock at `path`. The file is created if necessary and never removed.
     ///
     /// If the holder died while spawning a child, the child has the descriptor until its exec. This function waits for
     /// that.
@@ -261,8 +262,8 @@ impl InstanceLock {
         descriptors.flatten().any(|fd| file_id(&fd.path()) == Some(lock)).then_some(pid)
     }
 
-    /// Returns the lock that this process held before its exec, if standard input is the lock file. Standard input is
-    /// then reset to /dev/null.
+    /// Returns the single-instance lock that this process held before its exec, if standard input is the lock file.
+    /// Standard input is then reset to /dev/null.
     ///
     /// # Errors
     /// Returns [`InstanceLockError`] like [`Self::acquire`].
@@ -299,8 +300,8 @@ impl InstanceLock {
         duplicate_if_same_file(&self.file, &self.path).is_ok_and(|file| file.is_some())
     }
 
-    /// Returns a duplicate descriptor to pass as standard input to an exec. This process keeps its own descriptor, so
-    /// it still holds the lock if the exec fails.
+    /// Returns a duplicate descriptor of the lock file to pass as standard input to an exec. This process keeps its own
+    /// descriptor, so it still holds the lock if the exec fails.
     ///
     /// # Errors
     /// Returns [`InstanceLockError::Io`] if no file descriptor is available.

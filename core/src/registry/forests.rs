@@ -7,15 +7,15 @@ use super::model::{Registry, ensure_object};
 use crate::id::ForestId;
 
 impl Registry {
-    /// Returns the unvalidated names of all forests that have a record, in file order.
+    /// Returns the unvalidated names of all forests that have a record in the registry, in file order.
     #[must_use]
     pub fn forest_names(&self) -> Vec<String> {
         let forests = self.root().get("forests").and_then(Value::as_object);
         forests.into_iter().flatten().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the unvalidated ids of the nodes that were planted with the forest. Empty if the record does not list
-    /// them.
+    /// Returns the unvalidated ids of the nodes that were planted with the forest. Empty if the forest's registry
+    /// record does not list them.
     #[must_use]
     pub fn founders(&self, forest: &ForestId) -> Vec<&str> {
         let founders = self.forest(forest).and_then(|record| record.get("founders")?.as_array());
@@ -23,8 +23,8 @@ impl Registry {
     }
 }
 
-/// Applies `edit` to the forest's record, first creating a record with only an `id` if there is none. Returns `None` if
-/// nothing changes.
+/// Applies `edit` to the forest's record in the registry, first creating a record with only an `id` if there is none.
+/// Returns `None` if nothing changes.
 #[must_use]
 pub fn edit_forest(
     registry: &Registry,

@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use super::backend::{Backend, BackendError, BackendErrorKind, BackendOp};
 
-/// The only format that this build reads and writes.
+/// The only format version of shared documents that this build reads and writes.
 const SUPPORTED_VERSION: u64 = 1;
 
 /// Finds a `format_version` other than [`SUPPORTED_VERSION`] in the root object.
@@ -63,7 +63,7 @@ pub(super) fn check_format_version(
     // Any node can write the value, so the message limits its length.
     let version = version.to_string();
     let message =
-        format!("it has format {version:.40}, but this build reads only format {SUPPORTED_VERSION}");
+        format!("the file has format {version:.40}, but this build reads only format {SUPPORTED_VERSION}");
     Err(BackendError {
         op: BackendOp::Read,
         path: backend.display_path(path),

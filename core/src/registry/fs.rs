@@ -20,11 +20,11 @@ use super::flock::{QueueGuard, UpdateQueue};
 use super::safe_open::{self, UnreadableFile};
 use super::timeouts::RegistryTimeouts;
 
-/// The queue's lock file on the share. It is never renamed, replaced or removed.
+/// The lock file on the share on which registry updaters queue. It is never renamed, replaced or removed.
 pub(super) const QUEUE_LOCK_FILE: &str = ".registry.flock";
 
 /// Maximum number of names read from a directory, because a share may be full of unrelated files. Registry files beyond
-/// the limit are left alone, and so is a lease whose nonce file is beyond it.
+/// the limit are left alone, and so is a registry lease whose holder file is beyond it.
 const MAX_LISTED_NAMES: usize = 10_000;
 
 const FILE_MODE: Mode = Mode::from_raw_mode(0o600);
@@ -46,7 +46,7 @@ pub struct FsBackend {
 }
 
 impl FsBackend {
-    /// Creates a backend for the open directory `dir`. `display_path` is its path in messages.
+    /// Creates a registry backend for the open directory `dir`. `display_path` is its path in messages.
     ///
     /// `queue` is this machine's queue for the share, owned by the caller. Without it, updaters contend directly for
     /// the lease.
@@ -55,7 +55,7 @@ impl FsBackend {
         Self { dir, display_path: display_path.to_owned(), queue, cifs: OnceLock::new() }
     }
 
-    /// Opens the directory that is currently at `path`.
+    /// Opens the directory that is currently at `path` as a registry backend.
     ///
     /// # Errors
     /// Returns [`BackendError`] if `path` cannot be opened as a directory.
@@ -166,7 +166,7 @@ impl FsBackend {
             && is_old_obsolete
             && let Err(err) = rustix::fs::unlinkat(&self.dir, &old, AtFlags::empty())
         {
-            tracing::debug!(%err, path = old, "failed to remove the replaced file");
+            tracing::debug!(%err, path = old, "failed to remove the old version of a replaced registry file");
         }
         result
     }
@@ -187,14 +187,14 @@ impl FsBackend {
             let chown_result =
                 rustix::fs::chownat(&self.dir, staged, Some(user), Some(group), AtFlags::empty());
             if let Err(err) = chown_result {
-                tracing::debug!(%err, target, "failed to preserve the file's owner and group");
+                tracing::debug!(%err, target, "failed to preserve a replaced registry file's owner and group");
             }
         }
         let mode = Mode::from(desired.st_mode);
         if Mode::from(actual.st_mode) != mode
             && let Err(err) = rustix::fs::chmodat(&self.dir, staged, mode, AtFlags::empty())
         {
-            tracing::debug!(%err, target, "failed to preserve the file's mode");
+            tracing::debug!(%err, target, "failed to preserve a replaced registry file's mode");
         }
         Ok(())
     }

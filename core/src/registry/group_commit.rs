@@ -11,37 +11,39 @@ use super::document::{DocumentPaths, SharedDocument, check_size};
 use super::fs::temp_file_suffix;
 use super::lease::{Lease, UpdateContext, new_nonce};
 
-/// Name prefix of intent files.
+/// Name prefix of intent files, in which waiting updaters queue their registry changes.
 pub(super) const INTENT_PREFIX: &str = ".registry.intent.";
 
-/// Maximum number of intents per commit.
+/// Maximum number of queued registry changes (intents) per commit.
 const MAX_INTENTS_PER_COMMIT: usize = 64;
-/// Maximum size of an intent in bytes. Valid intents are far smaller.
+/// Maximum size of a queued registry change (intent) in bytes. Valid intents are far smaller.
 const MAX_INTENT_BYTES: usize = 16 << 10;
 
-/// The state of an updater's own intent.
+/// The state of an updater's own intent: a registry change queued for the lease holder to commit.
 #[derive(Debug, Default)]
 pub(super) enum IntentState {
-    /// The intent is not submitted, because the updater has not had to wait yet.
+    /// The registry change is not queued, because the updater has not had to wait for the lease yet.
     #[default]
     NotSubmitted,
-    /// The intent is submitted in the file with this name.
+    /// The registry change is queued for the lease holder in the file with this name.
     Submitted(String),
-    /// The intent has been processed, or there is none to submit.
+    /// The queued registry change has been processed, or there is none to queue.
     Finished,
 }
 
 impl IntentState {
-    /// Writes the intent file. A failure is detected later, because the file is then missing.
+    /// Writes the intent file, which queues a registry change for the lease holder. A failure is detected later,
+    /// because the file is then missing.
     pub(super) fn submit(cx: &UpdateContext<'_>, files: &DocumentPaths, intent: &str) -> Self {
         let name = format!("{INTENT_PREFIX}{}{}", new_nonce(), temp_file_suffix(&files.file));
         if let Err(err) = cx.backend.write_new_unsynced(&name, intent.as_bytes()) {
-            tracing::debug!(%err, "failed to write a group commit intent");
+            tracing::debug!(%err, "failed to queue a registry change for the lease holder to commit");
         }
         Self::Submitted(name)
     }
 
-    /// Returns whether the file is gone, which means that a holder has applied or rejected the intent.
+    /// Returns whether the intent file is gone, which means that a lease holder has applied or rejected the queued
+    /// registry change.
     pub(super) fn is_processed(&self, backend: &dyn Backend) -> bool {
         match self {
             Self::Submitted(name) => {
@@ -51,29 +53,30 @@ impl IntentState {
         }
     }
 
-    /// Removes the intent file if it still exists. If that fails, the next holder removes it.
+    /// Removes the file of this updater's queued registry change if it still exists. If that fails, the next lease
+    /// holder removes it.
     pub(super) fn withdraw(&mut self, backend: &dyn Backend) {
         if let Self::Submitted(name) = std::mem::replace(self, Self::Finished)
             && let Err(err) = backend.remove(&name)
             && err.kind != BackendErrorKind::NotFound
         {
-            tracing::debug!(%err, "failed to withdraw a group commit intent");
+            tracing::debug!(%err, "failed to withdraw a queued registry change");
         }
     }
 }
 
-/// The intents of other updaters, as processed by the lease holder.
+/// The registry changes (intents) that other updaters have queued, as processed by the lease holder.
 pub(super) struct IntentBatch<D> {
-    /// The document with all applicable intents applied, or `None` if it is unchanged.
+    /// The shared document with all applicable queued changes applied, or `None` if it is unchanged.
     pub(super) doc: Option<D>,
-    /// The intent files that were processed.
+    /// The files of queued registry changes (intents) that were processed.
     intent_files: Vec<String>,
-    /// The other names in the directory.
+    /// The names in the registry's directory that are not queued changes (intents).
     pub(super) other_files: Vec<String>,
 }
 
 impl<D: SharedDocument> IntentBatch<D> {
-    /// Applies the pending intents to `current`, except for the holder's `own`.
+    /// Applies the queued registry changes (intents) to `current`, except for the lease holder's `own`.
     pub(super) fn apply_pending(
         lease: &Lease<'_>,
         cx: &UpdateContext<'_>,
@@ -111,13 +114,13 @@ impl<D: SharedDocument> IntentBatch<D> {
         batch
     }
 
-    /// Removes the processed intent files. Call this after the commit.
+    /// Removes the files of the queued registry changes (intents) that were processed. Call this after the commit.
     pub(super) fn remove_files(&self, backend: &dyn Backend) {
         for name in &self.intent_files {
             if let Err(err) = backend.remove(name)
                 && err.kind != BackendErrorKind::NotFound
             {
-                tracing::debug!(%err, "failed to remove an applied group commit intent");
+                tracing::debug!(%err, "failed to remove the file of a queued registry change after applying it");
             }
         }
     }

@@ -25,29 +25,30 @@ use super::clock::{Backoff, Clock};
 use super::owner::ProcessIdentity;
 use super::timeouts::RegistryTimeouts;
 
-/// Name of the active lease directory.
+/// Name of the directory that represents the held registry lease.
 pub(super) const LEASE_DIR: &str = ".registry.lease";
-/// Name prefix of lease directories in preparation. The nonce follows it.
+/// Name prefix of registry lease directories in preparation. The lease's random id (nonce) follows it.
 pub(super) const PREPARED_PREFIX: &str = ".registry.lease.";
-/// Name prefix of files that were moved out of a lease.
+/// Name prefix of files that were moved out of a registry lease's directory to break the lease.
 pub(super) const MOVED_OUT_PREFIX: &str = ".registry.gone.";
 
-/// Nonces of recent leases that this process may have failed to release, for example while the share was unresponsive.
-/// The process can break them without waiting for them to become stale.
+/// Random ids (nonces) of recent registry leases that this process may have failed to release, for example while the
+/// share was unresponsive. The process can break them without waiting for them to become stale.
 static ABANDONED_NONCES: Mutex<VecDeque<String>> = Mutex::new(VecDeque::new());
 const MAX_ABANDONED_NONCES: usize = 64;
 
-/// Maximum size of a nonce file that is parsed, in bytes. The host name and label take a few hundred at most.
+/// Maximum size of the registry lease's holder file (nonce file) that is parsed, in bytes. The host name and label take
+/// a few hundred at most.
 const MAX_RECORD_BYTES: usize = 4096;
 
-/// The dependencies of one update.
+/// The dependencies of one registry update.
 #[derive(Clone, Copy)]
 pub(super) struct UpdateContext<'a> {
     pub(super) backend: &'a dyn Backend,
     pub(super) clock: &'a dyn Clock,
     pub(super) owner: &'a ProcessIdentity,
     pub(super) timeouts: &'a RegistryTimeouts,
-    /// The time since boot at which the update times out.
+    /// The time since boot at which the registry update times out.
     pub(super) deadline: Duration,
 }
 
@@ -78,7 +79,7 @@ impl UpdateContext<'_> {
     }
 }
 
-/// The content of the nonce file.
+/// The content of the nonce file, which identifies the holder of the registry lease.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct LeaseRecord {
@@ -87,17 +88,19 @@ pub(super) struct LeaseRecord {
     pub(super) since: String,
 }
 
-/// The lease holder, according to the nonce file.
+/// The holder of the registry lease, according to the file in the lease's directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LeaseHolder {
-    /// The holding process, or `None` if the file cannot be read.
+    /// The process that holds the registry lease, or `None` if the lease's file cannot be read.
     pub owner: Option<ProcessIdentity>,
-    /// The time at which the lease was prepared, at most a few seconds before it was acquired. RFC 3339, or empty.
+    /// The time at which the registry lease was prepared, at most a few seconds before it was acquired. RFC 3339, or
+    /// empty.
     pub since: String,
 }
 
 impl LeaseHolder {
-    /// Parses a nonce file. An oversized or invalid file yields an unknown holder.
+    /// Parses the file that identifies the registry lease's holder. An oversized or invalid file yields an unknown
+    /// holder.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Self {
         let bounded = Some(bytes).filter(|bytes| bytes.len() <= MAX_RECORD_BYTES);
@@ -118,12 +121,12 @@ impl fmt::Display for LeaseHolder {
     }
 }
 
-/// A lease that this process holds, unless another updater has broken it since.
+/// A registry lease that this process holds, unless another updater has broken it since.
 pub(super) struct Lease<'a> {
     cx: UpdateContext<'a>,
     nonce: String,
     record: Vec<u8>,
-    /// The time since boot just before the acquiring request was sent.
+    /// The time since boot just before the request that acquired the registry lease was sent.
     acquired_at: Duration,
 }
 
@@ -132,35 +135,37 @@ impl<'a> Lease<'a> {
         Self { cx, nonce, record, acquired_at }
     }
 
-    /// Returns the path of the staging file for the last good copy.
+    /// Returns the path of the staging file for the shared document's last good copy.
     pub(super) fn staged_copy_path(&self) -> String {
         format!("{LEASE_DIR}/{}.good", self.nonce)
     }
 
-    /// Returns the path of the staging file for the document.
+    /// Returns the path of the staging file for the shared document's new content.
     pub(super) fn staged_document_path(&self) -> String {
         format!("{LEASE_DIR}/{}.json", self.nonce)
     }
 
-    /// Returns whether the hold time still allows a commit.
+    /// Returns whether the registry lease's maximum hold time still allows a commit.
     pub(super) fn is_within_hold_time(&self) -> bool {
         self.cx.clock.boottime().saturating_sub(self.acquired_at) < self.cx.timeouts.lease_hold
     }
 
-    /// Returns whether there is time to apply intents. Three quarters of the hold time are reserved for the commit.
+    /// Returns whether the registry lease leaves time to apply other updaters' queued changes. Three quarters of the
+    /// hold time are reserved for the commit.
     pub(super) fn has_spare_time(&self) -> bool {
         self.cx.clock.boottime().saturating_sub(self.acquired_at) < self.cx.timeouts.lease_hold / 4
     }
 
-    /// Returns whether this process still holds the lease. Reopens the nonce file, because cached data proves nothing.
+    /// Returns whether this process still holds the registry lease. Reopens the lease's file, because cached data
+    /// proves nothing.
     pub(super) fn is_held(&self) -> Result<bool, BackendError> {
         let path = format!("{LEASE_DIR}/{}", self.nonce);
         let content = ignore_not_found(self.cx.retry_read(|| self.cx.backend.read(&path)))?;
         Ok(self.is_within_hold_time() && content.is_some_and(|(bytes, _)| bytes == self.record))
     }
 
-    /// Releases the lease, in up to three attempts. If they all fail, this process breaks the lease in its next update,
-    /// and other waiters break it once it is stale.
+    /// Releases the registry lease, in up to three attempts. If they all fail, this process breaks the lease in its
+    /// next update, and other waiters break it once it is stale.
     pub(super) fn release(self) {
         let mut backoff = self.cx.backoff();
         for attempt in 1.. {
@@ -176,14 +181,14 @@ impl<'a> Lease<'a> {
     }
 }
 
-/// Records that this process has abandoned the lease `nonce`, which may still exist on the share.
+/// Records that this process has abandoned the registry lease `nonce`, which may still exist on the share.
 pub(super) fn mark_abandoned(nonce: String) {
     let mut nonces = abandoned_nonces();
     nonces.truncate(MAX_ABANDONED_NONCES - 1);
     nonces.push_front(nonce);
 }
 
-/// Returns whether `nonce` belongs to a finished update of this process.
+/// Returns whether the lease id `nonce` belongs to a finished registry update of this process.
 pub(super) fn is_abandoned(nonce: &str) -> bool {
     abandoned_nonces().iter().any(|abandoned| abandoned == nonce)
 }
@@ -192,8 +197,8 @@ fn abandoned_nonces() -> MutexGuard<'static, VecDeque<String>> {
     ABANDONED_NONCES.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Removes the files of `nonce` from the active lease, the nonce file last, and removes the directory if it is then
-/// empty. Uses a single operation if the backend has one.
+/// Removes the files of `nonce` from the active registry lease, the nonce file last, and removes the directory if it is
+/// then empty. Uses a single operation if the backend has one.
 pub(super) fn release(backend: &dyn Backend, nonce: &str) -> Result<(), BackendError> {
     if let Some(removed) = backend.remove_dir_atomically(LEASE_DIR, nonce) {
         return ignore_not_found(removed).map(drop);
@@ -209,8 +214,8 @@ pub(super) fn release(backend: &dyn Backend, nonce: &str) -> Result<(), BackendE
     Ok(())
 }
 
-/// Breaks a lease by moving out the listed files, staging files first. If the lease has changed hands since the
-/// listing, these names no longer exist and the new lease is not affected.
+/// Breaks a registry lease by moving out the listed files, staging files first. If the lease has changed hands since
+/// the listing, these names no longer exist and the new lease is not affected.
 pub(super) fn break_lease(backend: &dyn Backend, files: &[String]) -> Result<(), BackendError> {
     let (nonces, others): (Vec<&String>, Vec<&String>) = files.iter().partition(|name| is_nonce(name));
     let mut moved_out = Vec::new();

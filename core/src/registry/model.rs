@@ -26,33 +26,33 @@ pub const MONITOR_PORT: u16 = 8222;
 /// Default port of the agent's HTTP server.
 pub const HEALTH_PORT: u16 = 8223;
 
-/// Key of the nats-server version, in an entry's metadata and in a forest record.
+/// Key of the nats-server version, in a registry entry's metadata and in a forest record.
 pub(super) const ENGINE_VERSION_KEY: &str = "engine_version";
-/// Metadata key that indicates that the agent's port also serves TLS.
+/// Registry metadata key that indicates that the agent's port also serves TLS.
 pub(super) const HTTPS_KEY: &str = "https";
-/// Metadata key for the engine version that the operator accepted for a downgrade.
+/// Registry metadata key for the engine version that the operator accepted for a downgrade.
 pub(super) const ENGINE_ACCEPTED_KEY: &str = "engine_accepted";
-/// Metadata key in which a clone of the node records its address.
+/// Registry metadata key in which a clone of the node records its address.
 pub(super) const CLONE_ADDRESS_KEY: &str = "clone_address";
 
 /// A registry whose structure has been validated.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Registry(Map<String, Value>);
 
-/// One node's entry in its forest's list.
+/// One node's registry entry in its forest's list.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct NodeEntry {
     /// The node's id.
     pub id: String,
-    /// The node's address as written. It is not validated and may be empty.
+    /// The node's address as written in the registry. It is not validated and may be empty.
     pub ip: String,
-    /// The forest id in the entry. Defaults to the forest whose list contains the entry.
+    /// The forest id in the registry entry. Defaults to the forest whose list contains the entry.
     pub forest_id: String,
-    /// `active`, or a value written by another program.
+    /// The status in the node's registry entry: `active`, or a value written by another program.
     pub status: Option<String>,
-    /// Creation time, RFC 3339.
+    /// Creation time of the registry entry, RFC 3339.
     pub created_at: Option<String>,
-    /// Ports, the instance id and any keys written by other programs.
+    /// The registry entry's metadata: ports, the instance id and any keys written by other programs.
     pub metadata: BTreeMap<String, String>,
 }
 
@@ -89,8 +89,8 @@ impl NodeEntry {
         version_at(ENGINE_ACCEPTED_KEY).or_else(|| version_at(ENGINE_VERSION_KEY))
     }
 
-    /// Returns the id of the installation that wrote the entry, a digest of machine-id and state_dir. Legacy tools
-    /// wrote none.
+    /// Returns the id of the installation that wrote the registry entry, a hash of machine-id and state_dir. Legacy
+    /// tools wrote none.
     #[must_use]
     pub fn instance(&self) -> Option<&str> {
         self.metadata.get("instance").map(String::as_str)
@@ -127,12 +127,12 @@ impl NodeEntry {
 }
 
 impl Registry {
-    /// Wraps a root object that has already been validated.
+    /// Wraps the registry's root JSON object that has already been validated.
     pub(super) fn from_validated(root: Map<String, Value>) -> Self {
         Self(root)
     }
 
-    /// Returns the entries of a forest in file order. Empty for an unknown forest.
+    /// Returns the registry's node entries of a forest in file order. Empty for an unknown forest.
     #[must_use]
     pub fn entries(&self, forest: &ForestId) -> Vec<NodeEntry> {
         let list = self.0.get("nodes").and_then(|nodes| nodes.get(forest.as_str()));
@@ -150,7 +150,7 @@ impl Registry {
         listed.chain(removed.flat_map(|removed| removed.keys().cloned())).collect()
     }
 
-    /// Returns the forest record that the CLI created, or `None` if the forest is unknown.
+    /// Returns the registry's forest record that the CLI created, or `None` if the forest is unknown.
     #[must_use]
     pub fn forest(&self, forest: &ForestId) -> Option<&Map<String, Value>> {
         self.0.get("forests")?.get(forest.as_str())?.as_object()
@@ -173,7 +173,7 @@ impl Registry {
         }
     }
 
-    /// Returns the forest's list of entries, creating it if necessary.
+    /// Returns the forest's list of node entries in the registry, creating it if necessary.
     pub(super) fn nodes_mut(&mut self, forest: &ForestId) -> &mut Vec<Value> {
         let list = ensure_object(&mut self.0, "nodes").entry(forest.as_str()).or_insert(Value::Null);
         if !list.is_array() {
@@ -182,7 +182,7 @@ impl Registry {
         list.as_array_mut().expect("the value was just replaced with a list")
     }
 
-    /// Returns the forest's record, creating it if necessary.
+    /// Returns the forest's record in the registry, creating it if necessary.
     pub(super) fn forest_mut(&mut self, forest: &ForestId) -> &mut Map<String, Value> {
         let forests = ensure_object(&mut self.0, "forests");
         let exists = forests.contains_key(forest.as_str());
@@ -193,17 +193,17 @@ impl Registry {
         record
     }
 
-    /// Returns the root object.
+    /// Returns the registry's root JSON object.
     pub(super) fn root(&self) -> &Map<String, Value> {
         &self.0
     }
 
-    /// Returns the root object for modification.
+    /// Returns the registry's root JSON object for modification.
     pub(super) fn root_mut(&mut self) -> &mut Map<String, Value> {
         &mut self.0
     }
 
-    /// Sets `updated_at`.
+    /// Sets the registry's `updated_at` timestamp.
     pub(super) fn touch(&mut self, now: Timestamp) {
         self.0.insert("updated_at".to_owned(), rfc3339(now).into());
     }

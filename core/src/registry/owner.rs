@@ -53,7 +53,8 @@ impl ProcessIdentity {
         }
     }
 
-    /// Returns whether this owner has certainly exited, or was replaced by an exec of the running process `current`.
+    /// Returns whether this process, a lease holder, has certainly exited, or was replaced by an exec of the running
+    /// process `current`.
     ///
     /// This can be determined only within the same boot and PID namespace. A process that cannot be inspected counts as
     /// alive.

@@ -16,7 +16,7 @@ use crate::id::{ForestId, NodeId};
 
 /// Maximum number of nodes in the peer set, including this node.
 pub(crate) const MAX_PEER_SET_SIZE: usize = 256;
-/// Maximum number of skipped entries that are reported by name.
+/// Maximum number of skipped registry entries that are reported by name.
 const MAX_REPORTED_ENTRIES: usize = 8;
 
 /// A node with a valid registry entry.
@@ -26,7 +26,7 @@ pub struct PeerNode {
     pub id: NodeId,
     /// The address at which peers reach the node.
     pub address: NodeAddress,
-    /// Additional source addresses that the node may use.
+    /// Additional source IP addresses that the node may use.
     pub source_addresses: Vec<NodeAddress>,
     /// The node's ports.
     pub ports: NodePorts,
@@ -51,7 +51,7 @@ impl PeerNode {
         (self.address.ip(), self.ports.health).into()
     }
 
-    /// Validates an entry. The error describes the invalid field.
+    /// Validates a node's registry entry. The error describes the invalid field.
     fn from_entry(entry: &NodeEntry) -> Result<Self, String> {
         let id = entry.id.parse().map_err(|_| "invalid node id")?;
         let port = |key: &str, default| match entry.metadata.get(key).map(|text| text.parse::<NonZeroU16>()) {
@@ -70,14 +70,14 @@ impl PeerNode {
     }
 }
 
-/// The peer set of one node.
+/// The peers of one node, according to the registry.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PeerSet {
-    /// The node's own id, if it is listed and has no tombstone.
+    /// The node's own id, if it is listed in the registry and has no tombstone.
     pub own_id: Option<NodeId>,
-    /// The peers, in file order.
+    /// The peers, in the registry's order.
     pub peers: Vec<PeerNode>,
-    /// The entries that were skipped.
+    /// The registry entries that were excluded from the peers.
     pub skipped: SkippedEntries,
 }
 
@@ -89,10 +89,10 @@ impl PeerSet {
     }
 }
 
-/// Entries that were excluded from the peer set. `Display` names the first few and counts the rest.
+/// Registry entries that were excluded from the peer set. `Display` names the first few and counts the rest.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SkippedEntries {
-    /// Number of skipped entries.
+    /// Number of skipped registry entries that are not used as peers.
     pub count: usize,
     descriptions: Vec<String>,
 }

@@ -9,21 +9,21 @@ use super::lease::{UpdateContext, new_nonce};
 use super::read::{RawContent, list_quarantined, read_raw};
 use crate::time::format_compact;
 
-/// Name prefix of quarantine copies while they are being written.
+/// Name prefix of quarantine copies of a corrupt document while they are being written.
 pub(super) const QUARANTINE_TEMP_PREFIX: &str = ".registry.new.";
 
-/// Maximum number of existing quarantine copies, newest first, to check for a duplicate. The hold time of the lease is
-/// too short to check them all.
+/// Maximum number of existing quarantine copies of a corrupt document, newest first, to check for a duplicate. The hold
+/// time of the lease is too short to check them all.
 const MAX_COMPARED_COPIES: usize = 8;
 
-/// Details of a restore from the last good copy.
+/// Details of the restore of a corrupt or missing shared document from its last good copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreDetails {
-    /// The path of the quarantined content, or `None` if the file was missing.
+    /// The path of the quarantined corrupt document, or `None` if the file was missing.
     pub quarantined: Option<String>,
 }
 
-/// Invalid content at a document's path, and the time at which it was first seen.
+/// Invalid content at a shared document's path, and the time at which it was first seen.
 #[derive(Debug)]
 pub(super) struct CorruptionTimer {
     content: RawContent,
@@ -31,7 +31,8 @@ pub(super) struct CorruptionTimer {
 }
 
 impl CorruptionTimer {
-    /// Records invalid content and returns how long it has been unchanged. Different content restarts the timer.
+    /// Records a shared document's invalid content and returns how long it has been unchanged. Different content
+    /// restarts the timer.
     pub(super) fn observe(timer: &mut Option<Self>, observed: &RawContent, now: Duration) -> Duration {
         match timer {
             Some(previous) if previous.content == *observed => now.saturating_sub(previous.since),
@@ -42,8 +43,8 @@ impl CorruptionTimer {
         }
     }
 
-    /// Waits without the lease until the content changes or has been unchanged for `timeout`. Returns `false` if it
-    /// changed.
+    /// Waits without the registry lease until the corrupt file's content changes or has been unchanged for `timeout`.
+    /// Returns `false` if it changed.
     pub(super) fn wait_while_unchanged(
         &self,
         cx: &UpdateContext<'_>,
@@ -64,7 +65,8 @@ impl CorruptionTimer {
     }
 }
 
-/// Saves `bytes` in a timestamped quarantine file and returns its path. Reuses an existing file with the same content.
+/// Saves the corrupt content `bytes` in a timestamped quarantine file and returns its path. Reuses an existing file
+/// with the same content.
 pub(super) fn quarantine(
     cx: &UpdateContext<'_>,
     files: &DocumentPaths,

@@ -7,18 +7,18 @@ use super::format;
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
-/// A document as read at one point in time.
+/// A shared document, such as the registry, as read at one point in time.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DocumentSnapshot<D> {
-    /// The document.
+    /// The parsed shared document.
     pub doc: D,
-    /// The file's bytes.
+    /// The shared document's raw bytes.
     pub bytes: Vec<u8>,
-    /// The backend's version marker for this content.
+    /// The storage's version tag (ETag) for the content that was read.
     pub tag: VersionTag,
 }
 
-/// Details of a missing document.
+/// Details of a missing shared document, such as the registry.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file} {}", match (empty, copy) {
     (true, _) => "is empty and has no last good copy",
@@ -26,32 +26,33 @@ pub struct DocumentSnapshot<D> {
     (false, false) => "does not exist",
 })]
 pub struct MissingDocument {
-    /// The file's full path or URL.
+    /// The missing document's full path or URL.
     pub file: String,
-    /// Whether the file exists but is empty.
+    /// Whether the shared document's file exists but is empty.
     pub empty: bool,
-    /// Whether the last good copy is valid. If so, the next update restores it, and a new document must not be created.
+    /// Whether the missing document's last good copy is valid. If so, the next update restores it, and a new document
+    /// must not be created.
     pub copy: bool,
 }
 
-/// Error returned when a document cannot be read.
+/// Error returned when a shared document, such as the registry, cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentReadError {
-    /// The file is missing, or it is empty and has no last good copy.
+    /// The shared document is missing, or it is empty and has no last good copy.
     #[error("{0}")]
     Missing(MissingDocument),
-    /// The file is invalid, and has been for too long to be a torn read.
-    #[error("{file} is corrupt {} last good copy", if *copy { "but has a" } else { "and has no" })]
+    /// The shared document is invalid, and has been for too long to be a torn read.
+    #[error("{file} is corrupt {}", if *copy { "but has a last good copy" } else { "and has no last good copy" })]
     Corrupt {
-        /// The file's full path or URL.
+        /// The corrupt document's full path or URL.
         file: String,
-        /// The location and nature of the corruption.
+        /// The location and nature of the document's corruption.
         #[source]
         cause: CorruptDocument,
-        /// Whether the last good copy is valid.
+        /// Whether the corrupt document's last good copy is valid.
         copy: bool,
     },
-    /// The file cannot be read.
+    /// The shared document cannot be read.
     #[error(transparent)]
     Unreadable(#[from] BackendError),
 }
@@ -69,7 +70,7 @@ impl DocumentReadError {
     }
 }
 
-/// The raw content at a document's path.
+/// The raw content at a shared document's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RawContent {
     Missing,
@@ -114,13 +115,13 @@ fn classify_read(
     }
 }
 
-/// The result of one attempt to read a document.
+/// The result of one attempt to read a shared document.
 pub(super) enum ParsedContent<D> {
     Valid(DocumentSnapshot<D>),
     Invalid(InvalidContent),
 }
 
-/// Content that is not a valid document, with the reason.
+/// File content that is not a valid shared document, with the reason.
 pub(super) struct InvalidContent {
     pub(super) content: RawContent,
     pub(super) tag: VersionTag,
@@ -128,7 +129,7 @@ pub(super) struct InvalidContent {
 }
 
 impl InvalidContent {
-    /// Returns the error to report if the content stays invalid.
+    /// Returns the error to report if the shared document's content stays invalid.
     fn into_error<D>(self, file: String, copy: &LastGoodCopy<D>) -> DocumentReadError {
         let is_missing = self.content == RawContent::Missing;
         let has_copy = matches!(copy, LastGoodCopy::Valid(_));
@@ -139,7 +140,7 @@ impl InvalidContent {
     }
 }
 
-/// Reads and parses the document once.
+/// Reads and parses the shared document once.
 pub(super) fn read_once<D: SharedDocument>(
     backend: &dyn Backend,
     files: &DocumentPaths,
@@ -147,7 +148,7 @@ pub(super) fn read_once<D: SharedDocument>(
     parse_content(backend, files, read_raw(backend, &files.file)?)
 }
 
-/// Reads and parses the document for the lease holder, which must see the latest content.
+/// Reads and parses the shared document for the lease holder, which must see the latest content.
 pub(super) fn read_latest<D: SharedDocument>(
     backend: &dyn Backend,
     files: &DocumentPaths,
@@ -175,7 +176,7 @@ fn parse_content<D: SharedDocument>(
     Ok(ParsedContent::Invalid(InvalidContent { content, tag, cause }))
 }
 
-/// Reads and parses the last good copy.
+/// Reads and parses a shared document's last good copy.
 pub(super) fn read_last_good<D: SharedDocument>(
     backend: &dyn Backend,
     files: &DocumentPaths,
@@ -190,7 +191,7 @@ pub(super) fn read_last_good<D: SharedDocument>(
     })
 }
 
-/// The state of the last good copy.
+/// The state of a shared document's last good copy, the backup that each commit writes.
 pub(super) enum LastGoodCopy<D> {
     Valid(D),
     Invalid,
@@ -216,7 +217,7 @@ pub fn repair_from_last_good<D: SharedDocument>(
     })
 }
 
-/// Reads the document.
+/// Reads a shared document, such as the registry.
 ///
 /// A torn read, a transient error, and a missing document that has a last good copy are retried for at most
 /// `timeouts.torn_read`. If both files are missing, a second read after a short delay must confirm it.
@@ -259,7 +260,7 @@ pub fn read<D: SharedDocument>(
     }
 }
 
-/// Converts the error and returns whether it may be transient.
+/// Converts a storage error to a read error, and returns whether it may be transient.
 fn classify_error(err: BackendError) -> (DocumentReadError, bool) {
     // Apache responds "forbidden" for a file that it cannot open, even if the file was only missing briefly.
     let is_retryable =

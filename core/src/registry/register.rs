@@ -23,11 +23,11 @@ use crate::reason::Reason;
 use crate::time::rfc3339;
 use crate::version::NatsVersion;
 
-/// Maximum number of conflicting entries to probe at a time. Each probe opens a connection.
+/// Maximum number of conflicting registry entries to probe for a live node at a time. Each probe opens a connection.
 const MAX_PROBED_ENTRIES: usize = 64;
 
-/// The desired content of a node's entry, plus probe results for conflicting entries. Serialized, it is an intent that
-/// another node may apply in a group commit.
+/// The desired content of a node's registry entry, plus probe results for conflicting entries. Serialized, it can be
+/// queued for the lease holder to commit.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Registration {
     /// The node's forest.
@@ -36,19 +36,20 @@ pub struct Registration {
     pub node: NodeId,
     /// The node's address.
     pub address: NodeAddress,
-    /// Additional source addresses that the node may use, most important first.
+    /// Additional source IP addresses that the node may use, most important first.
     pub source_addresses: Vec<NodeAddress>,
-    /// The instance id: a digest of machine-id and state_dir.
+    /// The id of this installation: a hash of machine-id and state_dir.
     pub instance: String,
-    /// The node's ports. Only non-default ports are written to the entry.
+    /// The node's ports. Only non-default ports are written to the registry entry.
     pub ports: NodePorts,
-    /// The newest nats-server version that wrote the node's store. If `None` (unknown), the entry keeps its value.
+    /// The newest nats-server version that wrote the node's store. If `None` (unknown), the registry entry keeps its
+    /// value.
     pub engine_version: Option<NatsVersion>,
-    /// An older version to which the operator has accepted a downgrade.
+    /// An older nats-server version to which the operator has accepted a downgrade.
     pub accepted_downgrade: Option<NatsVersion>,
-    /// The time of the change.
+    /// The time of the registration.
     pub now: Timestamp,
-    /// Results of liveness probes of conflicting entries.
+    /// Results of liveness probes of conflicting registry entries.
     #[serde(skip)]
     pub probes: ProbeResults,
 }
@@ -56,13 +57,13 @@ pub struct Registration {
 /// The ports on which other machines reach a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodePorts {
-    /// NATS routes.
+    /// The port for NATS routes.
     pub cluster: u16,
-    /// NATS monitoring.
+    /// The port for NATS monitoring.
     pub monitor: u16,
-    /// The agent's HTTP server.
+    /// The port of the agent's HTTP server.
     pub health: u16,
-    /// Whether the agent's port also serves TLS. If `None` (unknown), the entry keeps its value.
+    /// Whether the agent's port also serves TLS. If `None` (unknown), the registry entry keeps its value.
     pub https: Option<bool>,
 }
 
@@ -73,7 +74,8 @@ impl Default for NodePorts {
 }
 
 impl Registration {
-    /// Serializes the registration as an intent, which a waiting node submits for the lease holder to apply.
+    /// Serializes the registration as an intent: a queued change that a waiting node leaves for the registry's lease
+    /// holder to apply.
     #[must_use]
     pub fn to_intent(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
@@ -86,12 +88,12 @@ impl Registration {
 pub struct ProbeResults(BTreeMap<(String, String, Option<String>), bool>);
 
 impl ProbeResults {
-    /// Records whether `entry` responded.
+    /// Records whether the node of the registry `entry` responded to a liveness probe.
     pub fn record(&mut self, entry: &NodeEntry, responded: bool) {
         self.0.insert(Self::key(entry), responded);
     }
 
-    /// Returns whether `entry` responded, or `None` if it was not probed.
+    /// Returns whether the node of the registry `entry` responded to a liveness probe, or `None` if it was not probed.
     #[must_use]
     pub fn responded(&self, entry: &NodeEntry) -> Option<bool> {
         self.0.get(&Self::key(entry)).copied()
@@ -112,10 +114,10 @@ pub enum RegistrationError {
         forest: ForestId,
         /// The node id.
         node: NodeId,
-        /// Time of the removal, RFC 3339.
+        /// Time of the node's removal from the forest, RFC 3339.
         since: String,
     },
-    /// A live node of another instance has the same id.
+    /// A live node of another installation is registered with this node's id.
     #[error("node id {id} is in use by another running node: {other}", id = .0.id, other = EntryDisplay(.0))]
     IdConflict(Box<NodeEntry>),
     /// Another live machine has the same identity, because one of the two is a clone of the other.
@@ -124,10 +126,11 @@ pub enum RegistrationError {
         other = EntryDisplay(.0)
     )]
     CloneRunning(Box<NodeEntry>),
-    /// A live node of another instance has the same address.
+    /// A live node of another installation is registered with this node's address.
     #[error("address {ip} is in use by another running node: {other}", ip = .0.ip, other = EntryDisplay(.0))]
     AddressConflict(Box<NodeEntry>),
-    /// These entries conflict, and there may be more. The caller must probe them and retry.
+    /// These registry entries conflict with the registering node, and there may be more. The caller must probe them and
+    /// retry.
     #[error("{} conflicting registry entries have not been probed yet", .0.len())]
     NeedsProbe(Vec<NodeEntry>),
 }
@@ -154,7 +157,7 @@ impl std::fmt::Display for EntryDisplay<'_> {
     }
 }
 
-/// Adds or updates the node's entry.
+/// Adds or updates the node's registry entry.
 ///
 /// # Errors
 /// Returns [`RegistrationError`] if the node has a tombstone, if a live node conflicts with it, or if conflicting
@@ -222,7 +225,7 @@ fn conflicts_with(entry: &NodeEntry, registration: &Registration) -> bool {
     entry.id == registration.node.as_str() || entry.address() == Some(registration.address)
 }
 
-/// Checks that all conflicting entries may be replaced.
+/// Checks that all conflicting registry entries may be replaced.
 ///
 /// Entries without an instance come from legacy tools, and entries with this node's instance are its own. Both are
 /// replaced or adopted. Any other entry must have been probed, and so must the node's own entry if it names another
@@ -252,8 +255,8 @@ fn check_conflicts(entries: &[NodeEntry], registration: &Registration) -> Result
     if unprobed.is_empty() { Ok(()) } else { Err(RegistrationError::NeedsProbe(unprobed)) }
 }
 
-/// Returns the entry to probe for a clone of this node: the own entry if it has a different address, or else the
-/// address that a clone recorded in it.
+/// Returns the registry entry to probe for a clone of this node: the own entry if it has a different address, or else
+/// the address that a clone recorded in it.
 ///
 /// The node's address may simply have changed. In that case the old address is unused or still reaches this node.
 fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<NodeEntry> {
@@ -270,8 +273,8 @@ fn possible_clone(entry: &NodeEntry, registration: &Registration) -> Option<Node
     Some(clone_entry)
 }
 
-/// Records this machine's address in the node's entry while a clone with the same identity uses that entry, so that the
-/// clone also detects the conflict.
+/// Records this machine's address in the node's registry entry while a clone with the same identity uses that entry, so
+/// that the clone also detects the conflict.
 ///
 /// Returns `None` if there is no such entry, or if it already records a clone.
 #[must_use]
@@ -290,7 +293,7 @@ pub fn record_clone_address(registry: &Registry, registration: &Registration) ->
     Some(next)
 }
 
-/// Builds the node's entry. Sets the keys that the node owns and preserves all others.
+/// Builds the node's registry entry. Sets the keys that the node owns and preserves all others.
 fn build_entry(existing: Option<&Map<String, Value>>, registration: &Registration) -> Value {
     let mut entry = existing.cloned().unwrap_or_default();
     let ip = registration.address.to_string();

@@ -17,7 +17,7 @@ use super::revision::{DocumentRevision, REVISION_KEY};
 /// The way in which a registry lost data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum DataLoss {
-    /// The registry is empty, so everything in the copy is missing.
+    /// The registry is empty, so everything in its backup copy is missing.
     Everything,
     /// Another program wrote the registry. Its values are the newest, but keys are missing.
     DroppedKeys,
@@ -46,7 +46,8 @@ impl Registry {
         (next != *self).then_some(next)
     }
 
-    /// Returns whether the revision is missing, which suggests that another program dropped unknown keys.
+    /// Returns whether the registry's revision key is missing, which suggests that another program dropped unknown
+    /// keys.
     pub(super) fn lacks_revision(&self) -> bool {
         DocumentRevision::from_json(self.root()).is_none()
     }
@@ -112,14 +113,15 @@ impl Registry {
     }
 }
 
-/// Returns whether the records belong to different forests with the same name.
+/// Returns whether two forest records of the registry belong to different forests with the same name.
 fn is_different_forest(one: &Map<String, Value>, other: &Map<String, Value>) -> bool {
     let created_at =
         |record: &Map<String, Value>| record.get("created_at").and_then(Value::as_str).map(str::to_owned);
     matches!((created_at(one), created_at(other)), (Some(one), Some(other)) if one != other)
 }
 
-/// Returns the newer record plus the keys and tombstones that only the older one has, and the higher `next_node`.
+/// Returns the newer of a forest's two registry records, plus the keys and tombstones that only the older one has, and
+/// the higher `next_node`.
 fn merge_records(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<String, Value> {
     let mut next = newer.clone();
     for (key, value) in older {
@@ -138,7 +140,7 @@ fn merge_records(newer: &Map<String, Value>, older: &Map<String, Value>) -> Map<
     next
 }
 
-/// Iterates over the tombstones of a record.
+/// Iterates over the tombstones of a forest's registry record, which mark removed nodes.
 fn tombstones(record: &Map<String, Value>) -> impl Iterator<Item = (&String, &Value)> {
     let entries = record.get("removed").and_then(Value::as_object).into_iter().flatten();
     entries.filter(|(_, since)| !since.is_null())

@@ -12,7 +12,7 @@ use crate::binary::Sha256;
 /// The key of the revision in a document's root object.
 pub(crate) const REVISION_KEY: &str = "revision";
 
-/// A document's lineage and update count.
+/// A shared document's revision: a lineage id, fixed at creation, and an update count.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct DocumentRevision {
     lineage: String,
@@ -20,20 +20,20 @@ pub(crate) struct DocumentRevision {
 }
 
 impl DocumentRevision {
-    /// Parses the revision of a document, if it has a valid one.
+    /// Parses the revision of a shared document, if it has a valid one.
     pub(crate) fn from_json(root: &Map<String, Value>) -> Option<Self> {
         let (lineage, count) = root.get(REVISION_KEY)?.as_str()?.rsplit_once('.')?;
         Some(Self { lineage: lineage.to_owned(), count: count.parse().ok()? })
     }
 
-    /// Returns whether this revision has the same lineage as `other` and is older.
+    /// Returns whether this revision belongs to the same document history (lineage) as `other` and is older.
     pub(crate) fn is_before(&self, other: &Self) -> bool {
         self.lineage == other.lineage && self.count < other.count
     }
 }
 
-/// Increments the revision of `next`, which replaces `previous`. A document restored from a newer copy keeps that
-/// copy's revision.
+/// Increments the revision of the shared document `next`, which replaces `previous`. A document restored from a newer
+/// copy keeps that copy's revision.
 pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<String, Value>) {
     let current = DocumentRevision::from_json(previous);
     if DocumentRevision::from_json(next) != current {
@@ -46,8 +46,8 @@ pub(crate) fn increment_revision(next: &mut Map<String, Value>, previous: &Map<S
     next.insert(REVISION_KEY.to_owned(), format!("{}.{}", revision.lineage, revision.count).into());
 }
 
-/// Derives a lineage id from the initial content, which is unique because it contains times, addresses and instance
-/// ids.
+/// Derives the id of a shared document's history (lineage) from its initial content, which is unique because it
+/// contains times, addresses and instance ids.
 fn new_lineage(root: &Map<String, Value>) -> String {
     Sha256::digest(serde_json::to_vec(root).unwrap_or_default()).hex_prefix(4)
 }

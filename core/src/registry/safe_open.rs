@@ -35,7 +35,7 @@ pub enum UnreadableFile {
 }
 
 impl UnreadableFile {
-    /// Extracts the reason from `err`, if it has one.
+    /// Extracts the reason for refusing to read a file from `err`, if it has one.
     #[must_use]
     pub fn from_io_error(err: &io::Error) -> Option<Self> {
         err.get_ref()?.downcast_ref().copied()

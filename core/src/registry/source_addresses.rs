@@ -8,7 +8,8 @@ use std::collections::BTreeSet;
 use super::model::NodeEntry;
 use crate::address::{AddressClass, NodeAddress};
 
-/// The key in an entry's metadata. Without it, `ip` is the only source address.
+/// The key for a node's source IP addresses in its registry entry's metadata. Without it, `ip` is the only source
+/// address.
 pub(super) const ADDRESSES_KEY: &str = "addresses";
 /// Maximum number of source addresses per node, including its own. This covers both address families and a week of
 /// temporary addresses.
@@ -25,8 +26,8 @@ impl NodeEntry {
     }
 }
 
-/// Returns the value of `addresses` for a node at `own`, or `None` if it has no other usable address. `others` is
-/// ordered by importance.
+/// Returns the registry metadata value `addresses` for a node at `own`, or `None` if it has no other usable address.
+/// `others` is ordered by importance.
 pub(super) fn format_addresses(own: NodeAddress, others: &[NodeAddress]) -> Option<String> {
     let addresses = limit_addresses(own, others.iter().copied());
     // Sort the addresses, so that the entry changes only when the set changes.

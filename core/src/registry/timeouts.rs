@@ -2,27 +2,27 @@
 
 use std::time::Duration;
 
-/// Timeouts of the update algorithm. The programs use the defaults, and tests use shorter values.
+/// Timeouts of the registry's update algorithm. The programs use the defaults, and tests use shorter values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryTimeouts {
-    /// Maximum wait in the queue before proceeding without it.
+    /// Maximum wait in the queue for the registry lease before proceeding without it.
     pub queue_wait: Duration,
-    /// Time for which the queue is bypassed after a timeout.
+    /// Time for which the queue for the registry lease is bypassed after a timeout.
     pub queue_bypass: Duration,
-    /// Time after acquiring the lease during which the holder may commit.
+    /// Time after acquiring the registry lease during which the holder may commit.
     pub lease_hold: Duration,
-    /// Time for which a lease or a corrupt file must stay unchanged before it counts as abandoned. Must be well above
-    /// `lease_hold`.
+    /// Time for which a registry lease or a corrupt file must stay unchanged before it counts as abandoned. Must be
+    /// well above `lease_hold`.
     pub stale_after: Duration,
-    /// Overall timeout of an update. Must be above `stale_after`.
+    /// Overall timeout of a registry update. Must be above `stale_after`.
     pub overall: Duration,
-    /// Time for which invalid content is treated as a possible torn read.
+    /// Time for which an invalid registry file is treated as a possible torn read.
     pub torn_read: Duration,
-    /// Initial retry delay.
+    /// Initial retry delay of a registry update.
     pub retry_min: Duration,
-    /// Maximum retry delay.
+    /// Maximum retry delay of a registry update.
     pub retry_max: Duration,
-    /// Age at which the leftover files of a dead holder are removed.
+    /// Age at which the leftover files of a dead holder of the registry lease are removed.
     pub leftover_ttl: Duration,
 }
 

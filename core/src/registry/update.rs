@@ -31,70 +31,70 @@ use super::read::{
 use super::timeouts::RegistryTimeouts;
 use crate::reason::Reason;
 
-/// The document to update, and options for the update.
+/// The shared document to update, and options for the update.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UpdateOptions {
-    /// The document's files.
+    /// The paths of the shared document and its last good copy.
     pub files: DocumentPaths,
-    /// Whether to create a missing document. Set this only if the directory is certainly the right one.
+    /// Whether to create a missing shared document. Set this only if the directory is certainly the right one.
     pub create_missing: bool,
     /// The change in the serialized form that [`with_intent`](SharedDocument::with_intent) reads, so that the lease
     /// holder can apply it while this update waits. If `None`, only this update applies the change.
     pub intent: Option<String>,
 }
 
-/// The result of a successful update.
+/// The result of a successful update of a shared document.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpdateOutcome {
-    /// The document was already up to date.
+    /// The shared document was already up to date.
     Unchanged,
-    /// The document was written.
+    /// The shared document was written.
     Committed {
-        /// Set if the last good copy had to be restored first.
+        /// Set if the corrupt or missing document first had to be restored from its last good copy.
         restored: Option<RestoreDetails>,
     },
 }
 
-/// Error returned by a failed update.
+/// Error returned by a failed update of a shared document.
 #[derive(Debug, thiserror::Error)]
 pub enum UpdateError<E: std::error::Error + 'static> {
-    /// The change function returned an error.
+    /// The caller's function that changes the document returned an error.
     #[error(transparent)]
     Change(E),
-    /// The update timed out waiting for the lease.
+    /// The update timed out waiting for the registry lease.
     #[error("timed out after {} s waiting for the registry lease ({})", .waited.as_secs(), match .holder {
         Some(holder) => format!("held by {holder}"),
         None => "repeatedly acquired by other processes".to_owned(),
     })]
     LeaseHeld {
-        /// The holder, if known.
+        /// The holder of the registry lease, if known.
         holder: Option<Box<LeaseHolder>>,
-        /// The update's timeout.
+        /// The registry update's timeout.
         waited: Duration,
     },
-    /// The update timed out, because it repeatedly lost the lease or read back another writer's content.
+    /// The update timed out, because it repeatedly lost the registry lease or read back another writer's content.
     #[error("timed out writing {0}: the registry lease was lost before each commit completed")]
     LeaseLost(String),
-    /// The document is missing and may not be created.
+    /// The shared document is missing and may not be created.
     #[error("{0}")]
     Missing(MissingDocument),
-    /// The document is corrupt, but has not been unchanged for long enough to restore the last good copy.
+    /// The shared document is corrupt, but has not been unchanged for long enough to restore the last good copy.
     #[error("{file} is corrupt")]
     Corrupt {
-        /// The file's full path or URL.
+        /// The corrupt document's full path or URL.
         file: String,
-        /// The location and nature of the corruption.
+        /// The location and nature of the document's corruption.
         source: CorruptDocument,
     },
-    /// The document is corrupt and has no valid copy.
+    /// The shared document is corrupt and has no valid copy.
     #[error("{file} is corrupt and has no last good copy")]
     NoCopy {
-        /// The file's full path or URL.
+        /// The corrupt document's full path or URL.
         file: String,
-        /// The location and nature of the corruption.
+        /// The location and nature of the document's corruption.
         source: CorruptDocument,
     },
-    /// A backend operation failed.
+    /// A registry storage operation failed.
     #[error(transparent)]
     Backend(#[from] BackendError),
 }
@@ -115,8 +115,8 @@ impl<E: std::error::Error + 'static> UpdateError<E> {
     }
 }
 
-/// Applies `change` to the document. `change` returns `None` if there is nothing to do, and may be called more than
-/// once.
+/// Applies `change` to a shared document, such as the registry. `change` returns `None` if there is nothing to do, and
+/// may be called more than once.
 ///
 /// Blocks for at most about `timeouts.overall`. If the document is corrupt, it may block for that long again plus
 /// `timeouts.stale_after`.
@@ -134,8 +134,8 @@ pub fn update<D: SharedDocument, E: std::error::Error + 'static>(
     update_with_cache(backend, clock, owner, timeouts, options, None, change)
 }
 
-/// Updates the document for a caller that has a cached copy, `cached`. Lost data is repaired from it along with the
-/// change. If neither the document nor the last good copy is valid, `cached` replaces them.
+/// Updates a shared document for a caller that has a cached copy, `cached`. Lost data is repaired from it along with
+/// the change. If neither the document nor the last good copy is valid, `cached` replaces them.
 ///
 /// # Errors
 /// Fails like [`update`].
@@ -170,9 +170,9 @@ pub fn update_with_cache<D: SharedDocument, E: std::error::Error + 'static>(
 
 enum AttemptOutcome {
     Done(UpdateOutcome),
-    /// The lease was lost or the document changed, so the update must start over.
+    /// The registry lease was lost or the document changed, so the update must start over.
     Retry,
-    /// The document is corrupt. Retry once it changes or has been unchanged for this long.
+    /// The shared document is corrupt. Retry once it changes or has been unchanged for this long.
     Corrupt(CorruptDocument, Duration),
 }
 
@@ -182,9 +182,9 @@ struct DocumentUpdate<'a, D, F> {
     cached: Option<&'a D>,
     change: F,
     intent_state: IntentState,
-    /// Whether another updater has applied this update's intent.
+    /// Whether another updater has applied the change that this update queued (its intent).
     is_applied: bool,
-    /// The last directory listing made under the lease.
+    /// The last listing of the registry's directory made while holding the lease.
     listing: Option<Vec<String>>,
     corruption_timer: Option<CorruptionTimer>,
     /// Whether this update has seen a corrupt document at any point.
@@ -245,8 +245,8 @@ where
         attempt
     }
 
-    /// Returns whether another updater has applied this change. Called on each poll while waiting, and submits the
-    /// intent on the first call.
+    /// Returns whether another updater has applied this update's registry change. Called on each poll while waiting for
+    /// the lease, and queues the change on the first call.
     fn poll_intent(&mut self) -> bool {
         let cx = self.cx;
         match (&self.intent_state, &self.options.intent) {
@@ -282,7 +282,7 @@ where
         is_intact.then(|| (self.change)(&doc))
     }
 
-    /// Runs steps 3 to 5 under the lease.
+    /// Reads, changes and commits the shared document while holding the lease (update steps 3 to 5).
     fn update_under_lease(&mut self, lease: &Lease<'_>) -> Result<AttemptOutcome, UpdateError<E>> {
         let files = &self.options.files;
         let InvalidContent { content, tag, cause } =
@@ -333,15 +333,15 @@ where
         }
     }
 
-    /// Returns whether a holder died between the two renames that replace a file on CIFS. No live holder can be between
-    /// them while this process has the lease, so there is no need to wait.
+    /// Returns whether a holder of the registry lease died between the two renames that replace a file on CIFS. No live
+    /// holder can be between them while this process has the lease, so there is no need to wait.
     fn was_replace_interrupted(&self) -> Result<bool, BackendError> {
         let suffix = temp_file_suffix(&self.options.files.file);
         let names = self.cx.retry_read(|| ignore_not_found(self.cx.backend.list("")))?.unwrap_or_default();
         Ok(names.iter().any(|name| name.starts_with(REPLACED_PREFIX) && name.ends_with(&suffix)))
     }
 
-    /// Waits until the corrupt content changes or has been unchanged for `timeout`.
+    /// Waits until the corrupt document's content changes or has been unchanged for `timeout`.
     fn wait_for_change(&mut self, timeout: Duration) -> Result<(), BackendError> {
         if let Some(timer) = &self.corruption_timer
             && !timer.wait_while_unchanged(&self.cx, &self.options.files, timeout)?
@@ -351,7 +351,8 @@ where
         Ok(())
     }
 
-    /// Repairs lost data from the last good copy and the cached copy. Returns `None` if nothing was lost.
+    /// Repairs a shared document's lost data from its last good copy and the cached copy. Returns `None` if nothing was
+    /// lost.
     fn repair(&self, doc: &D) -> Result<Option<D>, BackendError> {
         let files = &self.options.files;
         let repaired = self.cx.retry_read(|| repair_from_last_good(self.cx.backend, files, doc))?;
@@ -360,8 +361,8 @@ where
         Ok(repaired_from_cache.or(repaired))
     }
 
-    /// Applies the pending intents and then the change to `current`, and commits the result. If `repaired` is
-    /// given, it is used instead and is always written.
+    /// Applies other updaters' queued changes and then this update's change to the document `current`, and commits the
+    /// result. If `repaired` is given, it is used instead and is always written.
     fn apply(
         &mut self,
         lease: &Lease<'_>,
@@ -376,7 +377,7 @@ where
         let next = (self.change)(batch.doc.as_ref().unwrap_or(start)).map_err(UpdateError::Change)?;
         let has_own_change = next.is_some() || repaired.is_some();
         if repaired.is_some() {
-            tracing::warn!(file = self.options.files.file, "restoring lost data from a copy");
+            tracing::warn!(file = self.options.files.file, "restoring data that a shared file has lost from its backup copy");
         }
         let attempt = match next.or_else(|| batch.doc.take()).or(repaired) {
             None => AttemptOutcome::Done(UpdateOutcome::Unchanged),
@@ -392,7 +393,7 @@ where
         })
     }
 
-    /// Quarantines the corrupt content and commits the last good copy, with the change applied unless it fails.
+    /// Quarantines the corrupt shared document and commits the last good copy, with the change applied unless it fails.
     fn restore(
         &mut self,
         lease: &Lease<'_>,
@@ -413,7 +414,7 @@ where
                 Some(name)
             }
         };
-        tracing::warn!(file = files.file, ?quarantined, "restoring the last good copy");
+        tracing::warn!(file = files.file, ?quarantined, "restoring a corrupt or missing shared file from its last good copy");
         let restored = Some(RestoreDetails { quarantined });
         match (self.change)(last_good) {
             Ok(Some(next)) => Ok(self.commit(lease, &next.with_next_revision(last_good), &base, restored)?),

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use crate::reason::Reason;
 
-/// A position in the file.
+/// A position in a YAML configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FilePosition {
     /// The line, starting at 1.
@@ -18,7 +18,7 @@ pub struct FilePosition {
 }
 
 impl FilePosition {
-    /// The position reported for a problem with the file as a whole.
+    /// The position reported for a problem with the configuration file as a whole.
     pub const START: Self = Self { line: 1, column: 1 };
 }
 
@@ -39,27 +39,27 @@ enum ConfigErrorKind {
     Invalid(ConfigProblem),
 }
 
-/// A problem at a position in a file, without the file's path.
+/// A problem at a position in a configuration file, without the file's path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigProblem {
-    /// The position of the problem.
+    /// The position of the problem in the configuration file.
     pub position: FilePosition,
-    /// The full dotted key, such as `share.source`, or empty if no key is responsible.
+    /// The full dotted configuration key, such as `share.source`, or empty if no key is responsible.
     pub key: String,
-    /// The description, as a lowercase sentence fragment.
+    /// The description of the configuration problem, as a lowercase sentence fragment.
     pub message: String,
-    /// The suggested fix, or empty if `message` already includes it.
+    /// The suggested fix for the configuration problem, or empty if `message` already includes it.
     pub remedy: String,
 }
 
 impl ConfigError {
-    /// Creates the error for a file that cannot be read.
+    /// Creates the error for a configuration file that cannot be read.
     pub fn unreadable(path: &Path, message: impl Into<String>, remedy: &'static str) -> Self {
         let message = message.into();
         Self { path: path.to_owned(), kind: ConfigErrorKind::Unreadable { message, remedy } }
     }
 
-    /// Creates the error for a file with invalid content.
+    /// Creates the error for a configuration file with invalid content.
     pub fn invalid(path: &Path, problem: ConfigProblem) -> Self {
         Self { path: path.to_owned(), kind: ConfigErrorKind::Invalid(problem) }
     }
@@ -73,13 +73,13 @@ impl ConfigError {
         }
     }
 
-    /// Returns the path of the file.
+    /// Returns the path of the configuration file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// Returns the position of the problem, or `None` if the file could not be read.
+    /// Returns the position of the problem in the configuration file, or `None` if the file could not be read.
     #[must_use]
     pub fn position(&self) -> Option<FilePosition> {
         match &self.kind {
@@ -88,7 +88,7 @@ impl ConfigError {
         }
     }
 
-    /// Returns the full dotted key that is responsible, if there is one.
+    /// Returns the full dotted configuration key that caused the error, if there is one.
     #[must_use]
     pub fn key(&self) -> Option<&str> {
         match &self.kind {
@@ -99,7 +99,7 @@ impl ConfigError {
 }
 
 impl ConfigProblem {
-    /// Creates a problem that belongs to no key.
+    /// Creates a configuration problem that belongs to no key.
     pub(crate) fn without_key(
         position: FilePosition,
         message: impl Into<String>,

@@ -21,7 +21,7 @@ pub use table::{ConfigField, ConfigTable, KeySchema};
 /// Maximum size of a configuration file, in bytes. A larger file is assumed to be the wrong file.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Reads the file at `path`.
+/// Reads the configuration file at `path`.
 ///
 /// # Errors
 /// Returns [`ConfigError`] if the file cannot be read, is larger than 1 MiB, or is not UTF-8.
@@ -29,8 +29,8 @@ pub fn load(path: &Path) -> Result<String, ConfigError> {
     load_checked(path, |_| Ok(()))
 }
 
-/// Reads the file at `path` if `check` accepts its metadata. `check` rejects the file by returning a problem and a
-/// remedy. The metadata comes from the open file, so replacing the path cannot bypass the check.
+/// Reads the configuration file at `path` if `check` accepts its metadata. `check` rejects the file by returning a
+/// problem and a remedy. The metadata comes from the open file, so replacing the path cannot bypass the check.
 ///
 /// # Errors
 /// Fails like [`load`], and if `check` rejects the file.

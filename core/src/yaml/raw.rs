@@ -13,45 +13,46 @@ use serde_saphyr::{Error, Location, Spanned};
 
 use super::error::{ConfigProblem, FilePosition};
 
-/// Maximum length of a scalar in bytes, equal to the limit for a path.
+/// Maximum length of a YAML scalar in bytes, equal to the limit for a path.
 const MAX_SCALAR_BYTES: usize = 4096;
 
-/// Maximum number of values, lists and mappings in a file. Real files have a few dozen, and each takes a hundred times
-/// as much memory as its text.
+/// Maximum number of values, lists and mappings in a YAML file. Real files have a few dozen, and each takes a hundred
+/// times as much memory as its text.
 const MAX_YAML_NODES: usize = 10_000;
-/// Maximum nesting depth. Real files have four levels. The parser is recursive and could otherwise overflow the stack.
+/// Maximum nesting depth of a YAML configuration file. Real files have four levels. The parser is recursive and could
+/// otherwise overflow the stack.
 const MAX_NESTING_DEPTH: usize = 16;
 
-/// A value and its position.
+/// A YAML value and its position in the file.
 #[derive(Debug)]
 pub struct YamlNode {
-    /// The position at which the value starts.
+    /// The position at which the YAML value starts.
     pub position: FilePosition,
-    /// The value's type and content.
+    /// The YAML value's type and content.
     pub kind: YamlValue,
 }
 
-/// The type and content of a value.
+/// The type and content of a YAML value.
 #[derive(Debug)]
 pub enum YamlValue {
     /// An empty value, `~` or `null`.
     Empty,
-    /// A scalar as written, with quoting resolved.
+    /// A YAML scalar as written, with quoting resolved.
     Text(String),
-    /// A scalar that spans several lines, contains control characters or is too long. Its text is discarded.
+    /// A YAML scalar that spans several lines, contains control characters or is too long. Its text is discarded.
     RejectedScalar,
-    /// A list.
+    /// A YAML list.
     List(Vec<YamlNode>),
-    /// A mapping with unique keys, in file order.
+    /// A YAML mapping with unique keys, in file order.
     Map(Vec<(YamlKey, YamlNode)>),
 }
 
-/// A mapping key and its position.
+/// A YAML mapping key and its position.
 #[derive(Debug)]
 pub struct YamlKey {
-    /// The position at which the key starts.
+    /// The position at which the YAML key starts.
     pub position: FilePosition,
-    /// The key's text.
+    /// The YAML key's text.
     pub name: String,
 }
 
@@ -112,7 +113,7 @@ impl YamlKey {
     }
 }
 
-/// Returns a scalar's source text, including quotes, if it is on one line.
+/// Returns a YAML scalar's source text, including quotes, if it is on one line.
 fn source_text<'a>(location: &Location, source: &'a str) -> Option<&'a str> {
     let start = location.span().byte_offset()?;
     let len = location.span().byte_len()?;
@@ -134,12 +135,13 @@ fn to_position(location: Location) -> FilePosition {
     FilePosition { line: location.line().max(1), column: location.column().max(1) }
 }
 
-/// Converts a parser error. The parser's own message is used only if it is fixed text that cannot quote the file.
+/// Converts a YAML parser error to a configuration problem. The parser's own message is used only if it is fixed text
+/// that cannot quote the file.
 fn to_problem(err: &Error, source: &str) -> ConfigProblem {
     let position = err.location().map_or(FilePosition::START, to_position);
     let (message, remedy) = match err {
         Error::DuplicateMappingKey { key, .. } => {
-            let mut problem = ConfigProblem::without_key(position, "duplicate key", "remove one of them");
+            let mut problem = ConfigProblem::without_key(position, "duplicate key", "remove one of the duplicate keys");
             let is_on_line =
                 |key: &String| is_plain_key(key) && line_at(source, position).contains(key.as_str());
             problem.key = key.clone().filter(is_on_line).unwrap_or_default();
@@ -154,7 +156,7 @@ fn to_problem(err: &Error, source: &str) -> ConfigProblem {
             "anchors (&) and aliases (*) are not supported".to_owned(),
             "write the value out, or put it in quotes",
         ),
-        Error::MultipleDocuments { .. } => ("multiple YAML documents".to_owned(), "keep only one"),
+        Error::MultipleDocuments { .. } => ("multiple YAML documents".to_owned(), "keep only one YAML document"),
         _ => ("unsupported YAML syntax".to_owned(), "use `key: value` lines with plain keys"),
     };
     ConfigProblem::without_key(position, message, remedy)
@@ -165,14 +167,15 @@ fn line_at(source: &str, position: FilePosition) -> &str {
     source.lines().nth(index).unwrap_or_default()
 }
 
-/// Returns whether a key is a plain word and therefore safe to print. Anything else may be a misplaced secret value.
+/// Returns whether a YAML key is a plain word and therefore safe to print. Anything else may be a misplaced secret
+/// value.
 pub(super) fn is_plain_key(key: &str) -> bool {
     (1..=64).contains(&key.len())
         && key.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-' | '.'))
 }
 
-/// The parser's output. Scalars parsed as numbers or booleans have no value here, and are read from the source text
-/// instead.
+/// The YAML parser's output. Scalars parsed as numbers or booleans have no value here, and are read from the source
+/// text instead.
 enum ParsedYaml {
     Null,
     Text(String),

@@ -12,29 +12,30 @@ use crate::suggest::closest_match;
 /// The valid keys of one kind of configuration file.
 #[derive(Debug)]
 pub struct KeySchema {
-    /// The dotted name and the keys of every mapping. The top level has the empty name.
+    /// The dotted name and the keys of every mapping of the configuration file. The top level has the empty name.
     pub tables: &'static [(&'static str, &'static [&'static str])],
-    /// The remedy to suggest for an empty file.
+    /// The remedy to suggest for an empty configuration file.
     pub empty_file_remedy: &'static str,
-    /// Returns the remedy for a key that is deliberately unsupported. For `None`, the error suggests a similar key.
+    /// Returns the remedy for a configuration key that is deliberately unsupported. For `None`, the error suggests a
+    /// similar key.
     pub unknown_key_hint: fn(&str) -> Option<&'static str>,
 }
 
 impl KeySchema {
-    /// Returns the keys of the mapping at `path`, or `None` if there is no such mapping.
+    /// Returns the valid keys of the YAML mapping at `path`, or `None` if there is no such mapping.
     #[must_use]
     pub fn keys(&self, path: &str) -> Option<&'static [&'static str]> {
         self.tables.iter().find(|(name, _)| *name == path).map(|(_, keys)| *keys)
     }
 
-    /// Returns the dotted names of all values that are not mappings, in order.
+    /// Returns the dotted names of all configuration keys that are not mappings, in order.
     pub fn names(&self) -> impl Iterator<Item = String> {
         let names = self.tables.iter().flat_map(|(table, keys)| keys.iter().map(move |key| join(table, key)));
         names.filter(|name| self.keys(name).is_none())
     }
 }
 
-/// A mapping that has been checked to contain only known keys.
+/// A mapping of a configuration file that has been checked to contain only known keys.
 #[derive(Debug)]
 pub struct ConfigTable<'a> {
     schema: &'static KeySchema,
@@ -43,7 +44,7 @@ pub struct ConfigTable<'a> {
     entries: &'a [(YamlKey, YamlNode)],
 }
 
-/// A value in the file, with its dotted key.
+/// A value in a configuration file, with its dotted key.
 #[derive(Debug)]
 pub struct ConfigField<'a> {
     schema: &'static KeySchema,
@@ -52,7 +53,7 @@ pub struct ConfigField<'a> {
 }
 
 impl<'a> ConfigTable<'a> {
-    /// Returns the file's top-level mapping. `schema` defines its keys and those of all nested mappings.
+    /// Returns the configuration file's top-level mapping. `schema` defines its keys and those of all nested mappings.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the top level is not a mapping or has an unknown key.
@@ -92,8 +93,8 @@ impl<'a> ConfigTable<'a> {
         )
     }
 
-    /// Returns the value at the dotted `name`, if present. Use it for cross-field rules after each value has been
-    /// validated.
+    /// Returns the configuration value at the dotted `name`, if present. Use it for cross-field rules after each value
+    /// has been validated.
     pub fn find(&self, name: &str) -> Option<ConfigField<'a>> {
         let mut entries = self.entries;
         let mut current = None;
@@ -108,7 +109,8 @@ impl<'a> ConfigTable<'a> {
         current.map(|node| ConfigField { schema: self.schema, path: name.to_owned(), node })
     }
 
-    /// Creates a problem for the value at `name`. If the value is a default, the position is that of this mapping.
+    /// Creates a configuration error for the value at `name`. If the value is a default, the position is that of this
+    /// mapping.
     pub fn problem(
         &self,
         name: &str,
@@ -141,7 +143,7 @@ impl<'a> ConfigTable<'a> {
 }
 
 impl<'a> ConfigField<'a> {
-    /// Creates a problem for this value.
+    /// Creates a configuration error for this value.
     pub fn problem(&self, message: impl Into<String>, remedy: impl Into<String>) -> ConfigProblem {
         ConfigProblem {
             position: self.node.position,
@@ -151,7 +153,7 @@ impl<'a> ConfigField<'a> {
         }
     }
 
-    /// Returns the value as a non-empty, single-line string.
+    /// Returns the configuration value as a non-empty, single-line string.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is empty or not a plain scalar.
@@ -163,7 +165,7 @@ impl<'a> ConfigField<'a> {
         }
     }
 
-    /// Parses the value. An error combines the parser's message with `remedy`.
+    /// Parses the configuration value. An error combines the parser's message with `remedy`.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is not a plain scalar or does not parse.
@@ -175,7 +177,7 @@ impl<'a> ConfigField<'a> {
         self.text()?.parse().map_err(|err: T::Err| self.problem(err.to_string(), remedy))
     }
 
-    /// Returns the value as a boolean.
+    /// Returns the configuration value as a boolean.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is neither `true` nor `false`.
@@ -187,7 +189,7 @@ impl<'a> ConfigField<'a> {
         }
     }
 
-    /// Returns the items of a list.
+    /// Returns the items of a configuration value that is a list.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is not a list.
@@ -216,7 +218,7 @@ impl<'a> ConfigField<'a> {
         Ok(entries.iter().map(value).collect())
     }
 
-    /// Returns the value as a mapping with known keys.
+    /// Returns the configuration value as a mapping with known keys.
     ///
     /// # Errors
     /// Returns [`ConfigProblem`] if the value is not a mapping or has an unknown key.

@@ -14,8 +14,8 @@ use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, write_marker};
 const THREADS: usize = 16;
 const UPDATES_PER_THREAD: usize = 20;
 
-/// Runs all writer threads while a reader polls the file. Unless `queued` is set, the writers contend directly for the
-/// lease.
+/// Runs all writer threads while a reader polls the registry file. Unless `queued` is set, the writers contend directly
+/// for the lease.
 fn run_concurrent_updates(fixture: &TempDirFixture, queued: bool, updates: usize) {
     let queue = || queued.then(|| Arc::new(UpdateQueue::new(fixture.dir().join("queue.lock"))));
     // The timeouts only detect hangs here, so allow for the slowest disk.
@@ -85,7 +85,7 @@ fn sixteen_threads_lose_no_update() {
     run_concurrent_updates(&TempDirFixture::on_disk(), true, UPDATES_PER_THREAD);
 }
 
-/// The file is briefly missing during each replacement, which the registry's reader must not notice.
+/// The registry file is briefly missing during each replacement, which the registry's reader must not notice.
 #[test]
 fn concurrent_updates_are_not_lost_with_two_step_replacement() {
     run_concurrent_updates(&TempDirFixture::simulating_cifs(), true, UPDATES_PER_THREAD);

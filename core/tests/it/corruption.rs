@@ -190,7 +190,8 @@ fn a_file_that_is_too_big_is_moved_aside_and_restored() {
     assert_eq!(fixture.leftovers(), copies);
 }
 
-/// Otherwise neither the document nor its last good copy could be read again.
+/// A document above the read limit must not be written, or neither the document nor its last good copy could be read
+/// again.
 #[test]
 fn document_above_the_read_limit_is_not_written() {
     let (clock, timeouts) = virtual_clock();
@@ -356,8 +357,8 @@ fn successful_read_resets_the_corruption_timer() {
     assert!(clock.boottime() >= repair_time + timeouts.stale_after, "restored too early");
 }
 
-/// A writer may move the copy and then the registry aside just as each is read. That must not count as a missing
-/// registry.
+/// A writer may move the last good copy and then the registry aside just as each is read. That must not count as a
+/// missing registry.
 #[test]
 fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
     let (clock, timeouts) = virtual_clock();
@@ -373,7 +374,7 @@ fn reader_retries_when_both_the_registry_and_its_copy_are_missing() {
     );
 }
 
-/// The caller needs this to know that it must not create a new registry.
+/// The caller must learn that a last good copy exists, because then it must not create a new registry.
 #[test]
 fn missing_registry_error_reports_whether_a_copy_exists() {
     let (clock, timeouts) = virtual_clock();

@@ -12,20 +12,20 @@ use crate::fixture::{
     RegistryFixture, dead_owner, grove, has_marker, leftover_expiry, remote_owner, write_marker,
 };
 
-/// The state of the directory before the faulty update.
+/// The state of the registry's directory before the update with an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InitialState {
     Empty,
     Registry,
     /// The registry already contains the change.
     Unchanged,
-    /// A process died right after acquiring the lease.
+    /// A process died right after acquiring the registry lease.
     DeadLease,
     /// A process died between publishing the last good copy and publishing the registry.
     HalfCommitted,
     /// A process died between the two renames that replace the registry on CIFS.
     HalfReplaced,
-    /// An updater died and left its intent.
+    /// An updater died and left its queued registry change (intent).
     Intent,
     /// A corrupt registry with a good copy.
     Corrupt,
@@ -42,7 +42,7 @@ pub(crate) const INITIAL_STATES: [InitialState; 8] = [
     InitialState::Corrupt,
 ];
 
-/// The node in the abandoned intent.
+/// The node whose queued registration a dead updater left behind.
 const INTENT_NODE: &str = "left-1";
 
 fn prepare(
@@ -86,7 +86,7 @@ fn prepare(
     }
 }
 
-/// Runs updaters that each die one call later than the previous one, until `reached` returns true.
+/// Runs registry updaters that each die one storage call later than the previous one, until `reached` returns true.
 fn crash_updaters_until(
     fixture: &impl RegistryFixture,
     clock: &dyn Clock,
@@ -118,8 +118,8 @@ fn crash_updaters_until(
     panic!("no injected crash produced the initial state");
 }
 
-/// Runs an update with a fault at call `fault_at`, then verifies recovery. Returns `false` if the update makes fewer
-/// calls.
+/// Runs a registry update with a fault at storage call `fault_at`, then verifies recovery. Returns `false` if the
+/// update makes fewer calls.
 fn run_with_fault<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
     start: InitialState,
@@ -198,8 +198,8 @@ fn run_with_fault<B: RegistryFixture>(
     true
 }
 
-/// Returns whether an update must survive this fault. It must survive a lost response before publishing, and a failed
-/// read.
+/// Returns whether a registry update must survive this fault. It must survive a lost response before publishing, and a
+/// failed read.
 fn must_survive(fault: InjectedFault, op: BackendOp) -> bool {
     match fault {
         InjectedFault::RequestLost | InjectedFault::ResponseLost => !is_publish_op(op),
@@ -215,7 +215,7 @@ fn must_survive(fault: InjectedFault, op: BackendOp) -> bool {
     }
 }
 
-/// Runs every fault at every call, from the state `start`.
+/// Injects every fault at every storage call of a registry update, from the state `start`.
 pub(crate) fn inject_faults_at_every_call<B: RegistryFixture>(
     new_fixture: &impl Fn() -> B,
     start: InitialState,

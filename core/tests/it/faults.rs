@@ -10,7 +10,7 @@ use crate::every_call::{INITIAL_STATES, inject_faults_at_every_call};
 use crate::faulty::{FaultInjector as _, FaultyBackend, InjectedFault};
 use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, write_marker};
 
-/// An abandoned lease is recognized as stale after a minute, however often the share is unresponsive.
+/// An abandoned registry lease is recognized as stale after a minute, however often the share is unresponsive.
 #[test]
 fn stale_lease_is_broken_despite_intermittent_outages() {
     for outage_len in [30, 60, 120] {
@@ -31,8 +31,8 @@ fn stale_lease_is_broken_despite_intermittent_outages() {
     }
 }
 
-/// A publish that is refused because the file is open is retried under the same lease. If the refusal persists, the
-/// update fails and earlier updates are preserved.
+/// A replacement of the registry file that is refused because the file is open is retried under the same lease. If the
+/// refusal persists, the update fails and earlier updates are preserved.
 #[test]
 fn open_file_is_replaced_once_it_is_closed() {
     for (refusals, should_succeed) in [(1, true), (5, true), (10_000, false)] {
@@ -58,8 +58,8 @@ fn open_file_is_replaced_once_it_is_closed() {
     }
 }
 
-/// A lease that could not be released during an outage blocks other processes for a minute. It must block neither the
-/// retry nor the next update of the process that left it.
+/// A registry lease that could not be released during an outage blocks other processes for a minute. It must block
+/// neither the retry nor the next update of the process that left it.
 #[test]
 fn process_does_not_wait_for_its_own_abandoned_lease() {
     let injected = (0..).take_while(|fault_at| {
@@ -90,8 +90,8 @@ fn registry_recovers_from_a_fault_at_every_call_of_an_update() {
     });
 }
 
-/// If a holder dies between the two renames and its lease is known to be dead, the next updater restores the missing
-/// registry without waiting. The dead holder's change is included.
+/// If a lease holder dies between the two renames that replace the registry on CIFS and its lease is known to be dead,
+/// the next updater restores the missing registry without waiting. The dead holder's change is included.
 #[test]
 fn registry_moved_aside_by_a_dead_holder_is_restored_immediately() {
     let clock = VirtualClock::new(Timestamp::now());

@@ -11,27 +11,27 @@ use jiff::Timestamp;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InjectedFault {
-    /// The call fails and has no effect.
+    /// The storage call fails and has no effect.
     Refused,
-    /// The request is lost, so the call has no effect.
+    /// The storage request is lost, so the call has no effect.
     RequestLost,
-    /// The response is lost after the call has taken effect.
+    /// The response is lost after the storage call has taken effect.
     ResponseLost,
-    /// The process dies before the call takes effect. This call and all later ones fail.
+    /// The process dies before the storage call takes effect. This call and all later ones fail.
     CrashBefore,
-    /// The process dies after the call takes effect.
+    /// The process dies after the storage call takes effect.
     CrashAfter,
     /// The process dies between the two renames that replace a file on CIFS. Only publish calls are affected.
     CrashBetweenRenames,
     /// A read returns half of the content. Other calls are not affected.
     TornRead,
-    /// This many consecutive calls are lost without effect, starting at the chosen one. Publish and sync calls are not
-    /// affected.
+    /// This many consecutive storage calls are lost without effect, starting at the chosen one. Publish and sync calls
+    /// are not affected.
     Outage(usize),
-    /// This many consecutive publish calls are refused, and their target is deleted. A CIFS client does this if a
-    /// process on the same machine has the target open.
+    /// This many consecutive calls to replace a file are refused, and their target is deleted. A CIFS client does this
+    /// if a process on the same machine has the target open.
     TargetOpen(usize),
-    /// Runs of lost calls alternate with equally long runs of successful calls. Publish and sync calls are not
+    /// Runs of lost storage calls alternate with equally long runs of successful calls. Publish and sync calls are not
     /// affected.
     IntermittentOutage,
 }
@@ -48,12 +48,12 @@ impl InjectedFault {
     ];
 }
 
-/// A backend with an injected fault.
+/// A registry backend with an injected fault.
 pub(crate) trait FaultInjector {
     fn backend(&self) -> &dyn Backend;
     /// Returns the operation at which the fault was first injected.
     fn faulted_op(&self) -> Option<BackendOp>;
-    /// Returns whether the chosen call was reached.
+    /// Returns whether the storage call chosen for the injected fault was reached.
     fn was_triggered(&self) -> bool;
 }
 

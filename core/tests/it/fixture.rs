@@ -15,15 +15,16 @@ use forest_core::testing::unique_registration;
 
 use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
 
-/// A test directory that is accessible through a backend.
+/// A test directory that is accessible through a registry backend.
 pub(crate) trait RegistryFixture: Sync {
-    /// Returns a new client of the directory.
+    /// Returns a new registry backend for the test directory.
     fn backend(&self) -> Box<dyn Backend>;
-    /// Returns a client for the updaters that are not under test.
+    /// Returns a registry backend for the updaters that are not under test.
     fn other_backend(&self) -> Box<dyn Backend> {
         self.backend()
     }
-    /// Returns a client that injects `fault` at call number `fault_at`, and calls `after_call` after each call.
+    /// Returns a registry backend that injects `fault` at call number `fault_at`, and calls `after_call` after each
+    /// call.
     fn faulty_backend<'a>(
         &'a self,
         fault_at: usize,
@@ -32,7 +33,7 @@ pub(crate) trait RegistryFixture: Sync {
     ) -> Box<dyn FaultInjector + 'a> {
         Box::new(FaultyBackend::new(self.backend(), fault_at, fault, after_call))
     }
-    /// Returns the local path of the directory, for direct access.
+    /// Returns the local path of the registry's test directory, for direct access.
     fn dir(&self) -> PathBuf;
 
     fn write_file(&self, name: &str, bytes: &[u8]) {
@@ -68,13 +69,13 @@ pub(crate) trait RegistryFixture: Sync {
 pub(crate) struct TempDirFixture(tempfile::TempDir, pub(crate) bool);
 
 impl TempDirFixture {
-    /// Creates the directory in /dev/shm if possible, because suites with thousands of updates would otherwise wait for
-    /// the disk.
+    /// Creates the test directory in /dev/shm if possible, because suites with thousands of updates would otherwise
+    /// wait for the disk.
     pub(crate) fn new() -> Self {
         tempfile::tempdir_in("/dev/shm").map_or_else(|_| Self::on_disk(), |dir| Self(dir, false))
     }
 
-    /// Creates the directory on disk, where syncs take real time.
+    /// Creates the test directory on disk, where syncs take real time.
     pub(crate) fn on_disk() -> Self {
         Self(tempfile::tempdir().unwrap(), false)
     }
@@ -84,7 +85,7 @@ impl TempDirFixture {
         Self(Self::new().0, true)
     }
 
-    /// Returns a backend that uses `queue`.
+    /// Returns a registry backend that uses the updater queue `queue`.
     pub(crate) fn backend_with_queue(&self, queue: Option<Arc<UpdateQueue>>) -> FsBackend {
         let backend = FsBackend::open(self.0.path(), queue).unwrap();
         if self.1 { backend.simulate_cifs() } else { backend }
@@ -105,12 +106,12 @@ pub(crate) fn grove() -> ForestId {
     "grove".parse().unwrap()
 }
 
-/// Returns an owner on another machine, whose liveness cannot be checked.
+/// Returns a lease holder's identity on another machine, whose liveness cannot be checked.
 pub(crate) fn remote_owner(label: &str) -> ProcessIdentity {
     ProcessIdentity { boot_id: label.to_owned(), ..ProcessIdentity::current(label) }
 }
 
-/// Returns an owner on this machine whose process has exited.
+/// Returns a lease holder's identity on this machine whose process has exited.
 pub(crate) fn dead_owner(label: &str) -> ProcessIdentity {
     let current = ProcessIdentity::current(label);
     ProcessIdentity { pid_start: current.pid_start + 1, ..current }
@@ -120,8 +121,8 @@ pub(crate) fn create_options() -> UpdateOptions {
     UpdateOptions { create_missing: true, ..UpdateOptions::default() }
 }
 
-/// Makes a minimal, identifiable update by adding a tombstone for `name`. If the name ends in an odd digit, registers
-/// an entry instead, which other updaters may apply as an intent.
+/// Makes a minimal, identifiable registry update by adding a tombstone for `name`. If the name ends in an odd digit,
+/// registers an entry instead, which other updaters may commit on this updater's behalf.
 pub(crate) fn write_marker(
     backend: &dyn Backend,
     clock: &dyn Clock,
@@ -154,8 +155,8 @@ pub(crate) fn has_marker(registry: &Registry, name: &str) -> bool {
     registry.tombstone(&grove(), &name.parse().unwrap()).is_some()
 }
 
-/// Returns a duration after which all leftovers are old enough to be removed. It has a margin, because file times
-/// follow the real clock.
+/// Returns a duration after which all leftover files of dead lease holders are old enough to be removed. It has a
+/// margin, because file times follow the real clock.
 pub(crate) fn leftover_expiry(timeouts: &RegistryTimeouts) -> Duration {
     timeouts.leftover_ttl * 2
 }

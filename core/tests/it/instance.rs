@@ -28,7 +28,7 @@ fn lock_is_inherited_through_stdin_but_not_by_spawned_children() {
     assert!(wait_until_released(&path));
 }
 
-/// Plays the role of the program after the exec.
+/// Plays the role of the program after an exec that passes on the single-instance lock.
 fn run_as_exec_successor(path: &Path) {
     let lock = InstanceLock::from_inherited(path).unwrap().expect("standard input is the lock");
     let error = InstanceLock::acquire(path).unwrap_err();
@@ -47,8 +47,8 @@ fn run_as_exec_successor(path: &Path) {
     assert!(is_free, "a spawned child inherited the lock");
 }
 
-/// Waits until the lock is free, because a child that another test is spawning has a copy of every descriptor until its
-/// exec. The timeout only detects a hang.
+/// Waits until the single-instance lock is free, because a child that another test is spawning has a copy of every
+/// descriptor until its exec. The timeout only detects a hang.
 fn wait_until_released(path: &Path) -> bool {
     (0..6000).any(|_| {
         let is_free = InstanceLock::acquire(path).is_ok();

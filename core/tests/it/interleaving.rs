@@ -20,7 +20,7 @@ use crate::fixture::{RegistryFixture, TempDirFixture, has_marker, remote_owner, 
 const UPDATERS: usize = 3;
 const UPDATES_PER_UPDATER: usize = 3;
 
-/// A scheduler that lets one updater at a time make one call.
+/// A test scheduler that lets one registry updater at a time make one storage call.
 #[derive(Default)]
 struct CallScheduler {
     state: Mutex<SchedulerState>,
@@ -39,7 +39,7 @@ impl CallScheduler {
         self.state.lock().unwrap()
     }
 
-    /// Blocks until `updater` is scheduled.
+    /// Blocks until the test scheduler lets `updater` make its next storage call.
     fn wait_until_scheduled(&self, updater: usize) {
         let mut state = self.state();
         state.waiting[updater] = true;
@@ -49,8 +49,8 @@ impl CallScheduler {
         state.waiting[updater] = false;
     }
 
-    /// Schedules updaters in an order drawn from `rng` until all have finished. Occasionally pauses one and advances
-    /// the clock by the stale timeout while the others continue.
+    /// Schedules registry updaters in an order drawn from `rng` until all have finished. Occasionally pauses one and
+    /// advances the clock by the stale timeout while the others continue.
     fn run(&self, rng: &mut StdRng, clock: &VirtualClock, stale: Duration) {
         let mut paused_steps = [0_u32; UPDATERS];
         loop {
@@ -91,13 +91,13 @@ impl Drop for FinishGuard<'_> {
     }
 }
 
-/// One updater's backend and clock. Each call first waits to be scheduled.
+/// One registry updater's backend and clock. Each call first waits to be scheduled.
 struct ScheduledUpdater<'a> {
     inner: &'a dyn Backend,
     clock: &'a VirtualClock,
     scheduler: &'a CallScheduler,
     updater: usize,
-    /// If set, publishing writes the target directly, even after the lease is lost.
+    /// If set, a commit writes the registry file directly, even after the registry lease is lost.
     unfenced: Option<&'a TempDirFixture>,
 }
 
@@ -155,7 +155,8 @@ impl Backend for ScheduledUpdater<'_> {
     }
 }
 
-/// Runs all updates in the order given by `seed`, and returns the names of acknowledged updates that are missing.
+/// Runs all registry updates in the order given by `seed`, and returns the names of acknowledged updates that are
+/// missing.
 fn lost_updates(seed: u64, fenced: bool) -> Vec<String> {
     let fixture = TempDirFixture::new();
     let clock = VirtualClock::new(Timestamp::now());
@@ -211,7 +212,8 @@ proptest! {
     }
 }
 
-/// Validates the test above by showing that it detects lost updates when fencing is disabled.
+/// Validates the interleaving test by showing that it detects lost registry updates if an updater can still write after
+/// losing its lease.
 #[test]
 fn some_interleaving_loses_an_update_without_fencing() {
     assert!((0..200).any(|seed| !lost_updates(seed, false).is_empty()));

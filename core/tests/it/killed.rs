@@ -51,7 +51,8 @@ fn acknowledged_updates_survive_sigkill() {
     assert!(!fixture.dir().join(".registry.lease").exists());
 }
 
-/// Starts an updater, kills it after a few updates, and returns the updates that it acknowledged.
+/// Starts a process that updates the registry, kills it after a few updates, and returns the updates that it
+/// acknowledged.
 fn run_and_kill_updater(dir: &Path) -> Vec<String> {
     let mut child = Command::new(env::current_exe().unwrap())
         .args(["--exact", "killed::acknowledged_updates_survive_sigkill", "--nocapture"])
@@ -78,7 +79,7 @@ fn kill_updater(child: &mut Child) {
     assert_eq!(child.wait().unwrap().signal(), Some(9), "the updater exited before it was killed");
 }
 
-/// Runs updates until the process is killed.
+/// Runs registry updates until the process is killed.
 fn run_updater(dir: &Path) -> ! {
     let backend = FsBackend::open(dir, Some(Arc::new(UpdateQueue::new(dir.join("queue.lock"))))).unwrap();
     let owner = ProcessIdentity::current("updater");

@@ -87,7 +87,7 @@ async fn connect(target: SocketAddr, source: IpAddr) -> std::io::Result<TcpStrea
     socket.connect(target).await
 }
 
-/// Sends an incomplete request, or nothing if `header_size` is 0. Returns when the server responds or closes the
+/// Sends an incomplete HTTP request, or nothing if `header_size` is 0. Returns when the server responds or closes the
 /// connection.
 async fn stall(mut stream: TcpStream, header_size: usize) -> std::io::Result<()> {
     if header_size > 0 {

@@ -26,7 +26,7 @@ use forest_core::registry::{
 use forest_tests::concurrent_register::register_concurrently;
 use forest_tests::readers::{ReadStats, read_once};
 
-/// Delay between retries of a failed update, and between reads.
+/// Delay between retries of a failed registry update, and between registry reads.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 fn main() -> ExitCode {
@@ -55,7 +55,8 @@ fn load_config(config: &str) -> anyhow::Result<AgentSettings> {
     AgentSettings::load(Path::new(config)).with_context(|| format!("failed to load {config}"))
 }
 
-/// Writes `count` tombstones. Each update is retried until it is acknowledged, as the agent would on its next pass.
+/// Writes `count` tombstones (entries for removed nodes) to the registry. Each update is retried until it is
+/// acknowledged, as the agent would on its next reconcile pass.
 fn run_updates(config: &str, label: &str, count: &str) -> anyhow::Result<()> {
     let settings = load_config(config)?;
     let dir = settings.registry.parent().context("the registry path has no parent directory")?;

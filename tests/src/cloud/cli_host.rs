@@ -32,7 +32,7 @@ PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin exec nsenter --target "$pid" -
 
 /// A simulated host on which the operator runs the CLI.
 pub struct CliHost {
-    /// The home directory. The CLI writes nowhere else.
+    /// The simulated operator's home directory. The CLI writes nowhere else.
     pub home: TempDir,
     namespace: String,
     endpoint: String,
@@ -115,7 +115,7 @@ impl CliHost {
         self.home.path().join(name)
     }
 
-    /// Returns a configuration that targets the fake cloud, with the registry at `url`.
+    /// Returns a morpheus configuration that targets the fake cloud, with the registry at `url`.
     fn default_config(&self, url: &str) -> String {
         format!(
             "machine:\n  provider: hetzner\n  hetzner: {{ server_type: cx23, server_type_fallback: [cpx22], image: debian-12, location: fsn1 }}\n\
@@ -124,7 +124,7 @@ impl CliHost {
         )
     }
 
-    /// Replaces the configuration file.
+    /// Replaces the morpheus configuration file.
     ///
     /// # Panics
     /// Panics if the file cannot be written.
@@ -132,7 +132,7 @@ impl CliHost {
         std::fs::write(self.path("config.yaml"), text).expect("failed to write config.yaml");
     }
 
-    /// Replaces `from` with `to` in the configuration file.
+    /// Replaces `from` with `to` in the morpheus configuration file.
     ///
     /// # Panics
     /// Panics if the file does not contain `from`.
@@ -182,7 +182,8 @@ impl CliHost {
         command
     }
 
-    /// Requests `url` from this host with the credentials `login`, and returns the HTTP status code.
+    /// Requests `url` from the simulated operator's host with the credentials `login`, and returns the HTTP status
+    /// code.
     ///
     /// # Panics
     /// Panics if curl cannot be run.

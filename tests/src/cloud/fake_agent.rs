@@ -14,7 +14,7 @@ use crate::netns::TestNetwork;
 /// Builds a node's health report from its name and address.
 pub type HealthReportFn = Arc<dyn Fn(&str, Ipv6Addr) -> Value + Send + Sync>;
 
-/// The canned responses of a node.
+/// The canned health and monitoring responses of a fake agent.
 #[derive(Clone)]
 pub struct CannedResponses {
     /// Builds the body of `/health`.
@@ -24,14 +24,14 @@ pub struct CannedResponses {
 }
 
 impl CannedResponses {
-    /// Returns the responses of a healthy node.
+    /// Returns the canned health and monitoring responses of a healthy node.
     #[must_use]
     pub fn healthy() -> Self {
         Self { build_health: Arc::new(|node, ip| health_report(node, ip, "ready", &[])), cpu: 1.0 }
     }
 
-    /// Returns the responses of a node that is at `step`. `failing_checks` lists the checks that do not pass, as (key,
-    /// status, reason, output).
+    /// Returns the canned health responses of a node whose agent is at the reconcile step `step`. `failing_checks`
+    /// lists the checks that do not pass, as (key, status, reason, output).
     #[must_use]
     pub fn at_step(step: &'static str, failing_checks: &'static [[&'static str; 4]]) -> Self {
         Self {
@@ -86,7 +86,7 @@ pub fn health_report(node: &str, ip: Ipv6Addr, step: &str, failing_checks: &[[&s
     report
 }
 
-/// The health and monitoring listeners of one host. They serve until this value is dropped.
+/// A fake agent's HTTP health and monitoring listeners on one simulated host. They serve until this value is dropped.
 pub(super) struct FakeAgent {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,

@@ -15,10 +15,10 @@ use std::process::{Child, Command, Stdio};
 use serde::Deserialize;
 use tempfile::TempDir;
 
-/// The entries of the host's `/etc` that are copied to a new machine.
+/// The entries of the host's `/etc` that are copied to a new simulated machine.
 const COPIED_ETC_ENTRIES: [&str; 6] = ["passwd", "group", "nsswitch.conf", "hosts", "ssl", "ld.so.cache"];
 
-/// The parts of a cloud-config that are used.
+/// The parts of cloud-init user data that a simulated machine executes.
 #[derive(Deserialize)]
 struct CloudConfig {
     write_files: Vec<WriteFilesEntry>,
@@ -35,14 +35,14 @@ struct WriteFilesEntry {
 /// A running simulated machine.
 #[derive(Debug)]
 pub struct SimulatedMachine {
-    /// The name of the machine's cloud server.
+    /// The name of the cloud server that this machine simulates.
     pub name: String,
     dir: TempDir,
     init_process: Child,
 }
 
 impl SimulatedMachine {
-    /// Boots the machine in the named network namespace.
+    /// Boots the simulated machine in the named network namespace.
     ///
     /// # Panics
     /// Panics if `user_data` is not a cloud-config, or if the machine cannot be set up.
@@ -62,7 +62,7 @@ impl SimulatedMachine {
         machine
     }
 
-    /// Runs `script` as the machine's first process in the named network namespace. `unshare_flags` select
+    /// Runs `script` as the simulated machine's first process in the named network namespace. `unshare_flags` select
     /// further namespaces.
     pub(crate) fn start(
         &mut self,
@@ -84,36 +84,36 @@ impl SimulatedMachine {
         self.init_process = command.spawn().expect("failed to boot the simulated machine");
     }
 
-    /// Returns the pid of the first process, whose namespaces all of the machine's processes share.
+    /// Returns the pid of the simulated machine's init process, whose namespaces all of the machine's processes share.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.init_process.id()
     }
 
-    /// Returns the host path of `name` in the machine's disk directory.
+    /// Returns the host path of `name` in the simulated machine's disk directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Returns the host directory that contains everything written to the machine's disk.
+    /// Returns the host directory that contains everything written to the simulated machine's disk.
     #[must_use]
     pub fn disk_dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// Kills the machine's first process.
+    /// Kills the simulated machine's init process.
     pub(crate) fn kill(&mut self) {
         let _ = self.init_process.kill();
         let _ = self.init_process.wait();
     }
 
-    /// Returns the console output: the boot log and the agent's log.
+    /// Returns the simulated machine's console output: the boot log and the agent's log.
     #[must_use]
     pub fn console_log(&self) -> String {
         fs::read_to_string(self.path("console.log")).unwrap_or_default()
     }
 
-    /// Creates a machine with a populated disk, without starting it.
+    /// Creates a simulated machine with a populated disk, without starting it.
     pub(crate) fn create(name: &str) -> Self {
         let dir =
             tempfile::Builder::new().prefix("machine.").tempdir().expect("failed to create a directory");
@@ -137,7 +137,7 @@ impl SimulatedMachine {
             .expect("failed to write /etc/machine-id");
     }
 
-    /// Maps a path inside the machine to its path on the host.
+    /// Maps a path inside the simulated machine to its path on the host.
     fn host_path(&self, path: &str) -> PathBuf {
         for (part, dir) in [("/etc/", "etc"), ("/run/", "run")] {
             if let Some(rest) = path.strip_prefix(part) {
@@ -168,7 +168,7 @@ impl SimulatedMachine {
         assert_eq!(actual_mode, mode, "{}", path.display());
     }
 
-    /// Returns the shell commands that bind-mount the machine's private directories over the host's.
+    /// Returns the shell commands that bind-mount the simulated machine's private directories over the host's.
     pub(crate) fn bind_mount_script(&self) -> String {
         let directories = [
             ("mnt", "/mnt"),
@@ -219,7 +219,7 @@ fn shell_quote(arg: &str) -> String {
     format!("'{}'", arg.replace('\'', r"'\''"))
 }
 
-/// Returns a process that exits immediately, as a placeholder until the machine is started.
+/// Returns a process that exits immediately, as a placeholder until the simulated machine is started.
 fn placeholder_process() -> Child {
     Command::new("true").spawn().expect("failed to run `true`")
 }

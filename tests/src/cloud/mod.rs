@@ -29,36 +29,36 @@ use crate::fake_hetzner::{ApiHooks, FakeHetzner, SubaccountCredentials};
 use crate::netns::TestNetwork;
 use crate::wait::wait_until;
 
-/// The host number of the operator's host.
+/// The index of the operator's host in the simulated network.
 const CLI_HOST: usize = 1;
-/// The host number of the Storage Box.
+/// The index of the Storage Box's host in the simulated network.
 const STORAGE_BOX_HOST: usize = 2;
-/// Prefix length of the network that contains all hosts. Each machine has a /64 in it.
+/// Prefix length of the network that contains all simulated hosts. Each machine has a /64 in it.
 const PREFIX_LEN: u8 = 48;
 
-/// The kind of backing that a server gets when it is created with `POST /servers`.
+/// How the fake cloud simulates a server that is created with `POST /servers`.
 #[derive(Clone)]
 pub enum ServerBacking {
     /// A simulated machine that executes its user data, with a real agent and a real engine.
     Machine,
-    /// No backing: the server never boots.
+    /// Nothing is started for the simulated cloud server, so it never boots.
     NeverBoots,
-    /// A fake agent that serves canned responses.
+    /// A fake agent that serves canned health responses in place of a real cloud server.
     FakeAgent(CannedResponses),
 }
 
-/// The running backing of a server.
+/// What runs in place of a cloud server: a simulated machine, a fake agent or nothing.
 enum RunningBacking {
     Machine(SimulatedMachine),
     FakeAgent { _agent: fake_agent::FakeAgent },
     NeverBoots,
 }
 
-/// A simulated cloud.
+/// A simulated Hetzner cloud for tests: a fake API, a Storage Box and simulated servers.
 pub struct SimulatedCloud {
     /// The fake Hetzner API.
     pub api: FakeHetzner,
-    /// The Storage Box.
+    /// The Apache WebDAV server that simulates the Hetzner Storage Box.
     pub storage: ApacheServer,
     servers: Arc<ServerPool>,
 }
@@ -66,7 +66,7 @@ pub struct SimulatedCloud {
 struct ServerPool {
     network: TestNetwork,
     backing: Mutex<ServerBacking>,
-    /// The number of servers that are being created or deleted.
+    /// The number of simulated cloud servers that are being created or deleted.
     operations_in_progress: AtomicUsize,
     running: Mutex<BTreeMap<u64, (usize, RunningBacking)>>,
     share: PathBuf,
@@ -74,7 +74,7 @@ struct ServerPool {
 }
 
 impl SimulatedCloud {
-    /// Creates a cloud with an empty project and an empty Storage Box.
+    /// Creates a simulated Hetzner cloud with an empty project and an empty Storage Box.
     ///
     /// # Panics
     /// Panics without root, iproute2 or Apache.
@@ -121,12 +121,13 @@ impl SimulatedCloud {
         Self { api, storage, servers }
     }
 
-    /// Sets the backing of servers that are created from now on.
+    /// Sets how new cloud servers are simulated from now on: as a machine, a fake agent or not at all.
     pub fn set_backing(&self, backing: ServerBacking) {
         *self.servers.backing.lock().unwrap_or_else(PoisonError::into_inner) = backing;
     }
 
-    /// Creates a CLI environment on the operator's host. Each one has its own home directory.
+    /// Creates a test environment for the morpheus CLI on the simulated operator's host. Each one has its own home
+    /// directory.
     #[must_use]
     pub fn cli_host(&self) -> CliHost {
         CliHost::new(self, &self.servers.network.namespace(CLI_HOST))
@@ -145,7 +146,7 @@ impl SimulatedCloud {
         serde_json::from_slice(&text).unwrap_or_default()
     }
 
-    /// Calls `visit` for every running machine.
+    /// Calls `visit` for every running simulated machine.
     pub fn for_each_machine(&self, mut visit: impl FnMut(&SimulatedMachine)) {
         for (_, running) in self.servers.running().values() {
             if let RunningBacking::Machine(machine) = running {
@@ -163,7 +164,7 @@ impl SimulatedCloud {
         self.api.subaccount(node).expect("the node has no Storage Box sub-account")
     }
 
-    /// Returns the number of simulated hosts, with any kind of backing.
+    /// Returns the number of simulated hosts, whether they run a simulated machine, a fake agent or nothing.
     #[must_use]
     pub fn host_count(&self) -> usize {
         self.servers.running().len()
@@ -196,7 +197,7 @@ impl SimulatedCloud {
         });
     }
 
-    /// Edits the registry file directly, without taking the lease.
+    /// Edits the registry file directly, without taking its write lease.
     ///
     /// # Panics
     /// Panics if the registry cannot be written.
@@ -215,7 +216,7 @@ impl SimulatedCloud {
         self.servers.network.run(CLI_HOST, &["ip", "-6", "route", "del", "default"]).map(drop)
     }
 
-    /// Kills a machine permanently. Its server remains in the API.
+    /// Kills a simulated machine permanently. Its cloud server remains in the fake Hetzner API.
     ///
     /// # Panics
     /// Panics if no server has that name.
@@ -226,7 +227,7 @@ impl SimulatedCloud {
         self.servers.delete(id.expect("no server has that name"));
     }
 
-    /// Gives `cli` ssh access to the machines that are currently running.
+    /// Gives `cli` ssh access to the simulated machines that are currently running.
     ///
     /// # Panics
     /// Panics if the fake ssh cannot be written.
@@ -239,7 +240,7 @@ impl SimulatedCloud {
         cli.install_fake_ssh(pids);
     }
 
-    /// Deletes a server and its backing, as an operator would in the cloud console.
+    /// Deletes a cloud server and stops its simulation, as an operator would in the cloud console.
     ///
     /// # Panics
     /// Panics if no server has that name.
@@ -321,7 +322,7 @@ fn api_hooks(servers: &Arc<ServerPool>) -> ApiHooks {
     }
 }
 
-/// Returns the subnet number of the server `id`.
+/// Returns the IPv6 subnet number of the simulated cloud server `id`.
 fn subnet_number(id: u64) -> u16 {
     // Subnet 0 is reserved for the operator's host and the Storage Box.
     u16::try_from(id % 60_000).unwrap_or_default() + 1

@@ -14,7 +14,7 @@ use crate::wait::{sleep_poll_interval, wait_until};
 pub struct SshTunnel {
     /// The pid of the ssh process.
     pub ssh_pid: u32,
-    /// The local port on the operator's host.
+    /// The ssh tunnel's local port on the operator's host.
     pub port: u16,
 }
 
@@ -61,7 +61,7 @@ impl SimulatedCloud {
 }
 
 impl ServerPool {
-    /// Forwards connections to `port` on the machine until the process `ssh` exits.
+    /// Forwards connections to `port` on the simulated machine until the process `ssh` exits.
     fn forward(&self, listener: &TcpListener, ssh: u32, machine: u32, port: u16) {
         listener.set_nonblocking(true).expect("failed to set the socket's blocking mode");
         let host = self.running().values().find_map(|(host, backing)| match backing {

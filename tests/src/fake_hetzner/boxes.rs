@@ -10,10 +10,10 @@ use super::catalogue::LOCATIONS;
 use super::http::HandlerResult;
 use super::world::{ApiErrorResponse, FakeProject};
 
-/// The Storage Box types, as (name, size in TB, monthly price in cents).
+/// The Hetzner Storage Box types, as (name, size in TB, monthly price in cents).
 const STORAGE_BOX_TYPES: [(&str, u64, u32); 2] = [("bx21", 5, 1090), ("bx11", 1, 320)];
 
-/// `GET /storage_box_types`
+/// Handles `GET /storage_box_types` in the fake Hetzner API.
 pub(super) fn types() -> Vec<Value> {
     let kind = |(n, (name, size, cents)): (usize, &(&str, u64, u32))| {
         let net = f64::from(*cents) / 100.0;
@@ -76,7 +76,7 @@ fn validate_password(body: &Value) -> Result<&str, ApiErrorResponse> {
     }
 }
 
-/// `POST /storage_boxes/{id}/subaccounts`
+/// Handles `POST /storage_boxes/{id}/subaccounts` in the fake Hetzner API.
 pub(super) fn create_subaccount(shared: &Arc<HandlerState>, storage_box: u64, body: &Value) -> HandlerResult {
     let password = validate_password(body)?;
     let mut project = shared.project();
@@ -102,7 +102,7 @@ pub(super) fn create_subaccount(shared: &Arc<HandlerState>, storage_box: u64, bo
     Ok((201, json!({"subaccount": {"id": id, "storage_box": storage_box}, "action": action})))
 }
 
-/// `DELETE /storage_boxes/{id}/subaccounts/{id}`
+/// Handles `DELETE /storage_boxes/{id}/subaccounts/{id}` in the fake Hetzner API.
 pub(super) fn delete_subaccount(shared: &Arc<HandlerState>, storage_box: u64, id: u64) -> HandlerResult {
     let mut project = shared.project();
     let name = project.get("subaccounts", id)?["name"].as_str().unwrap_or_default().to_owned();
@@ -116,7 +116,7 @@ pub(super) fn delete_subaccount(shared: &Arc<HandlerState>, storage_box: u64, id
     Ok((200, json!({"action": action})))
 }
 
-/// `POST /storage_boxes/{id}/subaccounts/{id}/actions/update_access_settings`
+/// Handles `POST /storage_boxes/{id}/subaccounts/{id}/actions/update_access_settings` in the fake Hetzner API.
 pub(super) fn update_subaccount_access(
     project: &mut FakeProject,
     storage_box: u64,
@@ -129,7 +129,7 @@ pub(super) fn update_subaccount_access(
     Ok((201, json!({"action": project.start_action("update_access_settings", "storage_box", storage_box)})))
 }
 
-/// Returns a Storage Box as an operator would have created it in the console.
+/// Returns the JSON of a Hetzner Storage Box as an operator would have created it in the console.
 pub(super) fn operator_storage_box(id: u64, name: &str, username: &str, server: &str) -> Value {
     json!({"id": id, "name": name, "username": username, "server": server, "status": "active",
         "storage_box_type": {"name": "bx11"}, "location": {"name": "fsn1"}, "access_settings": disabled_access_settings(),

@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 
-/// The locations, as (name, city, network zone). The last one is in a different zone.
+/// The fake Hetzner API's data center locations, as (name, city, network zone). The last one is in a different zone.
 pub const LOCATIONS: [(&str, &str, &str); 4] = [
     ("fsn1", "Falkenstein", "eu-central"),
     ("nbg1", "Nuremberg", "eu-central"),
@@ -11,7 +11,7 @@ pub const LOCATIONS: [(&str, &str, &str); 4] = [
     ("ash", "Ashburn, VA", "us-east"),
 ];
 
-/// The server types, as (name, cores, memory in GB, architecture, monthly price in cents).
+/// The fake Hetzner API's server types, as (name, cores, memory in GB, architecture, monthly price in cents).
 const SERVER_TYPES: [(&str, u32, u32, &str, u32); 5] = [
     ("cx22", 2, 4, "x86", 379),
     ("cx23", 2, 4, "x86", 349),
@@ -20,7 +20,7 @@ const SERVER_TYPES: [(&str, u32, u32, &str, u32); 5] = [
     ("cax11", 2, 4, "arm", 379),
 ];
 
-/// `GET /locations`
+/// Handles `GET /locations` in the fake Hetzner API.
 #[must_use]
 pub fn locations() -> Vec<Value> {
     let location = |(n, (name, city, zone)): (usize, &(&str, &str, &str))| {
@@ -30,7 +30,8 @@ pub fn locations() -> Vec<Value> {
     LOCATIONS.iter().enumerate().map(location).collect()
 }
 
-/// `GET /server_types`. `cx22` is discontinued, and `cax11` is not offered in the US location.
+/// Handles `GET /server_types` in the fake Hetzner API. `cx22` is discontinued, and `cax11` is not offered in the US
+/// location.
 #[must_use]
 pub fn server_types() -> Vec<Value> {
     SERVER_TYPES.iter().enumerate().map(|(n, kind)| server_type(n, *kind)).collect()
@@ -59,7 +60,7 @@ fn server_type(n: usize, (name, cores, memory, arch, cents): (&str, u32, u32, &s
            "architecture": arch, "deprecated": false, "deprecation": null, "prices": prices, "locations": locations})
 }
 
-/// `GET /images`
+/// Handles `GET /images` in the fake Hetzner API.
 #[must_use]
 pub fn images() -> Vec<Value> {
     let names = ["debian-12", "debian-13", "ubuntu-24.04"];
@@ -72,7 +73,7 @@ pub fn images() -> Vec<Value> {
     variants.enumerate().map(image).collect()
 }
 
-/// `GET /pricing`, limited to the fields that are used.
+/// Handles `GET /pricing` in the fake Hetzner API, limited to the fields that are used.
 #[must_use]
 pub fn pricing() -> Value {
     let prices: Vec<Value> = LOCATIONS

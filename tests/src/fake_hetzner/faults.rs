@@ -1,6 +1,6 @@
 //! Fault injection for the fake API: the faults, and the rules that select the affected requests.
 
-/// A fault that affects one request.
+/// An injected fault that affects one request to the fake Hetzner API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiFault {
     /// Rejects the request with this HTTP status and API error code, without executing it.
@@ -9,37 +9,38 @@ pub enum ApiFault {
     ProxyErrorPage(u16),
     /// Executes the request, then breaks the connection in the middle of the response.
     LostResponse,
-    /// Neither executes the request nor responds.
+    /// The fake API neither executes the request nor responds.
     Hang,
-    /// Executes the request but never responds.
+    /// The fake API executes the request but never responds.
     HangAfterExecuting,
-    /// Holds the request until the rule is removed, so that all held requests then run concurrently.
+    /// The fake API holds the request until the fault injection rule is removed, so that all held requests then run
+    /// concurrently.
     Hold,
 }
 
-/// A rule that injects a fault into matching requests.
+/// A rule that injects a fault into matching requests to the fake Hetzner API.
 #[derive(Debug, Clone)]
 pub struct FaultRule {
     /// The HTTP method to match. An empty string matches any method.
     pub method: &'static str,
-    /// The path prefix to match, without the API version.
+    /// The URL path prefix that a fault injection rule matches, without the API version.
     pub path: &'static str,
-    /// The number of matching requests to let through first.
+    /// The number of matching requests to let through before the fault is injected.
     pub skip: usize,
-    /// The number of matching requests to affect after that.
+    /// The number of matching requests to inject the fault into, after the `skip` requests that are let through.
     pub times: usize,
     /// The fault to inject.
     pub fault: ApiFault,
 }
 
 impl FaultRule {
-    /// Returns a rule that affects the next request of any kind.
+    /// Returns a fault injection rule that affects the next API request of any kind.
     #[must_use]
     pub fn next_request(fault: ApiFault) -> Self {
         Self { method: "", path: "", skip: 0, times: 1, fault }
     }
 
-    /// Returns a rule that affects the next request with this method and path prefix.
+    /// Returns a fault injection rule that affects the next API request with this method and path prefix.
     #[must_use]
     pub fn on(method: &'static str, path: &'static str, fault: ApiFault) -> Self {
         Self { method, path, ..Self::next_request(fault) }
@@ -51,19 +52,19 @@ impl FaultRule {
         Self { skip, ..self }
     }
 
-    /// Applies the fault to `times` requests.
+    /// Injects the fault into `times` matching API requests.
     #[must_use]
     pub fn times(self, times: usize) -> Self {
         Self { times, ..self }
     }
 
-    /// Applies the fault to every matching request.
+    /// Injects the fault into every matching API request.
     #[must_use]
     pub fn always(self) -> Self {
         self.times(usize::MAX)
     }
 
-    /// Returns whether the fault applies to this request, and updates the counters.
+    /// Returns whether this rule injects its fault into the request, and updates the rule's request counters.
     pub(super) fn should_inject(&mut self, method: &str, path: &str) -> bool {
         let is_match = (self.method.is_empty() || self.method == method) && path.starts_with(self.path);
         if !is_match || self.times == 0 {

@@ -14,7 +14,7 @@ use super::faults::ApiFault;
 use super::world::{ApiErrorResponse, FakeProject, RecordedRequest};
 use super::{HandlerState, TOKEN, boxes, catalogue, keys, servers};
 
-/// Interval at which a held request checks whether it has been released.
+/// Interval at which a request held back by fault injection checks whether it has been released.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A handler's result: the HTTP status and the body, which is null for 204.
@@ -147,7 +147,7 @@ fn dispatch(
     }
 }
 
-/// Returns one page of a listing.
+/// Returns one page of a resource listing of the fake Hetzner API.
 fn list_page(project: &FakeProject, kind: &str, query: &[(String, String)]) -> Value {
     let number = |key: &str, default: usize| {
         let value = query.iter().find(|(k, _)| k == key).and_then(|(_, v)| v.parse().ok());

@@ -23,11 +23,11 @@ use tokio::runtime::Runtime;
 pub use faults::{ApiFault, FaultRule};
 pub use world::{FakeProject, RecordedRequest};
 
-/// The only API token that the fake accepts.
+/// The only API token that the fake Hetzner API accepts.
 pub const TOKEN: &str = "canary-token-of-the-fake-hetzner-cloud-0123456789";
 
-/// The callback type of [`ApiHooks::on_subaccount_changed`]. It receives the user name, and the password or
-/// `None` after a deletion.
+/// The callback type of [`ApiHooks::on_subaccount_changed`]. It receives the Storage Box sub-account's user name, and
+/// the password or `None` after a deletion.
 pub type SubaccountCallback = Arc<dyn Fn(&str, Option<&str>) + Send + Sync>;
 
 /// The callback type of [`ApiHooks::on_server_created`].
@@ -39,14 +39,14 @@ pub type ServerCreatedCallback = Arc<dyn Fn(u64, Value) + Send + Sync>;
 pub struct ApiHooks {
     /// Returns the IPv6 network of the server with this id, such as `2001:db8::/64`.
     pub server_network: Arc<dyn Fn(u64) -> String + Send + Sync>,
-    /// Called with the server's id and the request body when a server is created. No action on the server finishes
-    /// before the callback returns. With `None`, the machine is available immediately.
+    /// Called with the server's id and the request body when a cloud server is created. No asynchronous Hetzner action
+    /// on the server finishes before the callback returns. With `None`, the machine is available immediately.
     pub on_server_created: Option<ServerCreatedCallback>,
     /// Called with the password when a Storage Box is ordered.
     pub on_storage_box_ordered: Arc<dyn Fn(&str) + Send + Sync>,
     /// Called when a Storage Box sub-account is created or deleted.
     pub on_subaccount_changed: SubaccountCallback,
-    /// Called with the server's id when a server is deleted.
+    /// Called with the server's id when a cloud server is deleted.
     pub on_server_deleted: Arc<dyn Fn(u64) + Send + Sync>,
 }
 
@@ -65,13 +65,13 @@ impl Default for ApiHooks {
 /// The credentials with which a node accesses the share.
 #[derive(Debug, Clone)]
 pub struct SubaccountCredentials {
-    /// The sub-account's user name.
+    /// The Storage Box sub-account's user name.
     pub username: String,
-    /// The sub-account's password.
+    /// The Storage Box sub-account's password.
     pub password: String,
 }
 
-/// The state shared by the request handlers.
+/// The state shared by the fake Hetzner API's request handlers.
 pub(crate) struct HandlerState {
     project: Mutex<FakeProject>,
     hooks: ApiHooks,
@@ -83,7 +83,7 @@ impl HandlerState {
     }
 }
 
-/// The fake API server. It serves until it is dropped.
+/// The fake Hetzner API server. It serves until it is dropped.
 pub struct FakeHetzner {
     shared: Arc<HandlerState>,
     address: SocketAddr,
@@ -91,7 +91,7 @@ pub struct FakeHetzner {
 }
 
 impl FakeHetzner {
-    /// Starts the fake on a free port, with an empty project.
+    /// Starts the fake Hetzner API on a free port, with an empty project.
     ///
     /// # Panics
     /// Panics if no port or thread is available.
@@ -100,7 +100,7 @@ impl FakeHetzner {
         Self::with_hooks(ApiHooks::default())
     }
 
-    /// Starts the fake on a free port, with the callbacks in `hooks`.
+    /// Starts the fake Hetzner API on a free port, with the callbacks in `hooks`.
     ///
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
@@ -111,7 +111,7 @@ impl FakeHetzner {
         Self::with_listener(listener, hooks)
     }
 
-    /// Starts the fake on `listener`, which may be in another network namespace.
+    /// Starts the fake Hetzner API on `listener`, which may be in another network namespace.
     ///
     /// # Panics
     /// Panics in the same cases as [`Self::start`].
@@ -131,7 +131,7 @@ impl FakeHetzner {
         Self { shared, address, runtime: Some(runtime) }
     }
 
-    /// Returns the API's base URL, the value for `HCLOUD_ENDPOINT`.
+    /// Returns the fake Hetzner API's base URL, the value for `HCLOUD_ENDPOINT`.
     #[must_use]
     pub fn endpoint(&self) -> String {
         format!("http://{}/v1", self.address)
@@ -143,12 +143,12 @@ impl FakeHetzner {
         TOKEN.into()
     }
 
-    /// Locks the project's state for inspection or modification.
+    /// Locks the fake Hetzner project's state for inspection or modification.
     pub fn project(&self) -> MutexGuard<'_, FakeProject> {
         self.shared.project()
     }
 
-    /// Returns the newest existing sub-account that was created for `node`.
+    /// Returns the newest existing Storage Box sub-account that was created for `node`.
     #[must_use]
     pub fn subaccount(&self, node: &str) -> Option<SubaccountCredentials> {
         let project = self.project();
@@ -165,8 +165,8 @@ impl FakeHetzner {
         })
     }
 
-    /// Deletes a server as an operator would in the console, without calling any hook. Returns its id, or `None` if no
-    /// server has that name.
+    /// Deletes a fake cloud server as an operator would in the Hetzner console, without calling any hook. Returns its
+    /// id, or `None` if no server has that name.
     #[must_use]
     pub fn delete_out_of_band(&self, name: &str) -> Option<u64> {
         let mut project = self.project();
@@ -179,7 +179,7 @@ impl FakeHetzner {
         Some(id)
     }
 
-    /// Adds a server that morpheus does not manage.
+    /// Adds a cloud server that morpheus does not manage to the fake Hetzner project.
     pub fn add_unmanaged_server(&self, name: &str) {
         let mut project = self.project();
         let id = project.allocate_id();
@@ -188,7 +188,7 @@ impl FakeHetzner {
         project.table("servers").insert(id, server);
     }
 
-    /// Copies the server `name`, with `other` as its name and `node` label. Returns the id of the copy.
+    /// Copies the fake cloud server `name`, with `other` as its name and `node` label. Returns the id of the copy.
     ///
     /// # Panics
     /// Panics if no server has that name.
@@ -206,7 +206,7 @@ impl FakeHetzner {
         id
     }
 
-    /// Adds an operator's Storage Box, with all access protocols disabled.
+    /// Adds an operator's Storage Box to the fake Hetzner project, with all access protocols disabled.
     pub fn add_storage_box(&self, name: &str, username: &str, server: &str) {
         let mut project = self.project();
         let id = project.allocate_id();
@@ -221,7 +221,7 @@ impl FakeHetzner {
         }
     }
 
-    /// Removes all Storage Boxes from the project.
+    /// Removes all Storage Boxes from the fake Hetzner project.
     pub fn remove_storage_boxes(&self) {
         self.project().table("storage_boxes").clear();
     }

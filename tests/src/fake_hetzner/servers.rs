@@ -8,7 +8,7 @@ use super::HandlerState;
 use super::http::HandlerResult;
 use super::world::{ApiErrorResponse, FakeProject, resource_id};
 
-/// Maximum length of the user data, in characters.
+/// Maximum length of a server's cloud-init user data, in characters.
 const MAX_USER_DATA_CHARS: usize = 32_768;
 /// Maximum number of servers in a placement group.
 const MAX_PLACEMENT_GROUP_SERVERS: usize = 10;
@@ -43,7 +43,7 @@ pub(super) fn create(shared: &Arc<HandlerState>, body: &Value) -> HandlerResult 
     Ok((201, response))
 }
 
-/// A guard that marks a server's machine as being created, until it is dropped.
+/// A guard that marks a cloud server's simulated machine as being created, until it is dropped.
 struct CreationGuard(Arc<HandlerState>, u64);
 
 impl Drop for CreationGuard {
@@ -52,7 +52,7 @@ impl Drop for CreationGuard {
     }
 }
 
-/// Validates a create request and returns its server type, location and image.
+/// Validates a request to create a cloud server, and returns its server type, location and image.
 fn validate_create_request(project: &FakeProject, body: &Value) -> Result<[Value; 3], ApiErrorResponse> {
     let text = |key: &str| body[key].as_str().unwrap_or_default();
     let invalid = |field: &str| (422, "invalid_input", format!("invalid input in field '{field}'"));

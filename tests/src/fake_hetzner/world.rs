@@ -10,12 +10,12 @@ use super::faults::{ApiFault, FaultRule};
 /// An API error, as (HTTP status, error code, message).
 pub(super) type ApiErrorResponse = (u16, &'static str, String);
 
-/// A request that the fake received.
+/// A request that the fake Hetzner API received.
 #[derive(Debug, Clone, PartialEq)]
 pub struct RecordedRequest {
     /// The HTTP method.
     pub method: String,
-    /// The path, without the API version.
+    /// The request's URL path, without the API version.
     pub path: String,
     /// The query string.
     pub query: String,
@@ -23,37 +23,39 @@ pub struct RecordedRequest {
     pub body: Value,
 }
 
-/// The state of the fake project.
+/// The state of the fake Hetzner Cloud project.
 pub struct FakeProject {
     tables: BTreeMap<&'static str, BTreeMap<u64, Value>>,
-    /// Maps the id of each running action to the request count at which it finishes.
+    /// Maps the id of each running asynchronous Hetzner action to the API request count at which it finishes.
     action_deadlines: BTreeMap<u64, u64>,
-    /// Servers whose machines are still being created. Their actions cannot finish yet.
+    /// Cloud servers whose simulated machines are still being created. Their asynchronous Hetzner actions cannot finish
+    /// yet.
     pub(super) servers_being_created: BTreeSet<u64>,
     next_id: u64,
-    /// The number of requests received.
+    /// The number of requests that the fake Hetzner API has received.
     pub request_count: u64,
-    /// All requests received, in order.
+    /// All requests that the fake Hetzner API has received, in order.
     pub request_log: Vec<RecordedRequest>,
     /// The fault injection rules.
     pub fault_rules: Vec<FaultRule>,
-    /// The duration of an action, counted in requests.
+    /// The duration of an asynchronous action of the fake Hetzner API, counted in API requests instead of time.
     pub action_duration: u64,
-    /// The maximum number of items per page.
+    /// The maximum number of items per page of an API listing.
     pub max_page_size: usize,
-    /// The maximum number of servers in the project.
+    /// The maximum number of servers in the fake Hetzner project.
     pub server_limit: usize,
-    /// The rate limit, as (requests per hour, requests remaining). It is never replenished.
+    /// The fake API's rate limit, as (requests per hour, requests remaining). It is never replenished.
     pub rate_limit: (u64, u64),
-    /// The remaining capacity per (server type, location). Pairs that are not listed are unlimited.
+    /// The number of cloud servers that can still be created per (server type, location). Pairs that are not listed are
+    /// unlimited.
     pub capacity: BTreeMap<(String, String), usize>,
     /// The (user name, host) that every new Storage Box gets.
     pub new_storage_box: (String, String),
-    /// The host of all sub-accounts. With `None`, each has a host named after it, as in the real API.
+    /// The host name of all Storage Box sub-accounts. With `None`, each has a host named after it, as in the real API.
     pub subaccount_host: Option<String>,
-    /// The number of sub-accounts ever created.
+    /// The number of Storage Box sub-accounts ever created.
     pub(super) subaccount_count: usize,
-    /// Actions that will fail, as (command, error code). Each entry applies once.
+    /// Asynchronous Hetzner actions that the fake API will fail, as (command, error code). Each entry applies once.
     pub failing_actions: Vec<(&'static str, &'static str)>,
 }
 
@@ -92,13 +94,13 @@ impl FakeProject {
         }
     }
 
-    /// Returns all resources of a kind, such as `servers`, `firewalls`, `placement_groups` or `ssh_keys`.
+    /// Returns all cloud resources of a kind, such as `servers`, `firewalls`, `placement_groups` or `ssh_keys`.
     #[must_use]
     pub fn resources(&self, kind: &str) -> Vec<Value> {
         self.tables.get(kind).into_iter().flat_map(|table| table.values().cloned()).collect()
     }
 
-    /// Returns the names of all resources of a kind.
+    /// Returns the names of all cloud resources of a kind.
     #[must_use]
     pub fn names(&self, kind: &str) -> BTreeSet<String> {
         self.resources(kind)
@@ -113,7 +115,7 @@ impl FakeProject {
         self.request_log.iter().filter(|request| request.method == method && request.path == path).count()
     }
 
-    /// Makes all server types unavailable everywhere except at `location`.
+    /// Makes all cloud server types unavailable everywhere except at `location`.
     pub fn sell_out_except(&mut self, location: &str) {
         for (other_location, ..) in
             catalogue::LOCATIONS.iter().filter(|(other_location, ..)| *other_location != location)
@@ -128,7 +130,7 @@ impl FakeProject {
         self.tables.entry(kind).or_default()
     }
 
-    /// Removes a server from the project and from its placement group.
+    /// Removes a server from the fake Hetzner project and from its placement group.
     pub(super) fn remove_server(&mut self, id: u64) {
         self.table("servers").remove(&id);
         for group in self.table("placement_groups").values_mut() {
@@ -156,7 +158,8 @@ impl FakeProject {
         }
     }
 
-    /// Records a request, advances time and finishes the actions that are due. Returns the fault to inject, if any.
+    /// Records an API request, advances simulated time and finishes the asynchronous Hetzner actions that are due.
+    /// Returns the fault to inject, if any.
     pub(super) fn record_request(&mut self, request: RecordedRequest) -> Option<ApiFault> {
         self.request_count += 1;
         let is_finished = |(action, deadline): &(&u64, &u64)| {
@@ -185,7 +188,7 @@ impl FakeProject {
         has_remaining
     }
 
-    /// Starts an action and returns its JSON representation.
+    /// Starts an asynchronous Hetzner action and returns its JSON representation.
     pub(super) fn start_action(&mut self, command: &str, kind: &str, resource: u64) -> Value {
         let id = self.allocate_id();
         let action = json!({"id": id, "command": command, "status": "running", "progress": 0,
@@ -196,7 +199,7 @@ impl FakeProject {
         action
     }
 
-    /// Returns whether an action is running on the resource.
+    /// Returns whether an asynchronous Hetzner action is running on the cloud resource.
     pub(super) fn is_locked(&self, resource: u64) -> bool {
         let is_on_resource =
             |action: &u64| self.get("actions", *action).is_ok_and(|a| a["resources"][0]["id"] == resource);
@@ -245,7 +248,7 @@ impl FakeProject {
         self.update("servers", server, json!({"status": status}));
     }
 
-    /// Merges the fields of `change` into the resource, if it exists.
+    /// Merges the fields of `change` into the fake cloud resource, if it exists.
     pub(super) fn update(&mut self, kind: &'static str, id: u64, change: Value) {
         if let (Some(Value::Object(resource)), Value::Object(change)) =
             (self.table(kind).get_mut(&id), change)
@@ -254,7 +257,7 @@ impl FakeProject {
         }
     }
 
-    /// Returns the resources of a kind that match the query's filters.
+    /// Returns the cloud resources of a kind that match the query's filters.
     pub(super) fn select(&self, kind: &str, query: &[(String, String)]) -> Vec<Value> {
         let query_values =
             |key: &str| query.iter().filter(|(k, _)| k == key).map(|(_, v)| v.as_str()).collect::<Vec<_>>();

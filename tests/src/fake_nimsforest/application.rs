@@ -18,7 +18,7 @@ use super::library::{GoClientError, GoJetStreamClient};
 use super::record::EventLogWriter;
 use super::{log, print_line};
 
-/// The subjects that the nims subscribe to.
+/// The subjects that NimsForest's message handlers (nims) subscribe to.
 const LEAF_SUBJECTS: [&str; 6] = [
     "payment.completed",
     "payment.failed",
@@ -28,7 +28,7 @@ const LEAF_SUBJECTS: [&str; 6] = [
     "general.>",
 ];
 
-/// The running application.
+/// The running application layer of the fake NimsForest.
 #[derive(Debug, Clone)]
 pub(super) struct FakeApplication {
     pub(super) library: GoJetStreamClient,
@@ -36,8 +36,8 @@ pub(super) struct FakeApplication {
 }
 
 impl FakeApplication {
-    /// Starts all components except those configured in `forest.yaml`. An error is the last log line of the real
-    /// NimsForest.
+    /// Starts all components of the fake NimsForest except those configured in `forest.yaml`. An error holds the line
+    /// that the real NimsForest would log before exiting.
     pub(super) async fn start(
         library: GoJetStreamClient,
         event_log: Arc<EventLogWriter>,
@@ -70,8 +70,8 @@ impl FakeApplication {
         Ok(app)
     }
 
-    /// Creates a new observer (a durable consumer) on RIVER. It publishes leaves to `publishes`, or by default to a
-    /// subject chosen by the message type.
+    /// Creates a new observer (a durable consumer) on NimsForest's input stream RIVER. It publishes events (leaves) to
+    /// `publishes`, or by default to a subject chosen by the message type.
     pub(super) async fn start_observer(
         &self,
         pattern: &str,
@@ -110,7 +110,7 @@ impl FakeApplication {
         }
     }
 
-    /// Starts the nims, which write every leaf to HUMUS.
+    /// Starts NimsForest's message handlers (nims), which write every event (leaf) to the stream HUMUS.
     async fn start_nims(&self) -> Result<(), async_nats::SubscribeError> {
         let mut subscribers: Vec<Subscriber> = Vec::new();
         for leaf in LEAF_SUBJECTS {
@@ -133,7 +133,8 @@ impl FakeApplication {
         Ok(())
     }
 
-    /// Starts the decomposer. Its consumer can be bound only once, so a second NimsForest fails here.
+    /// Starts NimsForest's decomposer, which copies the stream HUMUS into the KV bucket SOIL. Its consumer can be bound
+    /// only once, so a second NimsForest fails here.
     async fn start_decomposer(&self) -> Result<(), GoClientError> {
         let mut composts = self.library.bind_consumer("HUMUS", "decomposer", "humus.>").await?;
         let app = self.clone();
@@ -155,13 +156,13 @@ impl FakeApplication {
     }
 }
 
-/// Returns NimsForest's error message for an observer that could not be created.
+/// Returns NimsForest's error message for an observer (a durable consumer) that could not be created.
 pub(super) fn observer_error(pattern: &str, err: &impl std::fmt::Display) -> String {
     format!("failed to watch pattern {pattern}: failed to observe river pattern {pattern}: {err}")
 }
 
-/// Decodes the `data` field of a RIVER message or a leaf, which is base64-encoded JSON. A missing field or non-JSON
-/// content yields null. Only a malformed envelope is an error.
+/// Decodes the `data` field of a NimsForest message (from the stream RIVER, or a leaf event), which is base64-encoded
+/// JSON. A missing field or non-JSON content yields null. Only a malformed envelope is an error.
 fn decode_data(message: &Message) -> Result<Value, ()> {
     let outer: Value = serde_json::from_slice(&message.payload).map_err(drop)?;
     match &outer["data"] {
@@ -185,8 +186,8 @@ fn leaf_subject(payload: &Value) -> &'static str {
     }
 }
 
-/// Returns the SOIL key for a message. A numbered message always gets the same key, whereas the real NimsForest
-/// includes the current second.
+/// Returns the key under which a message is stored in NimsForest's KV bucket SOIL. A numbered message always gets the
+/// same key, whereas the real NimsForest includes the current second.
 fn soil_key(payload: &Value) -> String {
     match payload["data"].as_u64().or_else(|| payload["body"]["data"].as_u64()) {
         Some(number) => format!("data-record-{number}"),

@@ -46,7 +46,7 @@ struct TreeConfig {
     script: PathBuf,
 }
 
-/// A treehouse, which has a script, or a nim, which has a prompt.
+/// The configuration of a NimsForest component: a script for a "treehouse", or an AI prompt for a "nim".
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct ComponentConfig {
@@ -54,13 +54,13 @@ struct ComponentConfig {
     prompt: PathBuf,
 }
 
-/// Finds the configuration file: the given path if it exists, otherwise the first default location that does.
+/// Finds NimsForest's configuration file: the given path if it exists, otherwise the first default location that does.
 fn find_config(explicit_path: Option<&Path>) -> Option<PathBuf> {
     let defaults = ["config/forest.yaml", "/etc/nimsforest/forest.yaml", "forest.yaml"].map(Path::new);
     explicit_path.into_iter().chain(defaults).find(|path| path.exists()).map(Path::to_owned)
 }
 
-/// Starts the configured components, if there is a configuration file.
+/// Starts the NimsForest components that are configured in `forest.yaml`, if that file exists.
 pub(super) async fn start(settings: &FakeNimsForestConfig, application: &FakeApplication) {
     let Some(path) = find_config(settings.config.as_deref()) else { return };
     print_line(&format!("\n🌳 Loading YAML-configured runtime...\n   Config: {}", path.display()));
@@ -101,7 +101,7 @@ fn read_config(path: &Path) -> Result<ForestYaml, String> {
     Ok(config)
 }
 
-/// Checks that each treehouse's script and each nim's prompt exists.
+/// Checks that the script and prompt files of the configured NimsForest components exist.
 fn check_component_files(config: &ForestYaml, config_dir: &Path) -> Result<(), String> {
     let houses = config.treehouses.iter().map(|(name, component)| ("treehouse", name, &component.script));
     let nims = config.nims.iter().map(|(name, component)| ("nim", name, &component.prompt));
@@ -145,8 +145,8 @@ async fn start_trees(
     Ok(())
 }
 
-/// Starts the webhook server. A webhook publishes the request body to RIVER, and its status code shows whether that
-/// succeeded.
+/// Starts the webhook server. A webhook publishes the request body to NimsForest's input stream RIVER, and its status
+/// code shows whether that succeeded.
 async fn start_webhooks(
     settings: &FakeNimsForestConfig,
     config: &ForestYaml,

@@ -5,27 +5,29 @@ use std::fs;
 use std::path::Path;
 use std::str::FromStr;
 
-/// A fault that applies to one start.
+/// An injected fault that applies to one start of the fake NimsForest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum NimsForestFault {
-    /// Exits with code 1 because its consumer is reported as bound although it has no subscriber. This occasionally
-    /// happens after a crash.
+    /// The fake NimsForest exits with code 1 because its consumer is reported as bound although it has no subscriber.
+    /// This occasionally happens after a crash.
     ConsumerBound,
-    /// Exits with code 1 because creating the first observer times out.
+    /// The fake NimsForest exits with code 1 because creating its first durable consumer (observer) times out.
     ObserverTimeout,
-    /// Exits with code 1 as if no peer were reachable.
+    /// The fake NimsForest exits with code 1 as if no peer were reachable.
     NoRoute,
-    /// Times out creating an observer from `forest.yaml`, and continues without the configured components.
+    /// The fake NimsForest times out creating a durable consumer (observer) from `forest.yaml`, and continues without
+    /// the configured components.
     HalfStart,
-    /// Starts the embedded server, then hangs.
+    /// The fake NimsForest starts its embedded nats-server, then hangs.
     Stuck,
-    /// Runs only the embedded server, without the application. The real NimsForest never does this.
+    /// The fake NimsForest runs only its embedded nats-server, without the application. The real NimsForest never does
+    /// this.
     ServerOnly,
-    /// Exits immediately with this code.
+    /// The fake NimsForest exits immediately with this code.
     Exit(u8),
-    /// Ignores SIGTERM and SIGINT.
+    /// The fake NimsForest ignores SIGTERM and SIGINT.
     IgnoreTerm,
-    /// Logs 100 MB as fast as it can.
+    /// The fake NimsForest logs 100 MB as fast as it can.
     Flood,
 }
 
@@ -49,7 +51,8 @@ impl FromStr for NimsForestFault {
     }
 }
 
-/// Removes the first line of the file, if there is one, and parses it as a fault name or `none`.
+/// Removes the first line of the file at `path`, if there is one, and parses it as the name of a fault to inject, or
+/// `none`.
 pub(super) fn pop_fault(path: &Path) -> Result<Option<NimsForestFault>, String> {
     let Ok(text) = fs::read_to_string(path) else { return Ok(None) };
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));

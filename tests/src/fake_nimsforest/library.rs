@@ -8,7 +8,7 @@ use async_nats::{Client, HeaderMap, Message, RequestErrorKind, Subscriber};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// Timeout for one request.
+/// Timeout for one JetStream API request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The (retry delay, number of attempts) for a publish that has no responders.
 const NO_RESPONDERS_RETRY: (Duration, usize) = (Duration::from_millis(250), 3);
@@ -17,7 +17,7 @@ const CONSUMER_NOT_FOUND: u64 = 10014;
 /// The JetStream error codes for an existing consumer with the same name and a different configuration.
 const CONSUMER_EXISTS_CODES: [u64; 3] = [10013, 10105, 10148];
 
-/// A failed request. It is displayed with the real library's error message.
+/// A failed JetStream request. It is displayed with the Go NATS client's error message.
 #[derive(Debug)]
 pub(super) enum GoClientError {
     TimedOut,

@@ -19,14 +19,14 @@ use super::registry::{self, NodeInfo};
 use super::settings::FakeNimsForestConfig;
 use super::{configured, fail, print_line, server};
 
-/// Delay between starting the last component and reporting that the process is operational.
+/// Delay between starting the fake NimsForest's last component and reporting that the process is operational.
 const OPERATIONAL_DELAY: Duration = Duration::from_millis(500);
 const FLOOD_BYTES: usize = 100 << 20;
 /// The error that NimsForest logs when it times out waiting for an embedded server that cannot start.
 const SERVER_TIMEOUT_MESSAGE: &str =
     "❌ Failed to start embedded NATS server: NATS server failed to start within timeout";
 
-/// Runs until the process fails or is stopped by a signal.
+/// Runs the fake NimsForest until it fails or is stopped by a signal.
 pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
     print_line("🌲 Starting NimsForest...");
     if let Some(NimsForestFault::Exit(code)) = settings.fault {
@@ -42,7 +42,7 @@ pub(super) async fn run(settings: &FakeNimsForestConfig) -> ExitCode {
     }
 }
 
-/// Loads the cluster configuration and spawns the embedded server. An error is the last log line.
+/// Loads the cluster configuration and spawns the embedded nats-server. An error holds the line to log before exiting.
 fn start(settings: &FakeNimsForestConfig) -> Result<(Child, Arc<EventLogWriter>), String> {
     print_line("Loading cluster configuration...");
     let text = std::fs::read_to_string(&settings.node_info).ok();
@@ -132,7 +132,8 @@ async fn supervise(
     exit_code
 }
 
-/// Starts and runs the application on top of the server. Returns only on a fatal error, with the last log line.
+/// Starts and runs the fake NimsForest application on top of its embedded nats-server. Returns only on a fatal error,
+/// with the line to log before exiting.
 async fn run_application(
     settings: &FakeNimsForestConfig,
     server: u32,
@@ -179,7 +180,7 @@ async fn report_operational(event_log: &EventLogWriter) -> String {
     std::future::pending().await
 }
 
-/// Applies the injected faults that abort or block startup. Returns the last log line if one aborts it.
+/// Applies the injected faults that abort or block startup. Returns the line to log before exiting if one aborts it.
 async fn apply_startup_fault(settings: &FakeNimsForestConfig) -> Option<String> {
     match settings.fault? {
         NimsForestFault::NoRoute => {

@@ -39,7 +39,7 @@ use std::process::ExitCode;
 
 use settings::FakeNimsForestConfig;
 
-/// Runs the fake with `args`, which exclude the binary's name.
+/// Runs the fake NimsForest with `args`, which exclude the binary's name.
 #[must_use]
 pub fn main(args: &[OsString]) -> ExitCode {
     let texts: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
@@ -80,7 +80,7 @@ fn fail(line: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// Returns the path of the fake's binary, from the same build as the current executable.
+/// Returns the path of the fake NimsForest binary, from the same build as the current executable.
 ///
 /// # Panics
 /// Panics if the binary has not been built.

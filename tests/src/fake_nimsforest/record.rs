@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::process;
 
-/// The event log writer of one run.
+/// Writes the events of one fake NimsForest process to the log that tests inspect.
 #[derive(Debug)]
 pub(super) struct EventLogWriter {
     file: File,
@@ -17,7 +17,8 @@ pub(super) struct EventLogWriter {
 }
 
 impl EventLogWriter {
-    /// Logs the start of a run, and an overlap event for every other run that is still running on any node.
+    /// Logs the start of a fake NimsForest process, and an overlap event for every other one that is still running on
+    /// any node.
     pub(super) fn start_run(path: &Path, node: &str) -> std::io::Result<Self> {
         let file = File::options().create(true).append(true).open(path)?;
         let writer = Self { file, node: node.to_owned() };
@@ -39,7 +40,8 @@ impl EventLogWriter {
         Ok(writer)
     }
 
-    /// Appends an event of the given kind, with the entries of the JSON object `fields`.
+    /// Appends an event of the given kind to the fake NimsForest's event log, with the entries of the JSON object
+    /// `fields`.
     pub(super) fn append(&self, kind: &str, fields: Value) {
         let time = jiff::Timestamp::now().as_millisecond();
         let mut line = json!({ "time": time, "node": self.node, "pid": std::process::id(), "event": kind });

@@ -11,8 +11,8 @@ pub(super) struct NodeInfo {
     pub(super) node: String,
 }
 
-/// Parses `node-info.json`. `text` is `None` if the file is missing. An error is the last log line of the real
-/// NimsForest.
+/// Parses `node-info.json`. `text` is `None` if the file is missing. An error holds the line that the real NimsForest
+/// would log before exiting.
 pub(super) fn parse_node_info(text: Option<&str>, path: &str) -> Result<NodeInfo, String> {
     let fatal = |message: &str| format!("[NATSClusterConfig] FATAL: {message} {path}");
     let value: Value = text

@@ -14,7 +14,7 @@ use super::registry::NodeInfo;
 use super::settings::FakeNimsForestConfig;
 use super::{fail, print_line};
 
-/// The argument with which the fake re-executes itself to launch the nats-server.
+/// The argument with which the fake NimsForest re-executes itself to launch the nats-server.
 pub(super) const EXEC_SERVER_ARG: &str = "--inner";
 
 /// Replaces this process with nats-server, which is killed when the parent process `parent` exits.
@@ -30,7 +30,7 @@ pub(super) fn exec_server(parent: &str, binary: &str, config: &str) -> ExitCode 
     fail(&format!("❌ Failed to start embedded NATS server: {binary}: {err}"))
 }
 
-/// Starts the server with routes to the peers in `routes`. Without any, it runs standalone.
+/// Starts the fake NimsForest's nats-server with routes to the peers in `routes`. Without any, it runs standalone.
 pub(super) fn spawn(
     settings: &FakeNimsForestConfig,
     info: &NodeInfo,
@@ -107,7 +107,7 @@ fn parse_client_port(text: &[u8]) -> Option<u16> {
     ports["nats"][0].as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
-/// Sends `signal` to the server.
+/// Sends `signal` to the nats-server process.
 pub(super) fn signal(server: &Child, signal: Signal) {
     let pid = server.id().and_then(|pid| i32::try_from(pid).ok()).and_then(rustix::process::Pid::from_raw);
     if let Some(pid) = pid

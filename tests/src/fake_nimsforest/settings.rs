@@ -10,17 +10,17 @@ use super::fault::{self, NimsForestFault};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct FakeNimsForestConfig {
-    /// `NATS_CLUSTER_NODE_INFO`.
+    /// `NATS_CLUSTER_NODE_INFO`: the path of the file with this node's forest id and node id.
     pub(super) node_info: PathBuf,
-    /// `NATS_CLUSTER_REGISTRY`.
+    /// `NATS_CLUSTER_REGISTRY`: the path of the registry file, which lists the peers.
     pub(super) registry: PathBuf,
-    /// `JETSTREAM_DIR`. The data is stored in its `jetstream` subdirectory.
+    /// `JETSTREAM_DIR`: the JetStream store directory. The data is stored in its `jetstream` subdirectory.
     pub(super) jetstream_dir: PathBuf,
-    /// `FOREST_CONFIG`.
+    /// `FOREST_CONFIG`: the path of NimsForest's configuration file.
     pub(super) config: Option<PathBuf>,
     /// `NIMSFOREST_API`: the address of NimsForest's own `/health`, served once the configured components are running.
     pub(super) api_address: String,
-    /// `NIMSFOREST_WEBHOOK_ADDR`.
+    /// `NIMSFOREST_WEBHOOK_ADDR`: the listen address of NimsForest's webhook server.
     pub(super) webhook_address: String,
     /// Whether `ANTHROPIC_API_KEY` or `OPENAI_API_KEY` is set.
     pub(super) has_api_key: bool,

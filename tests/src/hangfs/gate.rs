@@ -9,23 +9,23 @@ use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use rustix::io::Errno;
 use rustix::process::Pid;
 
-/// The way in which the file system handles requests.
+/// The way in which the fault-injecting FUSE file system handles requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum FaultMode {
-    /// Serves requests.
+    /// The FUSE file system serves requests normally.
     #[default]
     Serving,
-    /// Waits for the hold request from the thread with this id.
+    /// The FUSE file system is about to hang: it waits for a request from this thread, and will block on that request.
     Holding(Pid),
-    /// Leaves requests unread.
+    /// The FUSE file system hangs: it leaves the kernel's requests unread.
     Hanging,
-    /// Serves requests, but refuses to create a directory whose name starts with a dot.
+    /// The FUSE file system serves requests, but refuses to create a directory whose name starts with a dot.
     Vetoing,
-    /// Fails requests with this errno.
+    /// The FUSE file system fails requests with this errno.
     Failing(i32),
 }
 
-/// The current state, with a condition variable for waiting on changes.
+/// The FUSE file system's current fault mode, with a condition variable for waiting on changes.
 #[derive(Debug, Default)]
 pub(super) struct FaultGate {
     state: Mutex<FaultMode>,
@@ -42,7 +42,7 @@ impl FaultGate {
         *self.lock()
     }
 
-    /// Waits until the hold request has arrived.
+    /// Waits until the FUSE file system has received the request that makes it hang.
     pub(super) fn wait_until_hanging(&self) {
         let mut state = self.lock();
         while *state != FaultMode::Hanging {
@@ -50,7 +50,8 @@ impl FaultGate {
         }
     }
 
-    /// Blocks until the state changes again, if `sender` is the thread that sends the hold request.
+    /// Blocks the FUSE file system until its fault mode changes again, if `sender` is the thread chosen to trigger the
+    /// hang.
     pub(super) fn hold(&self, sender: u32) {
         let mut state = self.lock();
         let FaultMode::Holding(holder) = *state else {

@@ -23,7 +23,7 @@ pub(super) enum OpenHandle {
     Dir(Arc<Vec<ListedEntry>>),
 }
 
-/// The open handles, indexed by number.
+/// The FUSE file system's open file and directory handles, indexed by number.
 #[derive(Default)]
 pub(super) struct HandleTable {
     open: Mutex<HashMap<u64, OpenHandle>>,

@@ -146,7 +146,7 @@ fn to_fuse_errno(errno: SysErrno) -> Errno {
     Errno::from_i32(errno.raw_os_error())
 }
 
-/// Checks for an injected fault, runs the operation and replies with its result.
+/// Checks for an injected fault, runs a FUSE operation and replies with its result.
 macro_rules! respond {
     ($self:ident, $reply:ident, $operation:expr, $value:pat => $on_success:expr) => {
         match $self.gate.check_fault().and_then(|()| $operation) {

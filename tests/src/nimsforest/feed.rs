@@ -16,26 +16,26 @@ use crate::client::JetStreamClient;
 use crate::http;
 use crate::netns::TestNetwork;
 
-/// The subject that messages are published to.
+/// The subject on which tests publish messages to NimsForest.
 pub const SUBJECT: &str = "river.general.test";
-/// Timeout for one attempt. A message is resent with the same id until it is acknowledged.
+/// Timeout for one publish attempt. A message is resent with the same id until it is acknowledged.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Delay between messages.
+/// Delay between published test messages.
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(10);
-/// The first message number of the next publisher. Each publisher gets its own range.
+/// The first message number of the next test publisher. Each publisher gets its own range.
 static NEXT_RANGE_START: AtomicU64 = AtomicU64::new(1_000_000);
 
-/// The statistics of a publisher's run.
+/// The statistics of a test publisher's run.
 #[derive(Debug, Clone, Default)]
 pub struct RiverPublishStats {
-    /// The numbers of the messages that were acknowledged.
+    /// The sequence numbers of the messages that were acknowledged.
     pub acknowledged: Vec<u64>,
-    /// The longest time between two acknowledgements.
+    /// The longest time between two JetStream publish acknowledgements.
     pub longest_gap: Duration,
 }
 
-/// A background publisher on one host. It connects to whichever server currently runs there, on its current client
-/// port.
+/// A background publisher of test messages on one simulated host. It connects to whichever nats-server currently runs
+/// there, on its current client port.
 #[derive(Debug)]
 pub struct RiverPublisher {
     stop: Arc<AtomicBool>,
@@ -116,7 +116,7 @@ async fn publish_loop(stop: &AtomicBool, count: &AtomicUsize) -> RiverPublishSta
     stats
 }
 
-/// Builds the message with this number, in the format that NimsForest's general tree expects on [`SUBJECT`].
+/// Builds the test message with this number, in the format that NimsForest expects on [`SUBJECT`].
 #[must_use]
 pub fn river_message(number: u64) -> String {
     let payload = json!({ "type": "data.received", "source": "test", "data": number }).to_string();
@@ -151,7 +151,8 @@ async fn try_publish(client: &Connection, headers: &HeaderMap, message: &str) ->
     response.is_some_and(|response| response["stream"] == "RIVER" && response["error"].is_null())
 }
 
-/// Returns the numbers of the messages stored in RIVER, or `None` if the stream cannot be read.
+/// Returns the numbers of the test messages stored in NimsForest's input stream RIVER, or `None` if the stream cannot
+/// be read.
 #[must_use]
 pub fn stored_river_numbers(client: &JetStreamClient) -> Option<HashSet<u64>> {
     client.run(async |jetstream| {
@@ -170,7 +171,8 @@ pub fn stored_river_numbers(client: &JetStreamClient) -> Option<HashSet<u64>> {
     })
 }
 
-/// Extracts the number from a stored message, which is base64-encoded JSON that contains base64-encoded JSON.
+/// Extracts the test's sequence number from a stored message, which is base64-encoded JSON that contains base64-encoded
+/// JSON.
 fn message_number(message: &Value) -> Option<u64> {
     let decode =
         |data: &Value| -> Option<Value> { serde_json::from_slice(&BASE64.decode(data.as_str()?).ok()?).ok() };

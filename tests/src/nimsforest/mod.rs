@@ -39,15 +39,16 @@ pub fn write_wrapper_script(path: &Path, variables: &[(&str, &str)]) {
     executables::write_script(path, &text);
 }
 
-/// A forest whose nodes run on simulated hosts and use one share.
+/// A test forest of fake NimsForest engines, whose nodes run on simulated hosts and use one share.
 #[derive(Debug)]
 pub struct NimsForestFixture {
     // Declared first so that it is dropped first, which stops the processes on the hosts.
-    /// The nodes. Node `n`, counted from 1, runs on host `n`.
+    /// The test forest's nodes. Node `n`, counted from 1, runs on host `n`.
     pub nodes: Vec<Node>,
-    /// The hosts.
+    /// The network of simulated hosts that the nodes run on.
     pub network: TestNetwork,
-    /// The directory that holds the registry directory `share`, the wrapper script `forest` and the fake's event log.
+    /// The directory that holds the registry directory `share`, the wrapper script `forest` and the fake NimsForest's
+    /// event log.
     pub dir: tempfile::TempDir,
     /// The standalone nats-server binary for nodes that are added from now on. It defaults to the version that
     /// NimsForest embeds.
@@ -55,7 +56,7 @@ pub struct NimsForestFixture {
 }
 
 impl NimsForestFixture {
-    /// Creates a forest with `hosts` hosts and no nodes.
+    /// Creates a test forest with `hosts` simulated hosts and no nodes.
     ///
     /// # Panics
     /// Panics if [`TestNetwork::new`] fails. It requires root.
@@ -64,7 +65,7 @@ impl NimsForestFixture {
         Self::with_env(hosts, &[])
     }
 
-    /// Creates a forest like [`Self::new`], with extra environment variables for the fake on every node.
+    /// Creates a forest like [`Self::new`], with extra environment variables for the fake NimsForest on every node.
     ///
     /// # Panics
     /// Panics if the hosts cannot be created.
@@ -81,7 +82,8 @@ impl NimsForestFixture {
         forest
     }
 
-    /// Writes a wrapper script `name` that uses this forest's event log and fault file, and returns its path.
+    /// Writes a wrapper script `name` that runs the fake NimsForest with this forest's event log and fault file, and
+    /// returns its path.
     pub fn write_wrapper_script(&self, name: &str, variables: &[(&str, &str)]) -> PathBuf {
         let [event_log, faults] =
             ["events.jsonl", "faults"].map(|name| self.path(name).display().to_string());
@@ -91,19 +93,19 @@ impl NimsForestFixture {
         self.path(name)
     }
 
-    /// Returns the path of `name` in the forest's directory.
+    /// Returns the path of `name` in the test forest's temporary directory.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
-    /// Returns a builder for the next node, on the next host.
+    /// Returns a builder for the test forest's next node, on the next unused simulated host.
     #[must_use]
     pub fn next_node(&self) -> NodeBuilder {
         self.next_node_with_engine(&self.path("forest"))
     }
 
-    /// Returns a builder for the next node, with the engine binary `engine`.
+    /// Returns a builder for the test forest's next node, with the engine binary `engine`.
     #[must_use]
     pub fn next_node_with_engine(&self, engine: &Path) -> NodeBuilder {
         let n = self.nodes.len() + 1;
@@ -114,14 +116,14 @@ impl NimsForestFixture {
             .config(&format!("witness: {{ binary: {} }}", self.server.display()))
     }
 
-    /// Starts the next node.
+    /// Starts one more node of the test forest.
     pub fn start_node(&mut self) {
         let new_node = self.next_node().start();
         self.nodes.push(new_node);
     }
 
-    /// Sets the faults for the next starts of NimsForest on any node, one per start. Each entry is a fault name of the
-    /// fake, or `none`.
+    /// Sets the faults to inject into the next starts of NimsForest on any node, one per start. Each entry is a fault
+    /// name of the fake NimsForest, or `none`.
     ///
     /// # Panics
     /// Panics if the fault file cannot be written.
@@ -163,7 +165,7 @@ impl NimsForestFixture {
         })
     }
 
-    /// Returns the events that all fakes of this forest have logged so far.
+    /// Returns the events that all fake NimsForest processes of this forest have logged so far.
     #[must_use]
     pub fn event_log(&self) -> NimsForestEventLog {
         NimsForestEventLog::read(&self.path("events.jsonl"))
@@ -177,8 +179,8 @@ impl NimsForestFixture {
         event_log.matches(r#""event":"operational""#).count()
     }
 
-    /// Waits until every acknowledged message has reached the application or is stored in RIVER, as read through host
-    /// `n`. Then asserts that no two NimsForest runs overlapped.
+    /// Waits until every acknowledged message has reached NimsForest or is stored in its input stream RIVER, as read
+    /// through host `n`. Then asserts that no two NimsForest runs overlapped.
     #[track_caller]
     pub fn assert_no_messages_lost(&self, n: usize, stats: &RiverPublishStats) {
         let client = self.client(n);

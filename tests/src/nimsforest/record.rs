@@ -9,26 +9,27 @@ use serde_json::Value;
 /// One run of NimsForest. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NimsForestRun {
-    /// The id of the node that it ran on.
+    /// The id of the node that the NimsForest process ran on.
     pub node: String,
     /// The process id.
     pub pid: u32,
-    /// The time at which the run started.
+    /// The time at which the NimsForest process started.
     pub started_at: i64,
-    /// The time at which the run reported that it was fully operational.
+    /// The time at which the NimsForest process reported that it was fully operational.
     pub operational_at: Option<i64>,
-    /// The time at which the run exited by itself or on SIGTERM. `None` if it was killed or is still running.
+    /// The time at which the NimsForest process exited by itself or on SIGTERM. `None` if it was killed or is still
+    /// running.
     pub exited_at: Option<i64>,
 }
 
-/// A snapshot of the event log.
+/// A snapshot of the event log that the fake NimsForest processes write.
 #[derive(Debug, Clone, Default)]
 pub struct NimsForestEventLog {
     events: Vec<Value>,
 }
 
 impl NimsForestEventLog {
-    /// Reads the event log at `path`. A missing file counts as empty.
+    /// Reads the fake NimsForest's event log at `path`. A missing file counts as empty.
     #[must_use]
     pub fn read(path: &Path) -> Self {
         let text = fs::read_to_string(path).unwrap_or_default();
@@ -40,7 +41,7 @@ impl NimsForestEventLog {
         self.events.iter().filter(move |line| line["event"] == kind)
     }
 
-    /// Returns all runs, in the order in which they started.
+    /// Returns all logged runs of the NimsForest process, in the order in which they started.
     #[must_use]
     pub fn runs(&self) -> Vec<NimsForestRun> {
         let mut runs: Vec<NimsForestRun> = Vec::new();
@@ -70,7 +71,8 @@ impl NimsForestEventLog {
         runs
     }
 
-    /// Describes each run that started while another was still running. Every run checks this itself at startup.
+    /// Describes each NimsForest process that started while another was still running. Every process checks this itself
+    /// at startup.
     #[must_use]
     pub fn overlaps(&self) -> Vec<String> {
         let describe = |line: &Value| {
@@ -82,7 +84,7 @@ impl NimsForestEventLog {
         self.events_of_kind("overlap").map(describe).collect()
     }
 
-    /// Returns how often the application consumed each numbered message from RIVER.
+    /// Returns how often NimsForest consumed each numbered test message from its input stream RIVER.
     #[must_use]
     pub fn consumed_counts(&self) -> HashMap<u64, usize> {
         let mut consumed = HashMap::new();
@@ -92,14 +94,15 @@ impl NimsForestEventLog {
         consumed
     }
 
-    /// Returns the numbers of the messages that passed through the whole pipeline into SOIL.
+    /// Returns the numbers of the test messages that passed through NimsForest's whole pipeline into its KV bucket
+    /// SOIL.
     #[must_use]
     pub fn stored_numbers(&self) -> HashSet<u64> {
         self.events_of_kind("stored").filter_map(message_number).collect()
     }
 
-    /// Returns those of `numbers` that the application did not receive and that are not in RIVER. Returns `None` if the
-    /// contents of RIVER are unknown.
+    /// Returns the lost test messages: those of `numbers` that NimsForest did not receive and that are not in its input
+    /// stream RIVER. Returns `None` if the contents of RIVER are unknown.
     #[must_use]
     pub fn missing_numbers(&self, numbers: &[u64], in_river: &Option<HashSet<u64>>) -> Option<Vec<u64>> {
         let consumed = self.consumed_counts();
@@ -109,7 +112,7 @@ impl NimsForestEventLog {
     }
 }
 
-/// Extracts the number from a logged message. A webhook nests it under `body`.
+/// Extracts the test's sequence number from a logged message. A webhook nests it under `body`.
 fn message_number(line: &Value) -> Option<u64> {
     let payload = &line["payload"];
     payload["data"].as_u64().or_else(|| payload["body"]["data"].as_u64())

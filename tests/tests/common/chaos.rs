@@ -9,7 +9,8 @@ use rustix::process::Signal;
 
 use super::cluster::TestForest;
 
-/// Runs `short` rounds, or `long` if `FOREST_CHAOS=long` is set. Each round gets its seed and the newest nats-server.
+/// Runs `short` rounds of a chaos test, or `long` if `FOREST_CHAOS=long` is set. Each round gets its seed and the
+/// newest nats-server.
 pub(crate) fn run_rounds(
     scenario: &str,
     (short, long): (u64, u64),
@@ -25,15 +26,15 @@ pub(crate) fn run_rounds(
     }
 }
 
-/// The processes to kill with SIGKILL, all at once.
+/// The processes that a chaos test kills with SIGKILL, all at once.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KillTarget {
     Agent,
     Engine,
     Witness,
-    /// All processes of one node.
+    /// The chaos test kills all processes of one node.
     Host,
-    /// All processes of all nodes.
+    /// The chaos test kills all processes of all nodes.
     All,
 }
 

@@ -13,7 +13,8 @@ use forest_tests::{http, logs, nats};
 use rustix::process::Signal;
 use serde_json::Value;
 
-/// A CLI host with a private state directory. Dropping it kills all processes of its forests.
+/// A fixture that runs the morpheus CLI for local forests, with a private state directory. Dropping it kills all
+/// processes of its forests.
 pub(crate) struct LocalCli {
     pub(crate) state: tempfile::TempDir,
     pub(crate) engine: PathBuf,
@@ -38,7 +39,7 @@ impl LocalCli {
         command
     }
 
-    /// Builds a command with exactly `args`, as an operator would type it.
+    /// Builds a morpheus command with exactly `args`, as an operator would type it.
     pub(crate) fn raw_command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(built_binary("morpheus"));
         command.args(args).env("XDG_STATE_HOME", self.state.path());
@@ -46,7 +47,7 @@ impl LocalCli {
         command
     }
 
-    /// Writes a fake server that prints its version and otherwise fails. Returns its path.
+    /// Writes a fake nats-server that prints its version and otherwise fails. Returns its path.
     pub(crate) fn write_broken_engine(&self) -> String {
         let path = self.state.path().join("broken-server");
         let engine = self.engine.display();
@@ -146,7 +147,8 @@ impl LocalCli {
         nodes.iter().map(version).collect()
     }
 
-    /// Upgrades to a server that cannot start, and returns the result once `node` is reported as not recovered.
+    /// Upgrades the forest to a nats-server binary that cannot start, and returns the result once `node` is reported as
+    /// not recovered.
     ///
     /// The upgrade is retried because its short timeout can also expire before it begins, or at another node.
     #[track_caller]

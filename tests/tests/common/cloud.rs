@@ -6,7 +6,8 @@ use std::fs;
 use forest_tests::cloud::{CannedResponses, CliHost, ServerBacking, SimulatedCloud};
 use serde_json::Value;
 
-/// Returns a simulated cloud whose fake agents report healthy, and a CLI host for it.
+/// Returns a simulated cloud whose fake agents report healthy, and a simulated operator's machine that runs the CLI
+/// against it.
 pub(crate) fn healthy_cloud() -> (SimulatedCloud, CliHost) {
     cloud_with_backing(ServerBacking::FakeAgent(CannedResponses::healthy()))
 }
@@ -26,7 +27,8 @@ pub(crate) fn assert_no_cloud_resources(cloud: &SimulatedCloud) {
     assert_eq!(remaining, [const { BTreeSet::new() }; 5]);
 }
 
-/// Asserts that no forest left a server, firewall, placement group, key, record, registry entry, secret or binary.
+/// Asserts that no forest left a server, firewall, placement group, SSH key, forest record, registry entry, secret or
+/// binary.
 #[track_caller]
 pub(crate) fn assert_no_leftovers(cloud: &SimulatedCloud) {
     assert_no_cloud_resources(cloud);
@@ -45,7 +47,7 @@ pub(crate) fn assert_no_leftovers(cloud: &SimulatedCloud) {
     assert_eq!(files, [""; 0]);
 }
 
-/// Asserts that exactly the resources for a forest of `nodes` nodes exist, without duplicates.
+/// Asserts that exactly the cloud resources for a forest of `nodes` nodes exist, without duplicates.
 #[track_caller]
 pub(crate) fn assert_exact_resources(cloud: &SimulatedCloud, nodes: usize) {
     let project = cloud.api.project();
@@ -82,7 +84,7 @@ pub(crate) fn assert_exact_resources(cloud: &SimulatedCloud, nodes: usize) {
     assert_eq!(binaries.len(), 2, "expected only the agent and engine binaries: {binaries:?}");
 }
 
-/// Returns the node ids in a report.
+/// Returns the node ids in a JSON report of the CLI.
 pub(crate) fn reported_node_ids(report: &Value) -> Vec<&str> {
     report["nodes"].as_array().unwrap().iter().map(|node| node["node_id"].as_str().unwrap()).collect()
 }

@@ -51,7 +51,7 @@ impl TestForest {
         self.share.path().join("share/registry.json")
     }
 
-    /// Starts one more node.
+    /// Starts one more node of the test forest.
     pub(crate) fn start_node(&mut self) -> &Node {
         self.start_node_with_id(&format!("grove-node-{}", self.nodes.len() + 1))
     }

@@ -15,7 +15,7 @@ pub(crate) fn write_incompatible_agent(path: &Path) {
     executables::write_script(path, script);
 }
 
-/// Asserts that a message names the fake server's version and says where to get a current one.
+/// Asserts that an error message names the unsupported fake nats-server's version and says where to get a current one.
 #[track_caller]
 pub(crate) fn assert_explains_unsupported(message: &Value) {
     let message = message.as_str().unwrap();

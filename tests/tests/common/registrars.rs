@@ -56,8 +56,8 @@ impl RegisterFixture {
     }
 }
 
-/// Reads the file in a loop until `stop` is set, and returns the number of reads. Once the file has appeared, it must
-/// exist and parse on every read.
+/// Reads the registry file in a loop until `stop` is set, and returns the number of reads. Once the file has appeared,
+/// it must exist and parse on every read.
 fn read_until_stopped(path: &Path, stop: &AtomicBool) -> usize {
     let mut reads = 0;
     while !stop.load(Ordering::Relaxed) {

@@ -16,7 +16,7 @@ pub(crate) fn dir_entry_names(dir: &Path) -> Vec<String> {
     entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
 }
 
-/// Creates `count` machines with a shared directory, and configures morpheus to keep the registry there.
+/// Creates `count` simulated SSH machines with a shared directory, and configures morpheus to keep the registry there.
 pub(crate) fn machines_with_share(count: usize) -> SshMachines {
     let machines = SshMachines::new(count);
     let share = machines.path("share");

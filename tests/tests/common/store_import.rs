@@ -48,7 +48,8 @@ impl StandaloneServer {
     }
 }
 
-/// The amount of data in a standalone store: the number of orders, and the bytes per order and per object.
+/// The amount of test data in a standalone server's JetStream store: the number of order messages, and the bytes per
+/// order and per object.
 #[derive(Clone, Copy)]
 pub(crate) struct StoreSize {
     pub(crate) order_count: usize,
@@ -56,7 +57,7 @@ pub(crate) struct StoreSize {
     pub(crate) object_bytes: usize,
 }
 
-/// About 100 MB.
+/// The size of a large JetStream test store, about 100 MB.
 pub(crate) const LARGE_STORE: StoreSize =
     StoreSize { order_count: 600, order_bytes: 100_000, object_bytes: 40_000_000 };
 pub(crate) const SMALL_STORE: StoreSize =
@@ -170,7 +171,8 @@ pub(crate) async fn assert_store_usable(js: Context, size: StoreSize) {
     assert_eq!(next.next().await.unwrap().unwrap().payload, "100");
 }
 
-/// Prepares the forest's first node on the store of a standalone server. Also returns the contents.
+/// Prepares the forest's first node on the store of a standalone server. Also returns a summary of the store's
+/// contents.
 pub(crate) fn node_with_standalone_store(
     forest: &TestForest,
     size: StoreSize,
@@ -178,7 +180,8 @@ pub(crate) fn node_with_standalone_store(
     node_with_store_written_by(&forest.server, forest, size)
 }
 
-/// Prepares the forest's first node on a store that the standalone server `writer` filled. Also returns the contents.
+/// Prepares the forest's first node on a store that the standalone server `writer` filled. Also returns a summary of
+/// the store's contents.
 pub(crate) fn node_with_store_written_by(
     writer: &Path,
     forest: &TestForest,

@@ -42,7 +42,7 @@ pub(crate) fn scale_up_streams(client: &JetStreamClient, names: &[&'static str],
     }
 }
 
-/// Consumes and acknowledges exactly `numbers` from the work queue, in order.
+/// Consumes and acknowledges exactly the test messages with these `numbers` from the work queue, in order.
 pub(crate) async fn consume_exactly(worker: &consumer::PullConsumer, numbers: std::ops::RangeInclusive<u64>) {
     let count = numbers.clone().count();
     let batch = worker.fetch().max_messages(count).expires(Duration::from_secs(10));

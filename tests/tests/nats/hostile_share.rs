@@ -129,7 +129,7 @@ fn engine_restarts_while_the_share_files_are_fifos() {
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// The engine gets at most 255 routes, and none for an entry without a valid port.
+/// The engine gets at most 255 routes, and none for a registry entry without a valid port.
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn peers_are_capped_when_the_registry_has_thousands_of_entries() {

@@ -336,7 +336,8 @@ fn removed_node_stops_its_engine_even_if_an_earlier_step_fails() {
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// After an agent restart, a step before the engine step fails, so the supervisor has no launch command yet.
+/// After an agent restart, a reconcile step fails before the one that starts the engine, so the process supervisor has
+/// no command for launching the engine yet.
 #[test]
 #[ignore = "needs nats-server: make test"]
 fn engine_that_dies_before_the_agent_has_a_launch_command_is_restarted() {

@@ -7,7 +7,7 @@ use forest_tests::nats;
 use forest_tests::node::node_builder;
 use serde_json::Value;
 
-/// Files on the share that the operator must remove after a forest has lost its only store.
+/// Files on the share that the operator must remove after a forest has lost its only JetStream store.
 const SHARE_FILES: [&str; 2] = ["secrets/FOREST.json", "secrets/.FOREST.last-good.json"];
 const STATE_FILES: [&str; 5] = ["registry.json", "secrets.json", "cluster.json", "store.json", "witness/"];
 

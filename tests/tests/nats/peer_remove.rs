@@ -99,8 +99,8 @@ async fn other_peer_remove_errors_are_returned_without_a_step_down() {
     assert!(error.contains("temporarily unavailable"), "{error}");
 }
 
-/// Returns whether the cached client reconnects after a request times out, on a server limited to `max_connections`
-/// connections.
+/// Returns whether the agent's cached NATS client reconnects after a request times out, on a server limited to
+/// `max_connections` connections.
 async fn reconnects_after_timeout(max_connections: usize) -> bool {
     let server = TestServer::start(max_connections);
     let mut cached_client = CachedClient::default();

@@ -7,7 +7,7 @@ use std::process::{Command, Output};
 use forest_core::binary::Sha256;
 use forest_tests::{command, executables};
 
-/// Installs both binaries into `root/bin`. Their `check-state` exits with `check_status`.
+/// Installs fake morpheus and forest-agent binaries into `root/bin`. Their `check-state` exits with `check_status`.
 fn install(root: &Path, check_status: u8) -> Output {
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let name = format!("forest-9.0.0-{architecture}");

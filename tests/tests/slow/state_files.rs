@@ -19,17 +19,17 @@ use forest_tests::{http, nats};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// The expected outcome for a file that is damaged while its node runs.
+/// The expected outcome for an agent's state file that is damaged while its node runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ExpectedRecovery {
-    /// The agent restores the contents.
+    /// The agent restores the damaged state file's contents.
     Restored,
-    /// The file stays damaged, because it is not needed before the next start, or not at all.
+    /// The state file stays damaged, because it is not needed before the next start, or not at all.
     Tolerated,
 }
 use ExpectedRecovery::{Restored, Tolerated};
 
-/// Groups of files that are damaged together, with the expected outcome.
+/// Groups of state files that are damaged together, with the expected outcome.
 const DAMAGE_CASES: &[(&[&str], ExpectedRecovery)] = &[
     (&["state/limits.json"], Restored),
     (&["state/cluster.json"], Restored),
@@ -134,7 +134,7 @@ fn assert_recovers_from(damage: DamageFn) {
 
 struct DamageFixture {
     grove: Node,
-    /// The older contents of all files.
+    /// An earlier snapshot of the contents of all of the node's state files.
     before: Vec<(String, Vec<u8>)>,
 }
 
@@ -149,7 +149,8 @@ fn all_files(grove: &Node) -> Vec<(String, Vec<u8>)> {
 }
 
 impl DamageFixture {
-    /// Advances the state: edits the forest record as the CLI would, adds a tombstone and publishes a message.
+    /// Changes the test forest's state: edits the forest record as the CLI would, adds a tombstone and publishes a
+    /// message.
     fn advance_state(&mut self) {
         let grove = "grove".parse().unwrap();
         let removed_node = "grove-node-3".parse().unwrap();
@@ -180,7 +181,7 @@ impl DamageFixture {
         );
     }
 
-    /// Damages `files` and returns their previous contents.
+    /// Corrupts the node's state files `files` and returns their previous contents.
     fn damage(&self, files: &[&str], damage: DamageFn) -> Vec<(String, Value)> {
         let damaged = files.iter().map(|file| {
             let path = self.grove.path(file);
@@ -208,8 +209,8 @@ impl DamageFixture {
         value
     }
 
-    /// Waits until a check that ran after this call reports the node as healthy. Meanwhile it deletes quarantined
-    /// files, as an operator would.
+    /// Waits until a health check that ran after this call reports the node as healthy. Meanwhile it deletes
+    /// quarantined files, as an operator would.
     #[track_caller]
     fn wait_until_healthy(&self, description: &str) {
         let since = rfc3339(Timestamp::now());
@@ -240,7 +241,8 @@ impl DamageFixture {
         json!([config["max_memory"], config["max_storage"]])
     }
 
-    /// Waits until the stream has its message and the registry has the CLI's changes.
+    /// Waits until the test message is in its stream and the CLI's edits are in the registry, to show that no state was
+    /// lost.
     fn assert_state_preserved(&self) {
         wait_until("the stream has its message", || {
             let jsz = http::get((self.grove.ip, 8222).into(), "/jsz").ok()?.json();
@@ -317,7 +319,8 @@ fn joining_node_reports_secrets_lost_when_the_cluster_record_is_missing() {
     assert_eq!(grove.stop(), Some(0));
 }
 
-/// A program that ignores the lease writes back an outdated node list, and the tombstone is restored from a copy.
+/// A program that ignores the registry's write lease writes back an outdated node list, and the removed node's
+/// tombstone is restored from a copy.
 #[test]
 #[ignore = "slow: make test-full"]
 fn node_with_a_tombstone_is_not_a_peer_even_if_it_is_listed_again() {

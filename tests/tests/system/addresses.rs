@@ -23,7 +23,7 @@ impl AddressFixture {
         Self { network, node }
     }
 
-    /// Runs `ip` on the host once for each line of arguments.
+    /// Runs `ip` on the simulated host once for each line of arguments.
     fn run_ip(&self, lines: &[&str]) {
         for line in lines {
             let args: Vec<_> = ["ip"].into_iter().chain(line.split_whitespace()).collect();
@@ -35,7 +35,8 @@ impl AddressFixture {
         self.network.run(1, &["sysctl", "-qw", setting]).unwrap();
     }
 
-    /// Returns the address that `register --dry-run` would write, and the explanation from `check`.
+    /// Returns the node's IP address that `register --dry-run` would write to the registry, and the `check` command's
+    /// explanation of that choice.
     fn selected_address(&self) -> (String, String) {
         let json = |output: Output| -> Value { serde_json::from_slice(&output.stdout).unwrap() };
         let plan = json(self.node.run(&["register", "--dry-run", "--json"]));

@@ -52,7 +52,8 @@ fn install_fails_with_a_clear_error_without_systemd() {
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn systemd_rates_the_exposure_of_the_agents_unit_as_low() {
-    /// On the scale of `systemd-analyze security`, from 0 (fully sandboxed) to 10.
+    /// The highest exposure score allowed for the agent's systemd unit, on the scale of `systemd-analyze security`,
+    /// from 0 (fully sandboxed) to 10.
     const MAX_EXPOSURE: f32 = 3.0;
     let unit = Path::new(env!("CARGO_MANIFEST_DIR")).join("../systemd/forest-agent.service");
     let mut analyze = Command::new("systemd-analyze");

@@ -13,7 +13,8 @@ const ISOLATED_DPKG: &str = r#"set -e
 for dir in etc run usr/sbin; do mount --bind "$dir" "/$dir"; done
 exec dpkg --admindir "$PWD/dpkg" --log /dev/null --force-bad-path "$@""#;
 
-/// A node whose state has the format in `etc/format`.
+/// A temporary root for installing the Debian package. The file `etc/format` holds the format version of the agent's
+/// state.
 struct PackageHost(TempDir);
 
 impl PackageHost {
@@ -39,7 +40,7 @@ impl PackageHost {
         command::run_with_timeout(command.current_dir(self.0.path()))
     }
 
-    /// Builds and installs a package whose agent reads only the state format `format`.
+    /// Builds and installs a Debian package whose agent reads only the on-disk state format version `format`.
     fn install(&self, version: u8, format: u8) -> Output {
         for dir in ["package/DEBIAN", "package/usr/sbin"] {
             fs::create_dir_all(self.path(dir)).unwrap();

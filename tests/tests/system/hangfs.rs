@@ -18,7 +18,7 @@ use forest_tests::hangfs::HangFs;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 
-/// Only a hang takes this long.
+/// Timeout for waits in the tests. Only a hang takes this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct HangFsFixture {
@@ -225,7 +225,8 @@ fn drop_during_a_hang_fails_pending_requests_and_unmounts() {
     dir.close().unwrap();
 }
 
-/// The lease's name begins with a dot.
+/// A registry update fails on a share that rejects names with a leading dot, because the name of the registry's write
+/// lease begins with one.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn registry_update_reports_a_share_that_rejects_dot_files() {

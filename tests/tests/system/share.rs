@@ -20,7 +20,7 @@ use forest_tests::ports;
 use rustix::io::Errno;
 use tokio::time::{Instant, timeout};
 
-/// Only a hang takes this long.
+/// Timeout for waits in the tests. Only a hang takes this long.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct FailingResolver;

@@ -9,7 +9,7 @@ use super::sandbox::{MORPHEUS, Sandbox};
 use super::{print_heading, retry};
 
 const STREAM: &str = "DEMO";
-/// How many messages are published before the crash, and again after it.
+/// How many messages the demo publishes before it crashes a node, and again after it.
 const BATCH_SIZE: u64 = 100;
 
 pub(super) async fn show(sandbox: &Sandbox) -> anyhow::Result<()> {

@@ -15,11 +15,13 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::sandbox::Sandbox;
 use crate::nats_server::{self, PinnedServer};
 
-/// Far longer than any step takes on a slow machine, so reaching it means that the step hangs.
+/// Timeout for one step of the demo. It is far longer than any step takes on a slow machine, so reaching it means that
+/// the step hangs.
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Installs the newest pinned nats-server and runs the demo with the two programs next to this executable.
+/// Installs the newest pinned nats-server and runs the demo with the morpheus and forest-agent binaries next to this
+/// executable.
 pub(crate) fn run() -> anyhow::Result<()> {
     let server = nats_server::install(PinnedServer::Newest)?;
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;

@@ -15,10 +15,11 @@ use super::{RETRY_INTERVAL, print_indented};
 pub(super) const AGENT: &str = "forest-agent";
 pub(super) const MORPHEUS: &str = "morpheus";
 
-/// How long the cleanup waits for killed processes to exit.
+/// How long the demo's cleanup waits for killed processes to exit.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs the programs in a temporary directory. Dropping it kills their processes and removes the directory.
+/// Runs the demo's morpheus and forest-agent in a temporary directory. Dropping it kills their processes and removes
+/// the directory.
 pub(super) struct Sandbox {
     directory: TempDir,
     binary_directory: PathBuf,
@@ -26,7 +27,7 @@ pub(super) struct Sandbox {
 }
 
 impl Sandbox {
-    /// Creates the directory. Fails if either program is missing next to this executable.
+    /// Creates the demo's temporary directory. Fails if morpheus or forest-agent is missing next to this executable.
     pub(super) fn new(server: &Path) -> anyhow::Result<Self> {
         let executable = std::env::current_exe().context("cannot find the path of xtask")?;
         let binary_directory = executable.parent().context("the path of xtask has no directory")?.to_owned();
@@ -42,7 +43,7 @@ impl Sandbox {
         Ok(Self { directory, binary_directory, server })
     }
 
-    /// Returns the absolute path of the temporary directory.
+    /// Returns the absolute path of the demo's temporary directory.
     pub(super) fn path(&self) -> &Path {
         self.directory.path()
     }

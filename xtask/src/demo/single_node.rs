@@ -103,7 +103,7 @@ async fn stop_agent(mut agent: Child) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Kills the server and waits until the agent has replaced it.
+/// Kills the demo's nats-server and waits until the agent has replaced it.
 async fn crash_server(health_url: &str, pid: &Value) -> anyhow::Result<()> {
     print_heading(&format!("Simulate a crash of the NATS server: kill -9 {pid}"));
     send_signal(pid.as_u64(), Signal::KILL).context("cannot kill nats-server")?;

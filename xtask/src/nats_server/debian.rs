@@ -12,14 +12,15 @@ use forest_core::version::NatsVersion;
 
 use super::{NETWORK_TIMEOUT, SourceError, classify_failure, find_by_extension, run};
 
-/// The Debian suites that ship a pinned version. Debian 12's keyring verifies both, and both binaries run on Debian 12.
+/// The Debian suites that ship a pinned nats-server version. Debian 12's keyring verifies both, and both binaries run
+/// on Debian 12.
 const SUITES: [(NatsVersion, &str); 2] =
     [(NatsVersion::new(2, 15, 1), "forky"), (NatsVersion::new(2, 9, 10), "bookworm")];
 const KEYRING: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
 /// The phrases with which apt reports a file that does not match its checksum or signature.
 const VERIFICATION_FAILURES: [&str; 3] = ["Hash Sum mismatch", "File has unexpected size", "BADSIG"];
 
-/// Settings that override the machine's. Its update hooks would write outside the checkout.
+/// apt settings that override the machine's, whose update hooks would write outside the checkout.
 const APT_CONFIG: &str = r#"
 #clear APT::Update::Pre-Invoke;
 #clear APT::Update::Post-Invoke;
@@ -31,7 +32,7 @@ Acquire::AllowInsecureRepositories "false";
 Acquire::Retries "0";
 "#;
 
-/// Downloads and unpacks the package in `scratch`, and returns the path of its binary.
+/// Downloads and unpacks Debian's nats-server package in `scratch`, and returns the path of its binary.
 pub(super) fn fetch(version: NatsVersion, scratch: &Path) -> Result<PathBuf, SourceError> {
     let (_, suite) =
         SUITES.iter().find(|(shipped, _)| *shipped == version).context("no Debian suite has this version")?;

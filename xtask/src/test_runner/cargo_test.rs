@@ -10,10 +10,11 @@ use super::orphans;
 use super::report::TestReport;
 use crate::interrupt;
 
-/// Interval at which the runner checks for an interrupt and collects exited orphans.
+/// Interval at which the test runner checks for an interrupt and collects exited orphan processes.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Runs `command`, forwards its output and returns its results. No descendant of this process is left afterwards.
+/// Runs the `cargo test` invocation `command`, forwards its output and returns its results. No descendant of this
+/// process is left afterwards.
 ///
 /// # Errors
 /// Fails if the run is interrupted, or if the results are incomplete.

@@ -11,7 +11,8 @@ use rustix::process::{
     Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, set_child_subreaper, wait, waitpid,
 };
 
-/// A process that is blocked on a dead file system does not exit even when it is killed.
+/// Maximum wait for killed test processes to exit. A process that is blocked on a dead file system does not exit even
+/// when it is killed.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Makes this process the parent of every descendant whose own parent exits.

@@ -12,7 +12,7 @@ pub(super) struct TestReport {
     pub(super) failed: Vec<String>,
     /// Names of the tests that failed and then passed. They count as passed.
     pub(super) flaky: Vec<String>,
-    /// Descriptions of what could not run on this machine, each with the reason.
+    /// Descriptions of the tests that could not run on this machine, each with the reason.
     pub(super) skipped: Vec<String>,
 }
 
@@ -50,7 +50,8 @@ impl TestReport {
         Ok(report)
     }
 
-    /// Applies a second run of the failed tests. They count as flaky only if that run accounts for all of them.
+    /// Merges the results of rerunning the failed tests into the report. They count as flaky only if that run accounts
+    /// for all of them.
     pub(super) fn apply_retry(&mut self, retry: Self) {
         if retry.passed + retry.failed.len() < self.failed.len() {
             return;
@@ -79,13 +80,13 @@ impl fmt::Display for TestReport {
     }
 }
 
-/// Matches "running 12 tests".
+/// Returns whether a line of `cargo test` output starts a test binary, as "running 12 tests" does.
 fn is_start_of_binary(line: &str) -> bool {
     let words: Vec<&str> = line.split(' ').collect();
     matches!(words[..], ["running", number, "test" | "tests"] if number.parse::<usize>().is_ok())
 }
 
-/// Returns the number before `label` in a summary such as "ok. 3 passed; 0 failed; 1 ignored".
+/// Returns the number before `label` in a `cargo test` summary such as "ok. 3 passed; 0 failed; 1 ignored".
 fn count(summary: &str, label: &str) -> usize {
     let field = summary.split("; ").find_map(|field| field.strip_suffix(label));
     field.and_then(|field| field.split_whitespace().last()?.parse().ok()).unwrap_or_default()

@@ -56,7 +56,7 @@ impl TestTier {
         }
     }
 
-    /// Returns the Debian packages that the tier needs.
+    /// Returns the Debian packages that the test tier needs.
     pub(super) fn packages(self) -> Vec<&'static str> {
         let mut packages = Vec::new();
         if self.needs_root() {
@@ -68,7 +68,7 @@ impl TestTier {
         packages
     }
 
-    /// Returns the names of the tier's virtual machine scenarios. An empty list selects all regular scenarios.
+    /// Returns the names of the test tier's virtual machine scenarios. An empty list selects all regular scenarios.
     pub(super) fn vm_scenarios(self) -> Option<Vec<String>> {
         match self {
             Self::Default => None,
@@ -83,11 +83,11 @@ impl TestTier {
 pub(super) enum TestSuite {
     /// Every test of the workspace that is not marked as ignored.
     Offline,
-    /// The test target `nats`.
+    /// The Cargo test target `nats`, whose tests run real nats-servers.
     Nats,
     /// The test targets named `system`, of the test kit and of morpheus.
     System,
-    /// The test target `slow`.
+    /// The Cargo test target `slow`, which holds the long-running tests.
     Slow,
 }
 

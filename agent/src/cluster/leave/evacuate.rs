@@ -21,19 +21,21 @@ use crate::node::{ObservedState, SystemEndpoint};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum duration of one apply, after which the step is checked again.
+/// Maximum duration of one round of stream evacuation, after which the reconciler checks the leave again.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Minimum time that a stream must be unchanged before the next request. A request that overtakes the previous one can
-/// leave the stream without a leader, or on the node that is leaving. A shorter wait has not been tested before 2.15.
+/// Minimum time that a stream must be unchanged before the next evacuation request. A request that overtakes the
+/// previous one can leave the stream without a leader, or on the node that is leaving. A shorter wait has not been
+/// tested before 2.15.
 const DEFAULT_SETTLE_DELAY: Duration = Duration::from_secs(3);
-/// The version from which a shorter settle time is used, if all servers run at least that version, and that time. With
-/// 2.15.1, one second was enough in every test of `make test-full FILTER=cluster::leave`.
+/// A nats-server version, and the shorter delay between evacuation requests used if all servers run at least that
+/// version. With 2.15.1, one second was enough in every test of `make test-full FILTER=cluster::leave`.
 const FAST_SETTLE_VERSION_AND_DELAY: (NatsVersion, Duration) =
     (NatsVersion::new(2, 15, 0), Duration::from_secs(1));
-/// Delay before the same request is repeated. Replicas cannot catch up if the leader steps down every few seconds.
+/// Delay before the same evacuation request is repeated. Replicas cannot catch up if the leader steps down every few
+/// seconds.
 const REPEAT_REQUEST_DELAY: Duration = Duration::from_secs(15);
-/// Number of consecutive refusals after which a stream counts as unmovable.
+/// Number of consecutively refused evacuation requests after which a stream counts as unmovable.
 const REFUSAL_THRESHOLD: usize = 6;
 /// Time that a forced leave allows for streams that NimsForest's node moves itself. An unforced leave keeps waiting.
 const FORCED_NIMSFOREST_MOVE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -41,12 +43,12 @@ const NO_SUCCESSOR_MESSAGE: &str = "no remaining node runs NimsForest";
 /// Time after which streams without a leader count as unmovable.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// The progress of an evacuation.
+/// The progress of moving all streams off a leaving node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EvacuationProgress {
     /// No stream depends on this node any more.
     Complete,
-    /// The evacuation is not finished, for the given reason.
+    /// Moving the streams off this node is not finished, for the given reason.
     Pending(String),
     /// Streams that cannot be moved, as (stream, reason) pairs.
     Unmovable(Vec<(String, String)>),
@@ -56,14 +58,15 @@ pub enum EvacuationProgress {
 /// because they change with every message.
 type StreamTopology = (Option<String>, BTreeSet<String>, bool);
 
-/// Evacuation state that is kept between applies.
+/// Moves streams off a leaving node, and keeps its progress between reconciler runs.
 #[derive(Debug, Default)]
 pub struct Evacuator {
     refusals: BTreeMap<String, (usize, String)>,
     last_requests: BTreeMap<String, (Instant, EvacuationStep)>,
     topologies: BTreeMap<String, (Instant, StreamTopology)>,
     leaderless_since: Option<Instant>,
-    /// Time for which a stream must be unchanged before the next request, or `None` if it is not determined yet.
+    /// Time for which a stream must be unchanged before the next evacuation request, or `None` if it is not determined
+    /// yet.
     settle_delay: Option<Duration>,
     cached_client: CachedClient,
     /// Names of NimsForest's streams, which are moved by the node that runs NimsForest.
@@ -78,8 +81,8 @@ impl Evacuator {
         Self { nimsforest_streams, ..Self::default() }
     }
 
-    /// Continues the evacuation for about 20 seconds at most and returns its progress. `remaining` holds the remaining
-    /// nodes.
+    /// Continues moving streams off this node for about 20 seconds at most and returns its progress. `remaining` holds
+    /// the remaining nodes.
     ///
     /// # Errors
     /// Fails if the servers cannot be queried or `state_dir` cannot be written.
@@ -174,7 +177,8 @@ impl Evacuator {
         }
     }
 
-    /// Requests the next step for each stream that is ready for one. Returns the streams that are not fully evacuated.
+    /// Requests the next evacuation step for each stream that is ready for one. Returns the streams that are not fully
+    /// evacuated.
     #[expect(clippy::too_many_arguments, reason = "passes the state of one apply from its only caller")]
     async fn advance_streams(
         &mut self,
@@ -246,7 +250,7 @@ impl Evacuator {
             match result {
                 Ok(()) => self.refusals.remove(&stream.name),
                 Err(cause) => {
-                    tracing::info!(stream = stream.name, ?step, cause, "evacuation step rejected");
+                    tracing::info!(stream = stream.name, ?step, cause, "stream evacuation step rejected");
                     self.refusals.insert(stream.name, (refusal_count + 1, cause))
                 }
             };
@@ -254,7 +258,8 @@ impl Evacuator {
         Ok(pending)
     }
 
-    /// Returns whether the stream's leader and replica set have been unchanged for the settle time.
+    /// Returns whether the stream's leader and replica set have been unchanged long enough for the next evacuation
+    /// request.
     fn is_stable(&mut self, stream: &StreamStatus) -> bool {
         let topology = (
             stream.leader.clone(),
@@ -269,7 +274,8 @@ impl Evacuator {
         since.elapsed() >= self.settle_delay.unwrap_or(DEFAULT_SETTLE_DELAY)
     }
 
-    /// Returns the settle time between two requests, which depends on the oldest server version in the meta group.
+    /// Returns the delay between two evacuation requests for a stream, which depends on the oldest server version in
+    /// the meta group.
     async fn settle_delay_for(
         &mut self,
         group: &MetaGroup,
@@ -289,7 +295,8 @@ impl Evacuator {
         Ok(FAST_SETTLE_VERSION_AND_DELAY.1)
     }
 
-    /// Requests one step and persists its effect. The inner error is the reason why the step was refused.
+    /// Requests one step of a stream's evacuation and persists its effect. The inner error is the reason why the step
+    /// was refused.
     async fn request_step(
         &mut self,
         nats: &NatsClient,
@@ -317,7 +324,7 @@ impl Evacuator {
                 stream.last_seq, pin.last_seq
             )));
         }
-        tracing::info!(stream = stream.name, ?step, "requesting evacuation step");
+        tracing::info!(stream = stream.name, ?step, "requesting stream evacuation step");
         if let Err(err) = nats.apply_evacuation_step(stream, step, leaving_node, &original_config).await {
             return Ok(Err(err.cause));
         }
@@ -348,7 +355,8 @@ impl Evacuator {
         refused.chain(leaderless).collect()
     }
 
-    /// Drops a connection that uses other credentials. See [`CachedClient::drop_if_credentials_differ`].
+    /// Drops the cached NATS connection if its credentials are outdated. See
+    /// [`CachedClient::drop_if_credentials_differ`].
     pub fn drop_if_credentials_differ(&mut self, sys: &Credentials) {
         self.cached_client.drop_if_credentials_differ(sys);
     }

@@ -11,18 +11,18 @@ use forest_core::cluster_record::{ClusterRecord, LeaveRecord, LeaveStage};
 use crate::cluster::membership::{MIN_NODES_WITHOUT_WITNESS, remaining_nodes};
 use crate::nats::system::MetaGroup;
 
-/// Inputs of the leave plan.
+/// Inputs for planning the next action when a node leaves the forest.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaveInputs<'a> {
     /// Id of this node.
     pub local_node: &'a str,
     /// The nodes of the forest, including the leaving node.
     pub nodes: &'a BTreeSet<String>,
-    /// The cluster record.
+    /// The cluster record from the share, which says which node is leaving.
     pub record: &'a ClusterRecord,
     /// Whether `record` and `nodes` were read from the share recently.
     pub is_fresh: bool,
-    /// `Some(force)` if this node has a leave request. `Some(true)` accepts data loss.
+    /// `Some(force)` if this node was asked to leave the forest. `Some(true)` accepts data loss.
     pub requested_force: Option<bool>,
     /// The meta group, as reported by its leader.
     pub group: Option<&'a MetaGroup>,
@@ -35,30 +35,30 @@ pub struct LeaveInputs<'a> {
     pub has_system_access: Option<bool>,
 }
 
-/// The next action in the leave procedure.
+/// The next action in removing a node from the forest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaveAction {
     /// Do nothing, because no node is leaving or another node must act.
     Nothing,
-    /// Refuse the request, because leaving would lose data or the quorum.
+    /// Refuse the request to leave the forest, because leaving would lose data or the quorum.
     Refuse(LeaveRefusal),
-    /// Record that this node is leaving.
+    /// Write to the cluster record on the share that this node is leaving.
     Begin,
-    /// Wait for a precondition.
+    /// Wait for a precondition of the node's leave.
     Wait(LeaveWait),
     /// Evacuate the streams, step down if this node is the meta leader, and then record the `stopping` stage.
     Evacuate,
-    /// Record that the engine has stopped.
+    /// Write to the cluster record that the leaving node's engine has stopped.
     RecordStopped,
     /// Peer-remove the named server from the meta group.
     PeerRemove(String),
     /// Write the named node's tombstone and delete its registry entry.
     WriteTombstone(String),
-    /// Clear the leave from the cluster record, because the named node has left.
+    /// Clear the leave in progress from the cluster record on the share, because the named node has left.
     ClearLeave(String),
 }
 
-/// The precondition that the leave procedure is waiting for.
+/// The precondition that a node's leave from the forest is waiting for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaveWait {
     /// The registry and the cluster record must be read again.
@@ -67,13 +67,13 @@ pub enum LeaveWait {
     OtherNode(String),
     /// The meta group must elect a leader.
     MetaLeader,
-    /// More voters must be reachable.
+    /// More meta group voters must be reachable before the node can leave.
     Quorum,
     /// A witness on one of the remaining nodes must join the meta group.
     ReplacementWitness,
     /// The named witness on this node must be removed.
     LocalWitnessRemoval(String),
-    /// The local engine must stop.
+    /// The local engine must stop before this node is removed from the forest.
     EngineStop,
     /// A remaining node must peer-remove this node.
     PeerRemoval,
@@ -82,20 +82,20 @@ pub enum LeaveWait {
 /// The reason that a node cannot leave.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LeaveRefusal {
-    /// It is the last node of the forest.
+    /// The node cannot leave because it is the last node of the forest.
     LastNode,
     /// Too few reachable voters would remain for a quorum.
     NoQuorum {
-        /// Number of remaining voters that are reachable.
+        /// Number of reachable meta group voters that would remain after the leave.
         reachable: usize,
-        /// Total number of remaining voters.
+        /// Total number of meta group voters that would remain after the leave.
         total: usize,
         /// The remaining nodes that are unreachable or not current.
         unreachable: Vec<String>,
     },
 }
 
-/// Returns the next action for this node.
+/// Returns the action that this node takes next in the procedure for leaving the forest.
 #[must_use]
 pub fn next_leave_action(inputs: &LeaveInputs<'_>) -> LeaveAction {
     match &inputs.record.leaving {
@@ -201,7 +201,8 @@ fn plan_moving_stage(
     LeaveAction::Evacuate
 }
 
-/// Returns whether the remaining nodes have enough voters. Fewer than three need a current witness on one of them.
+/// Returns whether the remaining nodes have enough meta group voters after a leave. Fewer than three nodes need a
+/// current witness on one of them.
 fn has_enough_voters(record: &ClusterRecord, group: &MetaGroup, remaining: &BTreeSet<String>) -> bool {
     let remaining_witness = record.witness.as_ref().filter(|assignment| remaining.contains(&assignment.node));
     remaining.len() >= MIN_NODES_WITHOUT_WITNESS
@@ -243,8 +244,8 @@ fn plan_peer_removal(inputs: &LeaveInputs<'_>, leaving: &LeaveRecord) -> LeaveAc
     }
 }
 
-/// Returns whether this node performs the removal. That is the meta leader's node, or the host of the witness if the
-/// witness leads, or otherwise the first remaining node that is current.
+/// Returns whether this node peer-removes the leaving node. That is the meta leader's node, or the host of the witness
+/// if the witness leads, or otherwise the first remaining node that is current.
 fn is_removal_coordinator(
     local_node: &str,
     record: &ClusterRecord,

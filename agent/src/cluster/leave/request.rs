@@ -10,24 +10,24 @@ use serde_json::Value;
 use crate::nats::evacuation::StreamStatus;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 
-/// The status of a leave request.
+/// The status of an operator's request that this node leave the forest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LeaveStatus {
-    /// The operator has requested the leave, and it is not finished.
+    /// The operator has requested that this node leave the forest, and the leave is not finished.
     Requested,
-    /// The request was refused and the node stays.
+    /// The leave request was refused and the node stays.
     Refused,
-    /// The node has left.
+    /// The node has left the forest.
     Left,
 }
 
 /// The original settings of a stream that was pinned to another node or scaled up in order to move it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OriginalPlacement {
-    /// The placement before the move.
+    /// The stream's placement before it was moved off the leaving node.
     pub placement: Value,
-    /// The last sequence number before the move. The new replica must have reached at least this number.
+    /// The stream's last sequence number before it was moved. The new replica must have reached at least this number.
     pub last_seq: u64,
     /// The replica count before the move, if the stream was scaled up to move it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -47,30 +47,30 @@ impl OriginalPlacement {
     }
 }
 
-/// A leave request and its progress, as stored in the file.
+/// A request that this node leave the forest, and its progress, as stored in a state file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaveRequest {
     /// Id of the forest.
     pub forest_id: String,
     /// Id of the leaving node.
     pub node_id: String,
-    /// Random id that distinguishes this request from others.
+    /// Random id that distinguishes this leave request from others.
     pub request: String,
-    /// Whether to leave even if data is lost.
+    /// Whether the node leaves the forest even if data is lost.
     pub force: bool,
-    /// Status of the request.
+    /// Status of the request to leave the forest.
     pub state: LeaveStatus,
-    /// Stable reason code if the request was refused.
+    /// Stable reason code if the leave request was refused.
     pub reason: Option<String>,
-    /// Description of the current activity or of the result.
+    /// Description of what the node's leave is currently doing, or of its result.
     pub message: String,
     /// Streams that are temporarily reconfigured for a move, by name.
     pub pinned: BTreeMap<String, OriginalPlacement>,
-    /// Streams whose only replica was moved.
+    /// Streams whose only replica was moved off the leaving node.
     pub moved: Vec<String>,
     /// Streams that were scaled down because too few nodes remain.
     pub scaled_down: Vec<String>,
-    /// Streams that would be lost (if the request was refused) or were lost (if it was forced).
+    /// Streams that would be lost (if the leave request was refused) or were lost (if it was forced).
     pub lost: Vec<String>,
     /// Whether this node has moved, or abandoned by force, all data that only it had. Other nodes can record on the
     /// share that this node was removed, but they cannot set this local flag.
@@ -85,11 +85,11 @@ impl Persisted for LeaveRequest {
     }
 }
 
-/// The state file that holds the leave request.
+/// The state file that holds this node's request to leave the forest.
 pub type LeaveRequestFile = StateFile<LeaveRequest>;
 
 impl LeaveRequestFile {
-    /// Builds a new request with a random id. It is not written yet.
+    /// Builds a new leave request with a random id, without writing it to the state file.
     #[must_use]
     pub fn new_request(&self, force: bool) -> LeaveRequest {
         let (forest_id, node_id) = self.owner_ids();

@@ -22,7 +22,7 @@ struct ServerModel {
     running: bool,
     /// Whether the server was peer-removed while running. It rejoins only after a restart.
     peer_removed: bool,
-    /// Number of voters that the server expected at its first start.
+    /// Number of meta group voters that the server expected at its first start.
     expected_voters: usize,
 }
 
@@ -58,7 +58,7 @@ enum InjectedFault {
     KillHost(usize),
     ShareUnreachable(bool),
     WipeNode(usize),
-    /// The founder's wait for a bootstrap peer times out.
+    /// The founder's wait for a second node to bootstrap with times out.
     BootstrapPeerTimeout,
 }
 

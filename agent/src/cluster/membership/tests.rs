@@ -74,7 +74,7 @@ impl MembershipScenario {
         }
     }
 
-    /// Gives the join slot to `node`.
+    /// Gives the join slot (the turn to join the meta group) to `node`.
     fn give_join_slot(&mut self, node: &str) {
         self.record.as_mut().unwrap().join_slots = vec![exclusive_slot(node)];
     }
@@ -94,7 +94,7 @@ impl MembershipScenario {
     }
 }
 
-/// Returns an exclusive join slot for `node`.
+/// Returns an exclusive join slot, which lets only `node` join the meta group.
 fn exclusive_slot(node: &str) -> JoinSlot {
     JoinSlot { node: node.to_owned(), expected_voters: None }
 }

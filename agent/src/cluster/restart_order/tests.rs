@@ -47,7 +47,7 @@ impl ForestModel {
         MetaGroup { leader: "n1".to_owned(), members: self.nodes.iter().map(member).collect() }
     }
 
-    /// Runs one check and apply on one node.
+    /// Runs one simulated node's restart decision and applies it.
     fn reconcile(&mut self, local_node: &str, step: u64) {
         if !self.pending.contains(local_node) {
             return;

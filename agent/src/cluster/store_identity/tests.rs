@@ -14,7 +14,7 @@ fn store_record(id: &str, starts: u64, on_separate_volume: bool) -> StoreRecord 
     StoreRecord { id: id.to_owned(), starts, data_dir: "/data/js".into(), volume, loss_accepted_at: None }
 }
 
-/// Returns the inputs for a meta group member whose store is on a separate volume.
+/// Returns the inputs of the store ownership check for a meta group member whose store is on a separate volume.
 fn member_evidence<'a>(
     record: Option<&'a StoreRecord>,
     marker: Option<&'a StoreMarker>,

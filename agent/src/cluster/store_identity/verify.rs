@@ -7,7 +7,7 @@ use crate::engine::store::StoreKind;
 pub(super) struct StoreEvidence<'a> {
     /// The node's record of its store, from `store.json`.
     pub(super) record: Option<&'a StoreRecord>,
-    /// The marker inside the store.
+    /// The marker file inside the store, which says which node the store belongs to.
     pub(super) marker: Option<&'a StoreMarker>,
     pub(super) store: StoreKind,
     /// The forest id and node id of this node.
@@ -20,12 +20,12 @@ pub(super) struct StoreEvidence<'a> {
     pub(super) on_separate_volume: bool,
 }
 
-/// The reason that a store is rejected.
+/// The reason that a JetStream store is not accepted as this node's own.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StoreMismatch {
     /// The node had a store, but it is missing.
     Missing,
-    /// The marker is there, but the JetStream data is gone.
+    /// The store's identity marker file exists, but the JetStream data is gone.
     Emptied,
     /// The store belongs to another node.
     OtherNode { node: String, forest: String },
@@ -35,8 +35,8 @@ pub enum StoreMismatch {
     Unrecognized,
 }
 
-/// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the marker or `store.json`
-/// still has to be written.
+/// Returns `Ok` if the store belongs to this node or may be adopted. `Ok(false)` means that the store's identity marker
+/// file or `store.json` still has to be written.
 pub(super) fn verify_store(evidence: &StoreEvidence<'_>) -> Result<bool, StoreMismatch> {
     let previous = evidence.record.filter(|record| record.starts > 0);
     let foreign = evidence

@@ -13,12 +13,12 @@ use crate::state_file::{Persisted, StateFile, StateFileKind};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LoadedWitnessConfig {
-    /// Digest of the credentials and certificate in the configuration.
+    /// Digest of the credentials and certificate in the witness's configuration.
     pub digest: String,
-    /// Pid of the process that was running when the digest changed, and therefore has the previous credentials.
+    /// Pid of the witness process that was running when the credentials changed, and therefore has the previous ones.
     pub stale_pid: Option<u32>,
-    /// Whether more than the certificate changed. If a server reloads a new password, it drops the routes that use the
-    /// old one and logs each of them with that password.
+    /// Whether more than the certificate changed in the witness's configuration. If a server reloads a new password, it
+    /// drops the routes that use the old one and logs each of them with that password.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub password_changed: bool,
     /// SHA-256 of the configuration that the witness was started with.
@@ -30,43 +30,44 @@ impl Persisted for LoadedWitnessConfig {
     const KIND: StateFileKind = StateFileKind::WitnessCredentials;
 }
 
-/// Length of the digest prefix that covers only the credentials. The rest covers the certificate.
+/// Length of the prefix of the witness's configuration hash that covers only the credentials. The rest covers the
+/// certificate.
 const CREDENTIALS_DIGEST_LEN: usize = 32;
 
-/// The state file that records what the witness has loaded.
+/// The state file that records which configuration and credentials the witness has loaded.
 pub type LoadedWitnessConfigFile = StateFile<LoadedWitnessConfig>;
 
 impl LoadedWitnessConfigFile {
-    /// Returns whether a different digest is recorded. Without a record, the running witness is assumed to be up to
-    /// date, because a record is written before any rotation.
+    /// Returns whether a different hash of the witness's credentials is recorded. Without a record, the running witness
+    /// is assumed to be up to date, because a record is written before any rotation.
     pub fn has_different_digest(&self, digest: &str) -> bool {
         self.read().is_some_and(|loaded| loaded.digest != digest)
     }
 
-    /// Returns whether this digest is recorded. A lost record is recreated while nothing changes, so that the next
-    /// change is detected.
+    /// Returns whether `digest` is the recorded hash of the witness's credentials. A lost record is recreated while
+    /// nothing changes, so that the next change is detected.
     pub fn has_digest(&self, digest: &str) -> bool {
         self.read().is_some_and(|loaded| loaded.digest == digest)
     }
 
-    /// Returns the pid of the process that needs only a reload, because nothing but the certificate changed.
+    /// Returns the pid of the witness process that needs only a reload, because nothing but the certificate changed.
     pub fn pid_needing_reload(&self) -> Option<u32> {
         self.read().filter(|loaded| !loaded.password_changed)?.stale_pid
     }
 
-    /// Returns the pid of the process that loaded credentials other than the recorded ones.
+    /// Returns the pid of the witness process that loaded credentials other than the recorded ones.
     pub fn stale_pid(&self) -> Option<u32> {
         self.read()?.stale_pid
     }
 
-    /// Returns whether the process `pid` has loaded the configuration in `file`, so that a restart would change
+    /// Returns whether the witness process `pid` has loaded the configuration in `file`, so that a restart would change
     /// nothing. Returns `false` if nothing is recorded.
     pub fn is_current(&self, pid: u32, file: &Path) -> bool {
         let loaded = self.read().filter(|loaded| loaded.stale_pid != Some(pid));
         loaded.and_then(|loaded| loaded.config_sha256).is_some_and(|config| Some(config) == sha256_of(file))
     }
 
-    /// Records the SHA-256 of the configuration for the next start. If the witness is running, this only
+    /// Records the SHA-256 of the configuration for the witness's next start. If the witness is running, this only
     /// fills in a missing value.
     pub fn record_start_config(&self, config_sha256: Option<String>, is_running: bool) -> Result<(), Fault> {
         let Some(loaded) = self.read().filter(|loaded| loaded.config_sha256.is_none() || !is_running) else {
@@ -79,7 +80,7 @@ impl LoadedWitnessConfigFile {
         }
     }
 
-    /// Records that the running witness has reloaded `file`.
+    /// Records that the running witness has reloaded the configuration in `file`.
     pub fn record_reload(&self, file: &Path) -> Result<(), Fault> {
         let Some(loaded) = self.read() else { return Ok(()) };
         self.write(&LoadedWitnessConfig {
@@ -90,8 +91,8 @@ impl LoadedWitnessConfigFile {
         })
     }
 
-    /// Records a new credentials digest and marks the process `running_pid` as outdated. Does nothing if the digest is
-    /// unchanged.
+    /// Records a new hash of the witness's credentials and marks the process `running_pid` as outdated. Does nothing if
+    /// the digest is unchanged.
     pub fn record_digest(&self, digest: &str, running_pid: Option<u32>) -> Result<(), Fault> {
         let previous = self.read();
         if previous.as_ref().is_some_and(|loaded| loaded.digest == digest) {

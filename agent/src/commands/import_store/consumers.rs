@@ -15,12 +15,12 @@ use crate::store_import::journal::{ConsumerPosition, ImportJournal, ImportedStre
 use crate::store_import::plan::ObservedStream;
 use crate::store_import::snapshot;
 
-/// Maximum number of repeated restores, across all streams.
+/// Maximum number of retried stream restores in one store import, across all streams.
 const MAX_RESTORE_RETRIES: u32 = 5;
 
 impl ImportCommand<'_> {
-    /// Marks a stream as restored if its consumers are at their recorded positions. Otherwise marks it to be deleted
-    /// and restored again.
+    /// Marks a stream as restored if its consumers are at their positions from before the import. Otherwise marks it to
+    /// be deleted and restored again.
     pub(super) async fn verify_consumers(
         &self,
         nats: &NatsClient,
@@ -93,8 +93,8 @@ fn matches_snapshot(stream: &ImportedStream, observed: &BTreeMap<String, Observe
     }
 }
 
-/// Returns the consumers that have not reached their recorded positions by the timeout. Consumers appear shortly after
-/// their stream.
+/// Returns the consumers that have not reached their positions from before the import by the timeout. Consumers appear
+/// shortly after their stream.
 async fn find_reset_consumers(nats: &NatsClient, stream: &ImportedStream) -> Vec<String> {
     let deadline = Instant::now() + RESTORE_SETTLE_TIMEOUT;
     loop {
@@ -109,7 +109,7 @@ async fn find_reset_consumers(nats: &NatsClient, stream: &ImportedStream) -> Vec
                 let missing = stream.consumers.iter().filter(|recorded| !has_position(recorded));
                 missing.map(|recorded| recorded.name.clone()).collect()
             }
-            Err(_) => vec!["possibly all, because listing the consumers failed".to_owned()],
+            Err(_) => vec!["possibly all consumers, because listing them failed".to_owned()],
         };
         if missing.is_empty() || Instant::now() >= deadline {
             return missing;

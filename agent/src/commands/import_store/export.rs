@@ -48,7 +48,7 @@ impl ImportCommand<'_> {
         Ok(journal)
     }
 
-    /// Fails if a server is still running on the store, because it would keep writing to it.
+    /// Fails if a server is still running on the JetStream store to be imported, because it would keep writing to it.
     async fn check_store_unused(&self) -> Result<(), CommandError> {
         let running_servers = temp_server::stop_leftovers_and_list_processes(self.settings).await?;
         let address = self.settings.listen.client;
@@ -58,7 +58,7 @@ impl ImportCommand<'_> {
             (None, Some(_)) => format!("a NATS server is running at {}", dial_address(address)),
             (None, None) => return Ok(()),
         };
-        let mut message = format!("{conflict}, and its further writes would be lost");
+        let mut message = format!("cannot import the store: {conflict}, and its further writes would be lost");
         let listing = match &nats {
             Some(nats) => snapshot::list_streams(nats).await.unwrap_or_default(),
             None => Vec::new(),
@@ -67,7 +67,7 @@ impl ImportCommand<'_> {
         let in_memory: Vec<String> = in_memory.map(|info| info.name).collect();
         if !in_memory.is_empty() {
             message
-                .push_str(&format!("; stopping it discards these memory streams: {}", in_memory.join(", ")));
+                .push_str(&format!("; stopping that server discards these memory streams: {}", in_memory.join(", ")));
         }
         let remedy = "stop and disable that server (for example `systemctl disable --now nats-server`), \
              then run `forest-agent import-store` again";
@@ -173,15 +173,19 @@ fn check_engine_can_read_store(settings: &AgentSettings) -> Result<(), Fault> {
     let Some(engine) = VersionCache::default().require_supported(binary, settings.engine.kind)? else {
         return Ok(());
     };
-    let cause = match format::min_writer_version(dir)? {
-        Some(writer_version) if engine < writer_version => format!("version {writer_version} or newer wrote"),
+    let (binary_path, store) = (binary.display(), dir.display());
+    let message = match format::min_writer_version(dir)? {
+        Some(writer_version) if engine < writer_version => format!(
+            "{binary_path} is version {engine}, but version {writer_version} or newer wrote the store in {store}"
+        ),
         _ => match format::streams_above_level(dir, engine.api_level())? {
             streams if streams.is_empty() => return Ok(()),
-            streams => format!("it cannot read streams {} of", streams.join(", ")),
+            streams => format!(
+                "{binary_path} is version {engine}, which cannot read streams {} of the store in {store}",
+                streams.join(", ")
+            ),
         },
     };
-    let message =
-        format!("{} is version {engine}, but {cause} the store in {}", binary.display(), dir.display());
     let remedy = "install an engine that is at least as new as the standalone server; nothing was changed";
     Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy))
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::config::AgentSettings;
 use crate::store_import::journal::{ImportJournal, ImportedStream};
 
-/// Returns the `--json` output.
+/// Returns the `--json` output of `import-store`.
 pub(super) fn format_json(settings: &AgentSettings, completed: Option<&ImportJournal>) -> Value {
     let streams = completed.map(|journal| &journal.streams[..]).unwrap_or_default();
     let streams: Vec<Value> = streams
@@ -30,7 +30,7 @@ pub(super) fn format_json(settings: &AgentSettings, completed: Option<&ImportJou
     })
 }
 
-/// Returns the human-readable output.
+/// Returns the human-readable output of `import-store`.
 pub(super) fn format_text(settings: &AgentSettings, completed: Option<&ImportJournal>) -> String {
     let Some(journal) = completed else {
         return format!(

@@ -15,7 +15,7 @@ const SYSUSERS_CONFIG: &str = include_str!("../../../../systemd/nimsforest.conf"
 pub(in super::super) const SYSUSERS_CONFIG_PATH: &str = "/etc/sysusers.d/nimsforest.conf";
 pub(in super::super) const HOME_PARENT_DIR: &str = "/var/lib/nimsforest";
 
-/// Creates the user and the directories. Existing ones are kept, but their permissions may be adjusted.
+/// Creates the service user and the agent's directories. Existing ones are kept, but their permissions may be adjusted.
 pub(super) fn prepare(settings: &AgentSettings) -> anyhow::Result<()> {
     let name = settings.engine.user.as_deref().unwrap_or(SERVICE_USER_NAME);
     if name == SERVICE_USER_NAME {

@@ -7,23 +7,23 @@ use anyhow::{Context, bail};
 use super::prerequisites::writable_dirs;
 use crate::config::AgentSettings;
 
-/// The unit files from the repository.
+/// The systemd unit files from the repository.
 const AGENT_UNIT: &str = include_str!("../../../../systemd/forest-agent.service");
 const MOUNT_HELPER_UNIT: &str = include_str!("../../../../systemd/forest-share.service");
 const MOUNT_SOCKET_UNIT: &str = include_str!("../../../../systemd/forest-share.socket");
-/// Default paths in the embedded units. They are replaced if this machine's paths differ.
+/// Default paths in the embedded systemd units. They are replaced if this machine's paths differ.
 const DEFAULT_EXECUTABLE: &str = "/usr/local/bin/forest-agent";
 const DEFAULT_CONFIG: &str = "/etc/morpheus/agent.yaml";
-/// Start of the line that lists the writable paths.
+/// Start of the systemd unit's line that lists the writable paths.
 const READ_WRITE_PATHS_PREFIX: &str = "\nReadWritePaths=";
-/// The line that lists the file systems to mount before the agent starts.
+/// The systemd unit's line that lists the file systems to mount before the agent starts.
 const REQUIRES_MOUNTS_LINE: &str = "RequiresMountsFor=/var/lib/nimsforest/jetstream /var/lib/forest-agent";
 
-/// Names of the units, with the agent's unit last.
+/// Names of the systemd units, with the agent's unit last.
 pub(in super::super) const UNIT_NAMES: [&str; 3] =
     ["forest-share.socket", "forest-share.service", "forest-agent.service"];
 
-/// Returns the name and contents of each unit.
+/// Returns the name and contents of each systemd unit.
 pub(super) fn render_all(
     settings: &AgentSettings,
     executable: &Path,
@@ -36,7 +36,7 @@ pub(super) fn render_all(
     Ok([(socket, MOUNT_SOCKET_UNIT.to_owned()), (share, mount), (unit, agent)])
 }
 
-/// Substitutes the executable and the configuration path into the unit's command line.
+/// Substitutes the executable and the configuration path into the systemd unit's command line.
 fn set_exec_start(unit: &str, subcommand: &str, executable: &Path, config: &Path) -> anyhow::Result<String> {
     let executable = require_unquoted_path(executable)?;
     let config = require_unquoted_path(config)?;
@@ -47,15 +47,15 @@ fn set_exec_start(unit: &str, subcommand: &str, executable: &Path, config: &Path
     Ok(unit.replace(&format!("{DEFAULT_EXECUTABLE} {subcommand}"), &command))
 }
 
-/// Makes the unit wait for the file systems of the store and the state directory. A path with special characters is
-/// omitted, and is left to the agent's own check that its store exists.
+/// Makes the systemd unit wait for the file systems of the store and the state directory. A path with special
+/// characters is omitted, and is left to the agent's own check that its store exists.
 fn set_required_mounts(unit: &str, settings: &AgentSettings) -> String {
     let stores = [&settings.engine.data_dir, &settings.state_dir];
     let stores: Vec<_> = stores.into_iter().filter_map(|path| require_unquoted_path(path).ok()).collect();
     unit.replace(REQUIRES_MOUNTS_LINE, &format!("RequiresMountsFor={}", stores.join(" ")))
 }
 
-/// Relaxes the unit's sandbox as far as the paths in `settings` and `readable_paths` require.
+/// Relaxes the systemd unit's sandbox as far as the paths in `settings` and `readable_paths` require.
 fn relax_sandbox(
     mut unit: String,
     settings: &AgentSettings,
@@ -98,7 +98,7 @@ pub(super) fn is_hidden_by_protect_home(path: &Path) -> bool {
     ["/home", "/root", "/run/user"].iter().any(|top| path.starts_with(top))
 }
 
-/// Formats `path` as an optional (`-` prefixed) item of a path list, quoted if necessary.
+/// Formats `path` as an optional (`-` prefixed) item of a systemd path list, quoted if necessary.
 fn format_optional_path(path: &Path) -> anyhow::Result<String> {
     if let Ok(text) = require_unquoted_path(path) {
         return Ok(format!("-{text}"));

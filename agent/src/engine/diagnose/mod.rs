@@ -19,22 +19,22 @@ pub use log_patterns::{classify_line, find_nimsforest_warning};
 /// Maximum length of a quoted log line, in characters.
 const MAX_QUOTE_CHARS: usize = 300;
 
-/// Why a child could not be started at all.
+/// Why a child process could not be started at all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SpawnFailureKind {
     Missing,
-    /// The binary cannot be executed.
+    /// The engine binary cannot be executed.
     NotExecutable,
-    /// Any other cause, such as the process limit or a missing working directory.
+    /// The spawn failed for any other cause, such as the process limit or a missing working directory.
     Other,
 }
 
 #[derive(Debug, Clone, Copy)]
 pub struct ExitEvidence<'a> {
     pub kind: EngineKind,
-    /// Exit status, or `None` if the process has not exited.
+    /// The engine's exit status, or `None` if the process has not exited.
     pub exit: Option<&'a LastExit>,
-    /// Last lines of the log, oldest first.
+    /// Last lines of the engine's log, oldest first.
     pub log_tail: &'a [String],
     /// Cause of a failed spawn, with the supervisor's message.
     pub spawn_failure: Option<(SpawnFailureKind, &'a str)>,
@@ -42,7 +42,7 @@ pub struct ExitEvidence<'a> {
     pub port_owner: Option<&'a PortOwner>,
 }
 
-/// Returns the fault that explains `evidence`.
+/// Returns the fault that explains why the engine is not running, given its exit status and log in `evidence`.
 pub fn diagnose(evidence: &ExitEvidence<'_>) -> Fault {
     if let Some((kind, message)) = evidence.spawn_failure {
         let reason = match kind {
@@ -67,8 +67,8 @@ pub fn find_store_error(kind: EngineKind, tail: &[String]) -> Option<(Fault, &st
     match_rules(kind, last_run_lines(kind, tail), is_store_reason)
 }
 
-/// Finds the first rule whose reason satisfies `is_relevant` and that matches a line of `run`. Returns its fault and
-/// the latest matching line.
+/// Finds the first log diagnosis rule whose reason satisfies `is_relevant` and that matches a line of `run`. Returns
+/// its fault and the latest matching line.
 fn match_rules(
     kind: EngineKind,
     run: &[String],
@@ -186,7 +186,7 @@ const RULES: &[DiagnosisRule] = &[
 const LISTEN_FAILED_SUMMARY: &str = "the engine cannot listen on its configured address";
 const NO_ROUTE_SUMMARY: &str = "NimsForest could not reach any peer on the cluster port";
 
-/// Returns the lines since the engine's last start, or all lines if the start is no longer in the tail.
+/// Returns the log lines since the engine's last start, or all lines if the start is no longer in the tail.
 fn last_run_lines(kind: EngineKind, tail: &[String]) -> &[String] {
     let last_index_of = |marker: &str| tail.iter().rposition(|line| line.contains(marker));
     let nimsforest_start = last_index_of("Starting NimsForest").filter(|_| kind == EngineKind::Nimsforest);
@@ -200,7 +200,7 @@ fn last_run_lines(kind: EngineKind, tail: &[String]) -> &[String] {
 /// An address that the engine could not bind because it is in use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressInUse {
-    /// The IP address, if the log names one.
+    /// The IP address that failed to bind, if the engine's log names one.
     pub ip: Option<IpAddr>,
     pub port: u16,
 }
@@ -259,7 +259,7 @@ fn generic_exit_fault(evidence: &ExitEvidence<'_>, run: &[String]) -> Fault {
         // SIGKILL gives no warning, so the last ordinary line is unrelated to the exit.
         Some(line) if is_killed && !is_error_line(&line) => exit_summary.clone(),
         Some(line) => format!("{exit_summary}; from its log: {}", quote_log_line(line)),
-        None => format!("{exit_summary}; its log is empty"),
+        None => format!("{exit_summary}; the engine's log is empty"),
     };
     Fault::new(Reason::EngineExited, message).with_public_message(exit_summary)
 }

@@ -19,11 +19,11 @@ use crate::fault::{Fault, format_chain};
 /// Size limit and timeouts of a download.
 #[derive(Debug, Clone, Copy)]
 pub struct DownloadLimits {
-    /// Maximum size in bytes.
+    /// Maximum size of a download, in bytes.
     pub max_bytes: u64,
-    /// Timeout for connecting.
+    /// Timeout for connecting to the download server.
     pub connect_timeout: Duration,
-    /// Maximum time between two chunks.
+    /// Maximum time between two received chunks of a download.
     pub stall_timeout: Duration,
     /// Timeout for the whole download.
     pub total_timeout: Duration,
@@ -65,12 +65,12 @@ pub async fn fetch_http(
     let send_result = send_chunks(response, &download.url, &chunk_tx).await;
     drop(chunk_tx);
     let write_outcome =
-        writer.await.map_err(|err| download_fault(&download.url, format!("the write task failed: {err}")))?;
+        writer.await.map_err(|err| download_fault(&download.url, format!("the task that saves the download failed: {err}")))?;
     // A failed writer closes the channel, so its error is the root cause.
     match (send_result, write_outcome) {
         (_, WriteOutcome::Failed(fault)) | (Err(fault), _) => Err(fault),
         (Ok(()), WriteOutcome::Installed) => Ok(()),
-        (Ok(()), WriteOutcome::Truncated) => Err(download_fault(&download.url, "the transfer ended early")),
+        (Ok(()), WriteOutcome::Truncated) => Err(download_fault(&download.url, "the download ended early")),
     }
 }
 
@@ -89,7 +89,7 @@ pub fn copy(
             Ok(0) => return sink.finish(),
             Ok(n) => sink.write_chunk(&chunk[..n])?,
             Err(err) if err.kind() == std::io::ErrorKind::Interrupted => {}
-            Err(err) => return Err(download_fault(&download.url, format!("read error: {err}"))),
+            Err(err) => return Err(download_fault(&download.url, format!("failed to read the source file: {err}"))),
         }
     }
 }
@@ -108,7 +108,7 @@ async fn send_request(url: &Url, limits: DownloadLimits) -> Result<Response, Fau
         .map_err(|err| download_fault(url, format_chain(&err.without_url())))?;
     match response.status() {
         StatusCode::OK => Ok(response),
-        status => Err(download_fault(url, format!("the server responded with {status}"))),
+        status => Err(download_fault(url, format!("the download server responded with {status}"))),
     }
 }
 
@@ -124,7 +124,7 @@ fn build_client(limits: DownloadLimits) -> Result<Client, reqwest::Error> {
         .build()
 }
 
-/// A chunk of the file, or `None` as the end marker.
+/// A chunk of the downloaded file, or `None` as the end marker.
 type ChunkMessage = Option<Vec<u8>>;
 
 async fn send_chunks(
@@ -145,7 +145,7 @@ async fn send_chunks(
 
 enum WriteOutcome {
     Installed,
-    /// The channel closed without the end marker.
+    /// The download was cut short: the chunk channel closed without the end-of-file message.
     Truncated,
     Failed(Fault),
 }
@@ -216,7 +216,7 @@ fn download_fault(url: &Url, cause: impl AsRef<str>) -> Fault {
 }
 
 fn too_large_fault(url: &Url, max_bytes: u64) -> Fault {
-    download_fault(url, format!("the file is larger than {} MiB", max_bytes >> 20))
+    download_fault(url, format!("the downloaded file is larger than {} MiB", max_bytes >> 20))
 }
 
 fn disk_fault(url: &Url) -> impl FnOnce(FileError) -> Fault {

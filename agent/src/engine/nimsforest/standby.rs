@@ -18,7 +18,7 @@ use crate::engine::version::VersionCache;
 use crate::fault::Fault;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 
-/// Attempts to read a command line, which is briefly empty during an exec.
+/// Maximum attempts to read a process's command line from `/proc`, which is briefly empty during an exec.
 const MAX_CMDLINE_READS: u32 = 1000;
 
 /// Returns the kind of the engine process `pid`, read from `/proc`. Returns `None` during an exec, and the caller
@@ -62,7 +62,7 @@ pub struct EmbeddedVersion {
     versions: VersionCache,
 }
 
-/// Persisted version that a running NimsForest reported.
+/// The persisted version of the embedded NATS server that a running NimsForest reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ReportedVersion {
     version: NatsVersion,
@@ -75,7 +75,7 @@ impl Persisted for ReportedVersion {
 }
 
 impl EmbeddedVersion {
-    /// Creates the lookup for this node's NimsForest binary.
+    /// Creates the lookup of the embedded NATS server version for this node's NimsForest binary.
     pub fn new(settings: &AgentSettings, versions: &VersionCache) -> Self {
         Self {
             binary: settings.engine.binary.clone(),
@@ -84,13 +84,14 @@ impl EmbeddedVersion {
         }
     }
 
-    /// Persists the version that the running NimsForest reports.
+    /// Persists the embedded NATS server version that the running NimsForest reports.
     pub fn record_reported(&self, version: NatsVersion) -> Result<(), Fault> {
         let Some(file) = file_fingerprint(&self.binary) else { return Ok(()) };
         self.state_file.write(&ReportedVersion { version, file })
     }
 
-    /// Returns the embedded version, or `None` if it is unknown until NimsForest has run. This call blocks.
+    /// Returns the NATS server version embedded in NimsForest, or `None` if it is unknown until NimsForest has run.
+    /// This call blocks.
     pub fn version(&self) -> Option<NatsVersion> {
         let from_build_info =
             self.versions.version_of(&self.binary, EngineKind::Nimsforest).unwrap_or_default();
@@ -102,8 +103,8 @@ impl EmbeddedVersion {
         from_build_info.or_else(|| recorded().map(|recorded| recorded.version))
     }
 
-    /// Checks that the nats-server `standby_binary` is suitable as a standby server. An unknown version passes. This
-    /// call blocks.
+    /// Checks that the nats-server `standby_binary` is suitable as a standby server, which runs in NimsForest's place.
+    /// An unknown version passes. This call blocks.
     ///
     /// # Errors
     /// Fails with `nimsforest_no_server` if the minor versions differ, with `engine_not_executable` if `--version`
@@ -112,8 +113,8 @@ impl EmbeddedVersion {
         self.check_standby_with_reported(None, standby_binary)
     }
 
-    /// Checks `standby_binary` like `check_standby`. `reported` is a version that a running NimsForest has just
-    /// reported, which is used if no other is known.
+    /// Checks that the nats-server `standby_binary` matches the server embedded in NimsForest. `reported` is a version
+    /// that a running NimsForest has just reported, which is used if no other is known.
     pub fn check_standby_with_reported(
         &self,
         reported: Option<NatsVersion>,

@@ -27,7 +27,7 @@ impl Persisted for PendingRoutes {
     const KIND: StateFileKind = StateFileKind::PendingRoutes;
 }
 
-/// State file that holds the record.
+/// State file that holds the pid of an engine whose loaded route list is out of date.
 pub type PendingRoutesFile = StateFile<PendingRoutes>;
 
 impl PendingRoutesFile {

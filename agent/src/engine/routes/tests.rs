@@ -9,7 +9,7 @@ use super::*;
 use crate::engine::nats_config::{ClusterConfig, NatsConfig, ServerRole};
 use crate::node::JetStreamLimits;
 
-/// Returns the cluster record at each stage of two rotations.
+/// Returns the cluster record at each stage of two route password rotations.
 fn rotation_stages() -> Vec<ClusterRecord> {
     let mut secrets =
         ClusterDocument::empty().bootstrap(&"n1".parse().unwrap(), "f", Timestamp::UNIX_EPOCH).unwrap();
@@ -86,7 +86,7 @@ impl ServerRouteModel {
         self.loaded = config.clone();
     }
 
-    /// Reloads if necessary, as the engine step does.
+    /// Reloads the simulated nats-server if its config differs from `desired`, as the agent does.
     fn reload_if_needed(&mut self, desired: &RenderedConfig, all_routes_up: bool) {
         if needs_reload(&self.loaded, desired, all_routes_up) {
             self.reload(&transitional_config(&self.loaded, desired, all_routes_up));
@@ -150,8 +150,8 @@ fn witness_uses_only_the_new_credentials_once_they_are_accepted() {
 }
 
 proptest! {
-    /// No route is lost permanently, at any stage of a rotation and whichever routes are missing, even if the server
-    /// restarts or the agent forgets which config it has loaded.
+    /// No route is lost permanently, at any stage of a password rotation and whichever routes are missing, even if the
+    /// server restarts or the agent forgets which config it has loaded.
     #[test]
     fn every_closed_route_is_redialed(
         scenario in proptest::collection::vec((any::<bool>(), any::<bool>(), any::<bool>(), 2u8..5), 7),

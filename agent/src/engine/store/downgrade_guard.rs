@@ -19,15 +19,16 @@ use crate::fault::Fault;
 use crate::state_file::{Persisted, StateFile, StateFileKind};
 use crate::supervisor::PreStartHook;
 
-/// Name of a witness's version file. It is inside the witness's store and is deleted with it.
+/// Name of a witness's file that records which server version wrote its store. The file is inside the witness's store
+/// and is deleted with it.
 const WITNESS_VERSION_FILE_NAME: &str = "engine-version.json";
 
-/// Version record of a store.
+/// The persisted record of which nats-server versions have written a JetStream store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreVersionRecord {
     pub newest: NatsVersion,
-    /// Older version that the operator has accepted, raised to the newest version that has written since. This version
-    /// and all newer ones may use the store.
+    /// Older nats-server version that the operator has accepted as a downgrade, raised to the newest version that has
+    /// written since. This version and all newer ones may use the store.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub accepted: Option<NatsVersion>,
 }
@@ -37,7 +38,8 @@ pub fn witness_stores_dir(settings: &AgentSettings) -> PathBuf {
     settings.state_dir.join("witness")
 }
 
-/// Returns a pre-start hook that applies the downgrade guard to a witness, whose store is its working directory.
+/// Returns a pre-start hook that refuses to start a witness on a store that a newer nats-server wrote. The store is the
+/// witness's working directory.
 pub fn witness_downgrade_hook(settings: &Arc<AgentSettings>, versions: &VersionCache) -> PreStartHook {
     let settings = Arc::clone(settings);
     let versions = versions.clone();
@@ -51,19 +53,19 @@ impl Persisted for StoreVersionRecord {
 }
 
 impl StoreVersionRecord {
-    /// Returns the record as it is after the version `candidate` has also written to the store.
+    /// Returns the store's version record as it is after the version `candidate` has also written to the store.
     fn after_write_by(self, candidate: NatsVersion) -> Self {
         let accepted = self.accepted.map(|accepted| accepted.max(candidate));
         Self { newest: self.newest.max(candidate), accepted: accepted.filter(|_| candidate < self.newest) }
     }
 }
 
-/// Reads the version record of the engine's store, which is a small file on the local disk.
+/// Reads which nats-server versions have written the engine's store, from a small file on the local disk.
 pub fn read_version_record(settings: &AgentSettings) -> Option<StoreVersionRecord> {
     StateFile::new(settings).read()
 }
 
-/// Downgrade guard for one store.
+/// Prevents an older nats-server from running on a JetStream store that a newer version has written.
 #[derive(Debug, Clone)]
 pub struct DowngradeGuard {
     dir: PathBuf,
@@ -80,7 +82,7 @@ pub struct DowngradeGuard {
 }
 
 impl DowngradeGuard {
-    /// Returns the guard for the engine's store.
+    /// Returns the downgrade guard for the engine's store.
     pub fn for_engine(settings: &AgentSettings, versions: &VersionCache) -> Self {
         Self {
             dir: settings.engine.data_dir.clone(),
@@ -94,12 +96,12 @@ impl DowngradeGuard {
         }
     }
 
-    /// Returns the guard for the same store when a standby server is to run on it.
+    /// Returns the downgrade guard for the engine's store when a standby nats-server runs on it in NimsForest's place.
     pub fn for_standby(&self) -> Self {
         Self { kind: EngineKind::NatsServer, ..self.clone() }
     }
 
-    /// Returns the guard for the witness store in `dir`.
+    /// Returns the downgrade guard for the witness store in `dir`.
     pub fn for_witness(settings: &AgentSettings, dir: &Path, versions: &VersionCache) -> Self {
         Self {
             dir: dir.to_owned(),
@@ -141,7 +143,7 @@ impl DowngradeGuard {
         opened.flat_map(|file| log_versions::find_server_starts(BufReader::new(file))).collect()
     }
 
-    /// Checks that `binary` may use the store, and returns its version if it reports one.
+    /// Checks that `binary` is new enough to use the JetStream store, and returns its version if it reports one.
     ///
     /// # Errors
     /// Fails with `engine_downgrade` if it is older than the store allows, and with `engine_unsupported` if it is older
@@ -161,8 +163,8 @@ impl DowngradeGuard {
         Ok(candidate)
     }
 
-    /// Checks a binary that is about to be installed as the engine, like `check_binary`. Error messages refer to it as
-    /// `display_name`.
+    /// Checks that a binary about to be installed as the engine is not a downgrade, like `check_binary`. Error messages
+    /// refer to it as `display_name`.
     pub fn check_candidate(&self, binary: &Path, display_name: &str) -> Result<(), Fault> {
         let Some(candidate) = self.versions.version_of(binary, self.kind)? else { return Ok(()) };
         candidate.require_supported(display_name)?;
@@ -190,7 +192,7 @@ impl DowngradeGuard {
         Err(Fault::new(Reason::EngineDowngrade, message).with_remedy(remedy))
     }
 
-    /// Checks `binary` and durably records that it is about to write to the store.
+    /// Checks that `binary` is not a downgrade, and durably records that it is about to write to the store.
     ///
     /// # Errors
     /// Fails like [`Self::check_binary`], and with `state_dir` if the record cannot be written.
@@ -209,8 +211,8 @@ impl DowngradeGuard {
         self.version_file.write(&record)
     }
 
-    /// Records that a server of this version is running. A downgrade that the operator has accepted for the next start
-    /// is preserved.
+    /// Records that a server of this version is running on the JetStream store. A downgrade that the operator has
+    /// accepted for the next start is preserved.
     ///
     /// # Errors
     /// Fails with `state_dir` if the record cannot be written, and with `data_dir` if the store cannot be read.
@@ -231,7 +233,7 @@ impl DowngradeGuard {
         self.plan_downgrades(binary)?.iter().try_for_each(|(guard, record)| guard.version_file.write(record))
     }
 
-    /// Checks that [`Self::accept_downgrade`] would accept `binary`. Writes nothing.
+    /// Checks that a downgrade to `binary` could be accepted, meaning that it can read every stream. Writes nothing.
     ///
     /// # Errors
     /// Fails like [`Self::accept_downgrade`].
@@ -239,7 +241,8 @@ impl DowngradeGuard {
         self.plan_downgrades(binary).map(drop)
     }
 
-    /// Returns the stores for which `binary` is a downgrade, each with the record that accepts it.
+    /// Returns the stores for which `binary` is a downgrade, each with the version record that would permit the
+    /// downgrade.
     fn plan_downgrades(&self, binary: &Path) -> Result<Vec<(Self, StoreVersionRecord)>, Fault> {
         let mut downgrades = Vec::new();
         let Some(candidate) = self.versions.require_supported(binary, self.kind)? else {
@@ -392,7 +395,7 @@ mod tests {
         assert_eq!(fault.reason, Reason::EngineDowngrade);
     }
 
-    /// An accepted downgrade survives the loss of the version file.
+    /// A nats-server downgrade that the operator accepted survives the loss of the store's version file.
     #[test]
     fn older_server_that_ran_last_is_allowed_without_a_version_file() {
         let fixture = GuardFixture::new();

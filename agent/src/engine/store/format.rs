@@ -11,12 +11,12 @@ use serde_json::Value;
 use crate::engine::store;
 use crate::fault::Fault;
 
-/// JSON pointer to the API level that a stream or consumer requires, in its metadata file.
+/// JSON pointer to the JetStream API level that a stream or consumer requires, in its metadata file.
 const REQUIRED_LEVEL_POINTER: &str = "/metadata/_nats.req.level";
-/// First byte of an unencrypted index file. The format version follows it (measured up to 2.15.1).
+/// First byte of an unencrypted JetStream index file. The format version follows it (measured up to 2.15.1).
 const INDEX_MAGIC_BYTE: u8 = 11;
 
-/// Returns a lower bound for the newest version that wrote the store.
+/// Returns a lower bound for the newest nats-server version that wrote the store.
 ///
 /// Returns `None` if nothing shows a writer of 2.12 or newer. Every supported server can read such a store.
 pub fn min_writer_version(dir: &Path) -> Result<Option<NatsVersion>, Fault> {
@@ -43,7 +43,8 @@ fn message_dirs(dir: &Path) -> Result<Vec<PathBuf>, Fault> {
     Ok(streams.chain(groups.map(|group| group.path())).map(|owner_dir| owner_dir.join("msgs")).collect())
 }
 
-/// Derives the writer from the format of the index file. A server rewrites it every few minutes for all streams.
+/// Infers which nats-server version wrote a stream from the format of its index file. A server rewrites it every few
+/// minutes for all streams.
 fn writer_from_index(msgs_dir: &Path) -> Option<NatsVersion> {
     let mut header = [0; 2];
     File::open(msgs_dir.join("index.db")).ok()?.read_exact(&mut header).ok()?;
@@ -64,7 +65,7 @@ pub fn streams_above_level(dir: &Path, level: u32) -> Result<Vec<String>, Fault>
     })
 }
 
-/// Returns the streams whose required API level is unknown, because their metadata is damaged or encrypted.
+/// Returns the streams whose required JetStream API level is unknown, because their metadata is damaged or encrypted.
 pub fn streams_with_unknown_level(dir: &Path) -> Result<Vec<String>, Fault> {
     streams_matching(dir, |metadata| Some(metadata.is_none()))
 }

@@ -18,8 +18,9 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 impl JetStreamLimits {
-    /// Derives the limits from `memory` bytes of RAM and `disk` bytes available to the store: a quarter of the memory
-    /// and three quarters of the disk, in whole MiB. Each is at least 32 MiB. The maximums are 4 GiB and 1024 GiB.
+    /// Derives the JetStream storage limits from `memory` bytes of RAM and `disk` bytes available to the store: a
+    /// quarter of the memory and three quarters of the disk, in whole MiB. Each is at least 32 MiB. The maximums are 4
+    /// GiB and 1024 GiB.
     pub fn derive(memory: u64, disk: u64) -> Self {
         let round_to_mib = |bytes: u64| bytes / MIB * MIB;
         Self {
@@ -28,7 +29,7 @@ impl JetStreamLimits {
         }
     }
 
-    /// Returns the persisted limits, or `None` if the file is missing or damaged.
+    /// Returns the persisted JetStream storage limits, or `None` if the file is missing or damaged.
     ///
     /// # Errors
     /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read.
@@ -36,7 +37,7 @@ impl JetStreamLimits {
         StateFile::new(settings).try_read()
     }
 
-    /// Returns the persisted limits, or derives new ones for this host. Writes nothing.
+    /// Returns the persisted JetStream storage limits, or derives new ones for this host. Writes nothing.
     ///
     /// # Errors
     /// Fails with [`Reason::DataDir`] if the space in `engine.data_dir` cannot be measured, and with
@@ -52,7 +53,7 @@ impl JetStreamLimits {
         }
     }
 
-    /// Persists these limits, with which the engine is started, unless limits are already persisted.
+    /// Persists these JetStream storage limits, with which the engine is started, unless limits are already persisted.
     ///
     /// # Errors
     /// Fails with [`Reason::StateDir`] if `limits.json` cannot be read or written.

@@ -6,11 +6,13 @@ use std::io::{self, BufRead, Read as _};
 use forest_core::version::NatsVersion;
 use memchr::memmem;
 
-/// Marker of the version line, as in `[PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1`.
+/// Text that identifies the version line in a nats-server log, as in
+/// `[PID] 2026/11/22 20:16:55.000000 [INF]   Version:  2.15.1`.
 const VERSION_MARKER: &str = "  Version:  ";
-/// Chunk size in bytes. Each chunk is extended to the end of its last line.
+/// Number of bytes read at a time when a server log is searched for versions. Each chunk is extended to the end of its
+/// last line.
 const CHUNK_BYTES: u64 = 64 << 10;
-/// Maximum length of a version line, in bytes.
+/// Maximum length of the version line in a nats-server log, in bytes.
 const MAX_LINE_BYTES: u64 = 200;
 
 /// Returns the timestamp text and the version of each server start in `log`. A read error ends the search.
@@ -31,7 +33,7 @@ fn read_chunk(log: &mut impl BufRead, chunk: &mut Vec<u8>) -> io::Result<()> {
     log.take(MAX_LINE_BYTES).read_until(b'\n', chunk).map(drop)
 }
 
-/// Parses the timestamp text and the version from the line whose marker is at `offset`.
+/// Parses the timestamp text and the version from the nats-server log line whose `Version:` label is at `offset`.
 fn parse_version_line(chunk: &[u8], offset: usize) -> Option<(String, NatsVersion)> {
     let start = memchr::memrchr(b'\n', &chunk[..offset]).map_or(0, |newline| newline + 1);
     let end = memchr::memchr(b'\n', &chunk[offset..]).map_or(chunk.len(), |length| offset + length);

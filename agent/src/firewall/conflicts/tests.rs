@@ -3,7 +3,7 @@ use serde_json::json;
 use super::super::policy::tests::{registry, settings};
 use super::*;
 
-/// Builds a table with one base chain. Each of `rules` is the expression list of one rule.
+/// Builds a third-party nftables table with one base chain. Each of `rules` is the expression list of one rule.
 fn third_party_table(family: &str, policy: &str, rules: &[Value]) -> Vec<Value> {
     let mut objects = vec![
         json!({"table": {"family": family, "name": "guard"}}),

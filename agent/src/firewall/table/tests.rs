@@ -16,7 +16,7 @@ fn table(extra_config: &str, nodes: &[(&str, &str)]) -> NftTable {
     )
 }
 
-/// Formats each rule as one line with its chain, conditions, verdict and comment.
+/// Formats each nftables rule as one line with its chain, conditions, verdict and comment.
 fn format_rules(table: &NftTable) -> Vec<String> {
     let rules = table.objects.iter().filter_map(|object| object.get("rule"));
     let text = |value: &Value| value.to_string().replace('"', "");
@@ -128,7 +128,7 @@ prop_compose! {
     }
 }
 
-/// Turns a strategy for a set into a strategy for a shuffled list.
+/// Turns a proptest strategy for a set into a strategy for a shuffled list.
 trait ShuffleList {
     fn prop_shuffle_list(self) -> BoxedStrategy<Vec<u16>>;
 }
@@ -184,7 +184,8 @@ proptest! {
         }
     }
 
-    /// Checks the rules' structure: every input rule except the loopback rule matches only ports of the forest.
+    /// Checks the structure of the nftables rules: every input rule except the loopback rule matches only ports of the
+    /// forest.
     #[test]
     fn input_rules_match_only_the_forest_ports(settings in any_settings()) {
         let policy = FirewallPolicy::for_node(&settings, None, None);

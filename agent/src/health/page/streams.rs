@@ -8,10 +8,11 @@ use maud::{Markup, html};
 
 use super::short_node_name;
 
-/// Maximum number of streams shown.
+/// Maximum number of streams shown on the status page.
 const MAX_STREAMS: usize = 50;
 
-/// Renders the table. It is omitted if there are no streams or the caller may not see their names.
+/// Renders the status page's table of streams. It is omitted if there are no streams or the caller may not see their
+/// names.
 pub(super) fn render_table(forest: &str, nodes: &BTreeMap<String, Option<HealthReport>>) -> Markup {
     let streams = merge_streams(nodes.values().flatten());
     let mut jetstream_reports = nodes.values().flatten().filter_map(|report| report.jetstream.as_ref());

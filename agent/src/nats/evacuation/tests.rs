@@ -134,7 +134,7 @@ impl StreamModel {
         self.peers.iter().filter(|(_, current)| *current).count()
     }
 
-    /// Applies a step as a server would. A moved replica catches up before the old one is dropped.
+    /// Applies a stream evacuation step as a server would. A moved replica catches up before the old one is dropped.
     fn apply(&mut self, step: &EvacuationStep) {
         self.refused = false;
         match step {

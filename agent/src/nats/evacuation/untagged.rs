@@ -8,7 +8,8 @@ use crate::nats::evacuation::{EvacuationContext, EvacuationStep, StreamStatus};
 /// move to the witness and from there back to the leaving node.
 const MIN_NODES_FOR_PEER_REMOVE: usize = 3;
 
-/// Returns whether [`next_untagged_step`] must plan this stream. Other streams are evacuated in the usual way.
+/// Returns whether this stream's evacuation needs [`next_untagged_step`], which works without placement tags. Other
+/// streams are evacuated in the usual way.
 #[must_use]
 pub fn needs_untagged_plan(stream: &StreamStatus, context: EvacuationContext<'_>) -> bool {
     context.pinned || stream.replicas <= 1 || context.remaining_count < MIN_NODES_FOR_PEER_REMOVE

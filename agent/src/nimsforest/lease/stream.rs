@@ -14,19 +14,20 @@ use crate::fault::format_chain;
 use crate::nats::client::NatsClient;
 use crate::nats::monitor::RequestError;
 
-/// Name of the lease stream.
+/// Name of the JetStream stream that stores NimsForest's leader lease.
 pub const LEASE_STREAM: &str = "FOREST_AGENTS";
 const LEASE_SUBJECT: &str = "FOREST_AGENTS.lease";
 const PROMOTE_SUBJECT: &str = "FOREST_AGENTS.promote";
-/// Request timeout. A response takes milliseconds, and none arrives during a leader change.
+/// Timeout for requests to the leader lease stream. A response takes milliseconds, and none arrives during a leader
+/// change.
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Text of the server's error for a mismatch of the expected sequence number.
 const WRONG_SEQUENCE_ERROR: &str = "wrong last sequence";
-/// Size limit of the stream, far more than its two messages need.
+/// Size limit of the leader lease stream, far more than its two messages need.
 const MAX_STREAM_BYTES: u64 = 64 << 10;
 
-/// Interval for repeating a promote request. A request that is not repeated expires, because its command was presumably
-/// killed.
+/// Interval for repeating a request to move NimsForest to another node. A request that is not repeated expires, because
+/// its command was presumably killed.
 const PROMOTE_REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An operator's request to move NimsForest to a node. It is repeated for as long as the command waits.
@@ -44,7 +45,7 @@ impl<'a> PromoteRequest<'a> {
         Self { lease_stream, node, published_at: None }
     }
 
-    /// Publishes the request, or repeats it if the interval has passed.
+    /// Publishes the request to move NimsForest to a node, or repeats it if the interval has passed.
     pub async fn refresh(&mut self) {
         if self.published_at.is_none_or(|time| time.elapsed() >= PROMOTE_REPEAT_INTERVAL)
             && self.lease_stream.publish_promote_request(self.node).await.is_ok()
@@ -53,8 +54,8 @@ impl<'a> PromoteRequest<'a> {
         }
     }
 
-    /// Withdraws the request, unless one for another node has replaced it. If that fails, the request expires on its
-    /// own.
+    /// Withdraws the request to move NimsForest to a node, unless one for another node has replaced it. If that fails,
+    /// the request expires on its own.
     pub async fn withdraw(self) {
         if self
             .lease_stream
@@ -67,7 +68,7 @@ impl<'a> PromoteRequest<'a> {
     }
 }
 
-/// Client for the lease stream, over an anonymous connection.
+/// Client for the stream that stores NimsForest's leader lease, over an anonymous connection.
 #[derive(Debug, Clone)]
 pub struct LeaseStream {
     nats: NatsClient,
@@ -75,14 +76,14 @@ pub struct LeaseStream {
 }
 
 impl LeaseStream {
-    /// Creates a client that uses the connection `nats`.
+    /// Creates a client for the leader lease stream that uses the connection `nats`.
     #[must_use]
     pub fn new(nats: NatsClient) -> Self {
         let context = ContextBuilder::new().timeout(REQUEST_TIMEOUT).ack_timeout(REQUEST_TIMEOUT);
         Self { jetstream: context.build(nats.client().clone()), nats }
     }
 
-    /// Creates the stream with `replicas` replicas, unless it exists.
+    /// Creates the leader lease stream with `replicas` replicas, unless it exists.
     ///
     /// # Errors
     /// Fails if a request times out or is rejected.
@@ -99,7 +100,7 @@ impl LeaseStream {
         Ok(())
     }
 
-    /// Reads the lease. Returns `None` if none has been written or the stream does not exist yet.
+    /// Reads NimsForest's leader lease. Returns `None` if none has been written or the stream does not exist yet.
     ///
     /// # Errors
     /// Fails if the stream leader does not respond or the lease cannot be parsed.
@@ -111,8 +112,8 @@ impl LeaseStream {
         Ok(Some(StoredLease { lease, sequence }))
     }
 
-    /// Writes the lease if the subject's last sequence number is `expected_sequence`. Returns the new sequence number,
-    /// or `None` on a mismatch.
+    /// Writes NimsForest's leader lease if the subject's last sequence number is `expected_sequence`. Returns the new
+    /// sequence number, or `None` on a mismatch.
     ///
     /// # Errors
     /// Fails if no acknowledgement arrives. The lease may have been written anyway.
@@ -141,7 +142,7 @@ impl LeaseStream {
         }
     }
 
-    /// Returns the node named in the current promote request, and the request's sequence number.
+    /// Returns the node to which an operator has asked to move NimsForest, and the request's sequence number.
     ///
     /// # Errors
     /// Fails like [`Self::read_lease`].
@@ -151,7 +152,7 @@ impl LeaseStream {
         Ok(node.filter(|(node, _)| !node.is_empty()))
     }
 
-    /// Publishes a promote request for `node`. An empty name withdraws the request.
+    /// Publishes a request to move NimsForest to `node`. An empty name withdraws the request.
     ///
     /// # Errors
     /// Fails if the publish times out or is rejected.

@@ -11,7 +11,7 @@ fn stored_lease(holder: &str, term: u64, sequence: u64) -> Option<StoredLease> {
     })
 }
 
-/// Returns the tracker of n1, which acquired the first lease at time 0.
+/// Returns the leader lease tracker of node n1, which acquired the first lease at time 0.
 fn holder_tracker() -> LeaseTracker {
     let mut tracker = LeaseTracker::new("n1", None);
     assert_eq!(tracker.state(at(0), false), LeaderLeaseState::Unknown);

@@ -22,12 +22,12 @@ const MAX_RECOVERY_STEPS: u32 = 400;
 struct NodeModel {
     up: bool,
     connected: bool,
-    /// Step until which the whole host is frozen.
+    /// Simulation step until which the whole host is frozen.
     frozen_until: u32,
-    /// Step until which only the agent is stalled.
+    /// Simulation step until which only the agent is stalled.
     stalled_until: u32,
     process: EngineProcess,
-    /// The process that starts next, and the step at which it does.
+    /// The process (NimsForest or standby server) that starts next, and the simulation step at which it does.
     next_process: Option<(EngineProcess, u32)>,
     tracker: LeaseTracker,
     last_renewal: Duration,
@@ -49,7 +49,8 @@ struct ForestModel {
     streams: Vec<StreamStatus>,
     leader: String,
     observers: usize,
-    /// The node that is bound to `decomposer`, and the step at which the binding expires if that node is dead.
+    /// The node that is bound to the `decomposer` consumer, and the simulation step at which the binding expires if
+    /// that node is dead.
     bound: Option<(String, u32)>,
 }
 
@@ -170,8 +171,8 @@ impl ForestModel {
         self.nodes.iter().filter(|(_, node)| is_running(node)).map(|(name, _)| name).collect()
     }
 
-    /// Runs one controller iteration on the node `name`. With `ack_lost`, the acknowledgement of its lease write is
-    /// dropped.
+    /// Runs one failover controller iteration on the node `name`. With `ack_lost`, the acknowledgement of its lease
+    /// write is dropped.
     fn reconcile(&mut self, name: &str, ack_lost: bool) {
         let mut node = self.nodes[name].clone();
         if !node.up || node.frozen_until > self.now || node.stalled_until > self.now {

@@ -2,7 +2,7 @@ use super::*;
 use crate::nats::system::MetaGroupMember;
 use crate::nimsforest::streams::{DecomposerState, HUMUS, SOIL};
 
-/// Decision inputs of one node. Each test changes the fields that it is about.
+/// Failover decision inputs of one node. Each test changes the fields that it is about.
 struct FailoverScenario {
     nodes: BTreeSet<String>,
     down: Vec<&'static str>,
@@ -29,7 +29,8 @@ fn stream(name: &str, leader: &str, others: &[&str]) -> StreamStatus {
     }
 }
 
-/// Returns the inputs of n1 in a forest of `count` nodes. It holds the lease and is ready to start NimsForest.
+/// Returns the failover inputs of node n1 in a forest of `count` nodes. It holds the lease and is ready to start
+/// NimsForest.
 fn ready_scenario(count: usize) -> FailoverScenario {
     let nodes: BTreeSet<String> = (1..=count).map(|n| format!("n{n}")).collect();
     let names = [LEASE_STREAM, RIVER, HUMUS, SOIL];

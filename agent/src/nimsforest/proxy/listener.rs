@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use super::relay::{RelayTimeouts, relay};
 use crate::node::ProxyTarget;
 
-/// Listen backlog.
+/// TCP listen backlog of the client proxy's port.
 const LISTEN_BACKLOG: u32 = 1024;
 /// Interval between attempts to bind a port that is in use.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,30 +24,30 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The error that a NATS server sends at its connection limit. Clients recognize it.
 const MAX_CONNECTIONS_ERROR: &[u8] = b"-ERR 'maximum connections exceeded'\r\n";
 
-/// Limits of the listener.
+/// Connection limit and timeouts of the proxy that relays clients to NimsForest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct ProxyLimits {
     /// Maximum number of concurrent connections. Each uses two file descriptors, and buffers only data in flight.
     pub(super) max_connections: usize,
-    /// Timeouts of each connection.
+    /// Timeouts of each proxied client connection.
     pub(super) timeouts: RelayTimeouts,
 }
 
 impl ProxyLimits {
-    /// Returns the limits for a process with at most `descriptors` open files. Three quarters of them are left for
-    /// other uses.
+    /// Returns the proxy's connection limits for a process with at most `descriptors` open files. Three quarters of
+    /// them are left for other uses.
     fn for_fd_limit(descriptors: u64) -> Self {
         let max_connections = usize::try_from(descriptors / 8).unwrap_or(usize::MAX).clamp(1, 2048);
         Self { max_connections, timeouts: RelayTimeouts::default() }
     }
 
-    /// Returns the limits for this process, derived from `RLIMIT_NOFILE`.
+    /// Returns the proxy's connection limits for this process, derived from `RLIMIT_NOFILE`.
     pub(super) fn for_current_process() -> Self {
         Self::for_fd_limit(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX))
     }
 }
 
-/// The port to which clients connect.
+/// The proxy's listening port, from which clients are relayed to NimsForest.
 #[derive(Debug)]
 pub(super) struct ProxyListener {
     pub(super) listen: SocketAddr,
@@ -91,7 +91,7 @@ impl ProxyListener {
         }
     }
 
-    /// Binds the port, retrying until it succeeds.
+    /// Binds the proxy's client port, retrying until it succeeds.
     async fn bind_with_retry(&self) -> TcpListener {
         loop {
             match bind_listener(self.listen) {

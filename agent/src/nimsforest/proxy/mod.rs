@@ -42,8 +42,8 @@ pub struct ClientProxy {
 pub struct PortReleaseHandle(mpsc::UnboundedSender<oneshot::Sender<()>>);
 
 impl ClientProxy {
-    /// Starts the proxy thread, which relays from `listen` to the target in the latest snapshot until `stop` is
-    /// cancelled.
+    /// Starts the proxy thread, which relays from `listen` to NimsForest's most recently observed client address until
+    /// `stop` is cancelled.
     pub fn start(
         listen: SocketAddr,
         snapshots: watch::Receiver<Arc<NodeSnapshot>>,
@@ -92,7 +92,8 @@ impl PortReleaseHandle {
     }
 }
 
-/// Runs the proxy, listening whenever there is a target. Returns when the reconciler exits.
+/// Runs the client proxy, listening whenever there is a NimsForest address to relay to. Returns when the reconciler
+/// exits.
 async fn run_proxy(
     listener: &ProxyListener,
     mut snapshots: watch::Receiver<Arc<NodeSnapshot>>,

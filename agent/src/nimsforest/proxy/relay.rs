@@ -8,7 +8,7 @@ use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::time::timeout;
 
-/// Buffer size per direction, in bytes.
+/// Buffer size per direction of a proxied connection, in bytes.
 const BUFFER_BYTES: usize = 16 << 10;
 
 /// Timeouts of a proxied connection.
@@ -18,7 +18,7 @@ pub(super) struct RelayTimeouts {
     pub(super) connect: Duration,
     /// Timeout for a write to a peer that does not read. A NATS server uses 10 s.
     pub(super) write: Duration,
-    /// Maximum time that one direction stays open after the other has closed.
+    /// Maximum time that one direction of a proxied connection stays open after the other has closed.
     pub(super) half_close: Duration,
 }
 

@@ -150,7 +150,7 @@ fn port_in_use_is_reported_and_bound_once_it_is_free() {
     assert_eq!(*listen_error.borrow(), None);
 }
 
-/// Starts a listener with these limits that relays to `engine`. Returns its address and the runtime that keeps it
+/// Starts a proxy listener with `limits` that relays to `engine`. Returns its address and the runtime that keeps it
 /// running.
 fn start_listener(limits: ProxyLimits, engine: SocketAddr) -> (SocketAddr, tokio::runtime::Runtime) {
     let listen = free_address();

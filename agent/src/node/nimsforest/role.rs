@@ -6,12 +6,13 @@ use tokio::sync::watch;
 /// step reads it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DesiredRole {
-    /// Not determined yet. The running process continues, and NimsForest is not started.
+    /// It is not yet known whether this node should run NimsForest. The running process continues, and NimsForest is
+    /// not started.
     #[default]
     Unknown,
-    /// There is no lease, because the forest has never had three nodes. The founder runs NimsForest.
+    /// There is no NimsForest leader lease, because the forest has never had three nodes. The founder runs NimsForest.
     Founder,
-    /// This node should run the standby server.
+    /// This node should run a standby nats-server instead of NimsForest.
     Standby,
     /// NimsForest should run here, but the preparations are not finished.
     Preparing,
@@ -19,16 +20,16 @@ pub enum DesiredRole {
     Active(u32),
 }
 
-/// State that the failover controller publishes.
+/// State that the NimsForest failover controller publishes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FailoverStatus {
-    /// The desired role of this node.
+    /// Whether this node should run NimsForest or a standby nats-server.
     pub role: DesiredRole,
     /// (stream, node) pairs of the streams that have one replica although the forest has three or more nodes.
     pub under_replicated: Vec<(String, String)>,
 }
 
-/// Receiver of the failover controller's latest state.
+/// Receiver of the NimsForest failover controller's latest state.
 #[derive(Debug, Clone)]
 pub struct FailoverStatusReceiver(pub watch::Receiver<FailoverStatus>);
 
@@ -39,13 +40,13 @@ impl Default for FailoverStatusReceiver {
 }
 
 impl FailoverStatusReceiver {
-    /// Returns the latest desired role.
+    /// Returns the latest desired role: whether this node should run NimsForest or a standby nats-server.
     #[must_use]
     pub fn desired_role(&self) -> DesiredRole {
         self.0.borrow().role
     }
 
-    /// See [`FailoverStatus::under_replicated`].
+    /// Returns the (stream, node) pairs of streams that have one replica although the forest has three or more nodes.
     #[must_use]
     pub fn under_replicated(&self) -> Vec<(String, String)> {
         self.0.borrow().under_replicated.clone()

@@ -9,9 +9,9 @@ use forest_core::reason::Reason;
 use crate::fault::Fault;
 use crate::node::NimsforestStartup;
 
-/// Time for which a run must be healthy before earlier failures are forgotten.
+/// Time for which a NimsForest process must be healthy before earlier failures are forgotten.
 const FAILURE_RESET_DELAY: Duration = Duration::from_secs(60);
-/// Number of consecutive failures that counts as a crash loop. The next run must then be healthy for
+/// Number of consecutive NimsForest failures that counts as a crash loop. The next run must then be healthy for
 /// [`CRASH_LOOP_READY_DELAY`] before it is reported as ready.
 const CRASH_LOOP_THRESHOLD: u32 = 3;
 const CRASH_LOOP_READY_DELAY: Duration = Duration::from_secs(10);
@@ -21,14 +21,14 @@ const MAX_RESTART_DELAY: Duration = Duration::from_secs(60);
 /// The current and previous runs of NimsForest.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct RunHistory {
-    /// The current run.
+    /// The current run of the NimsForest process.
     current: Option<NimsforestRun>,
-    /// Pid of the last process that exited.
+    /// Pid of the last NimsForest process that exited.
     last_exited_pid: Option<u32>,
-    /// Number of consecutive failed runs, which exited with an error or stopped before becoming ready. SIGKILL does not
-    /// count.
+    /// Number of consecutive failed NimsForest runs, which exited with an error or stopped before becoming ready.
+    /// SIGKILL does not count.
     pub failures: u32,
-    /// Time and cause of the last exit.
+    /// Time and cause of NimsForest's last exit.
     pub last_exit: Option<(Instant, Fault)>,
 }
 
@@ -48,22 +48,22 @@ impl RunHistory {
         self.current.as_ref().map(|run| run.pid)
     }
 
-    /// Returns whether `pid` is the current process or the last one that exited.
+    /// Returns whether `pid` is the current NimsForest process or the last one that exited.
     pub fn has_pid(&self, pid: u32) -> bool {
         self.pid() == Some(pid) || self.last_exited_pid == Some(pid)
     }
 
-    /// Returns the startup state that the current run has logged.
+    /// Returns the startup state that the current NimsForest process has logged.
     pub fn startup(&self) -> Option<&NimsforestStartup> {
         self.current.as_ref().map(|run| &run.startup)
     }
 
-    /// Returns the time since this agent first saw the current run.
+    /// Returns the time since this agent first saw the current NimsForest process.
     pub fn uptime(&self, now: Instant) -> Duration {
         self.current.as_ref().map_or(Duration::ZERO, |run| now.saturating_duration_since(run.started_at))
     }
 
-    /// Records that the process `pid` is running and has logged the startup state `startup`.
+    /// Records that the NimsForest process `pid` is running and has logged the startup state `startup`.
     pub fn record_running(&mut self, pid: u32, startup: NimsforestStartup, now: Instant) {
         match &mut self.current {
             Some(run) if run.pid == pid => run.startup = startup,
@@ -82,7 +82,7 @@ impl RunHistory {
         self.update_readiness(now);
     }
 
-    /// Records that the current run has exited with the cause `fault`.
+    /// Records that the current NimsForest process has exited with the cause `fault`.
     pub fn record_exit(&mut self, exit: Option<&LastExit>, fault: Fault, now: Instant) {
         let Some(run) = self.current.take() else { return };
         self.last_exited_pid = Some(run.pid);
@@ -107,7 +107,8 @@ impl RunHistory {
         }
     }
 
-    /// Returns why the current run is not ready. Returns `None` if it is ready or NimsForest is not running.
+    /// Returns why the current NimsForest process is not ready. Returns `None` if it is ready or NimsForest is not
+    /// running.
     pub fn not_ready_fault(&self, now: Instant) -> Option<Fault> {
         let run = self.current.as_ref()?;
         let cause = run.not_ready_cause().or_else(|| {
@@ -115,7 +116,7 @@ impl RunHistory {
                 .ready_since
                 .is_some_and(|since| now.saturating_duration_since(since) >= CRASH_LOOP_READY_DELAY);
             (self.failures >= CRASH_LOOP_THRESHOLD && !is_stable)
-                .then(|| format!("it must stay up longer after {} consecutive failed runs", self.failures))
+                .then(|| format!("NimsForest must stay up longer after {} consecutive failed runs", self.failures))
         })?;
         let fault = Fault::new(
             Reason::NimsforestNotReady,
@@ -124,8 +125,8 @@ impl RunHistory {
         Some(fault.with_public_message("NimsForest is running but not ready"))
     }
 
-    /// Returns the earliest time for the next start, or `None` for no delay. The first failure causes no delay, and
-    /// further ones back off exponentially.
+    /// Returns the earliest time for NimsForest's next start, or `None` for no delay. The first failure causes no
+    /// delay, and further ones back off exponentially.
     pub fn next_start_at(&self) -> Option<Instant> {
         let factor = 2_u32.checked_pow(self.failures.checked_sub(2)?).unwrap_or(u32::MAX);
         let (at, _) = self.last_exit.as_ref()?;
@@ -140,13 +141,13 @@ impl NimsforestRun {
                 Some(format!("the runtime configured in forest.yaml failed to start: {line}"))
             }
             (NimsforestStartup { operational: false, .. }, _) => {
-                Some("it is not fully operational yet".to_owned())
+                Some("the NimsForest application is not fully operational yet".to_owned())
             }
             (NimsforestStartup { api_address: Some(_), .. }, None) => {
-                Some("its /health endpoint has not been probed yet".to_owned())
+                Some("NimsForest's /health endpoint has not been probed yet".to_owned())
             }
             (NimsforestStartup { api_address: Some(_), .. }, Some(Err(cause))) => {
-                Some(format!("its /health endpoint is not responding: {cause}"))
+                Some(format!("NimsForest's /health endpoint is not responding: {cause}"))
             }
             _ => None,
         }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 const OPERATIONAL_MARKER: &str = "NimsForest is fully operational";
 const API_ADDRESS_MARKER: &str = "Management API at http://";
-/// Logged if the part configured in `forest.yaml` fails to start. NimsForest keeps running and still reports itself as
-/// operational.
+/// Text that NimsForest logs if the runtime configured in `forest.yaml` fails to start. NimsForest keeps running and
+/// still reports itself as operational.
 const RUNTIME_FAILURE_MARKER: &str = "Failed to start runtime forest";
 
 /// The first log lines of NimsForest and of its embedded server.
@@ -15,17 +15,17 @@ const START_MARKERS: [&str; 2] = ["Starting NimsForest", "Starting nats-server"]
 /// Startup state that NimsForest has logged in its current run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NimsforestStartup {
-    /// Whether it has reported itself as fully operational.
+    /// Whether NimsForest has reported itself as fully operational.
     pub operational: bool,
-    /// Address of its own `/health`, which exists only if the part configured in `forest.yaml` runs.
+    /// Address of NimsForest's own `/health`, which exists only if the runtime configured in `forest.yaml` runs.
     pub api_address: Option<SocketAddr>,
-    /// The log line that reports that the part configured in `forest.yaml` failed to start.
+    /// The log line that reports that the NimsForest runtime configured in `forest.yaml` failed to start.
     pub runtime_failure: Option<String>,
 }
 
 impl NimsforestStartup {
-    /// Parses the retained log lines of a run. An adopted process whose start lines are no longer available counts as
-    /// operational.
+    /// Parses the retained log lines of a NimsForest run. An adopted process whose start lines are no longer available
+    /// counts as operational.
     pub fn from_log(lines: &[String], adopted: bool) -> Self {
         let line = |marker: &str| lines.iter().find(|line| line.contains(marker));
         let started_before_log = adopted && START_MARKERS.iter().all(|start| line(start).is_none());

@@ -12,7 +12,7 @@ use crate::steps::StepName;
 
 /// NimsForest's fixed monitoring port, on which it listens on all addresses.
 const NIMSFOREST_MONITOR_PORT: u16 = 8222;
-/// Number of consecutive failed runs after which their cause is reported.
+/// Number of consecutive failed NimsForest runs after which their cause is reported.
 const REPEATED_FAILURE_THRESHOLD: u32 = 2;
 
 /// Returns why NimsForest is not working although an engine process is running. Returns `None` if it works or another

@@ -25,7 +25,7 @@ struct CheckFixture {
 }
 
 impl CheckFixture {
-    /// Creates a node on which no step has been checked.
+    /// Creates a test node on which no reconcile step has been checked.
     fn new() -> Self {
         let text = "{forest_id: grove, node_id: grove-node-1, share: {source: //h/s, username: u}}";
         let now = Instant::now();
@@ -41,7 +41,7 @@ impl CheckFixture {
         }
     }
 
-    /// Creates a node with a healthy engine, on which all steps except those in `failing` are in sync.
+    /// Creates a test node with a healthy engine, on which all reconcile steps except those in `failing` are in sync.
     fn healthy_except(failing: &[(StepName, Reason)]) -> Self {
         let mut fixture = Self::new();
         fixture.engine.phase = ChildPhase::Running { pid: 7, since: Timestamp::UNIX_EPOCH };
@@ -60,7 +60,7 @@ impl CheckFixture {
         fixture
     }
 
-    /// Runs a pass in which the steps in `failing` fail and all others are in sync.
+    /// Runs a pass in which the reconcile steps in `failing` fail and all others are in sync.
     fn run_pass(&mut self, failing: &[(StepName, Reason)]) {
         let mut actions = self.machine.handle_event(ReconcileEvent::PassRequested, self.now, 0.0);
         while let Some(ReconcileAction::Check(step)) = actions.pop() {

@@ -12,7 +12,8 @@ use tokio::io::unix::AsyncFd;
 pub(super) struct RequestWatch(Option<AsyncFd<OwnedFd>>);
 
 impl RequestWatch {
-    /// Starts watching `dir`. If that fails, for example at the user's inotify limit, the watch never fires.
+    /// Starts watching `dir` for request files from agent commands. If that fails, for example at the user's inotify
+    /// limit, the watch never fires.
     #[expect(deprecated, reason = "the replacement API is unsafe; OwnedFd meets its contract")]
     pub(super) fn new(dir: &Path) -> Self {
         let start_watch = || -> io::Result<_> {
@@ -23,7 +24,7 @@ impl RequestWatch {
         Self(
             start_watch()
                 .inspect_err(
-                    |err| tracing::debug!(dir = %dir.display(), %err, "failed to watch for request files"),
+                    |err| tracing::debug!(dir = %dir.display(), %err, "failed to watch for request files from forest-agent commands"),
                 )
                 .ok(),
         )

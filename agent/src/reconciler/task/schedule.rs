@@ -16,7 +16,7 @@ use crate::steps::{CheckOutcome, StepCheck, StepName};
 const SHARE_REREAD_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Reconciler {
-    /// Starts a full pass immediately and ends the idle period.
+    /// Starts a full reconcile pass immediately and ends the idle period.
     pub(super) fn reconcile_now(&mut self) {
         self.idle_tracker.record_activity(Instant::now());
         self.publish_idle(false);
@@ -24,7 +24,7 @@ impl Reconciler {
         self.handle_event(ReconcileEvent::PassRequested);
     }
 
-    /// Handles a `poll_interval` tick. Returns whether a pass was due.
+    /// Handles a `poll_interval` tick. Returns whether a reconcile pass was due.
     pub(super) fn handle_poll_tick(&mut self) -> bool {
         let now = Instant::now();
         if self.machine.first_out_of_sync().is_some() || self.observed.engine.pid.is_none() {
@@ -43,9 +43,9 @@ impl Reconciler {
         should_poll
     }
 
-    /// Returns whether this pass may skip reading the share. Every read is a network request, made by every node for as
-    /// long as it runs. Skipping is safe while the registry watcher works, because it detects changes and an
-    /// unresponsive share.
+    /// Returns whether this reconcile pass may skip reading the share. Every read is a network request, made by every
+    /// node for as long as it runs. Skipping is safe while the registry watcher works, because it detects changes and
+    /// an unresponsive share.
     fn can_skip_share(&self, now: Instant) -> bool {
         let is_idle = self.observed.is_idle && self.observed.quarantined_files.is_empty();
         self.settings.share.is_some()
@@ -54,7 +54,7 @@ impl Reconciler {
             && self.registry_changes.is_watcher_healthy(now)
     }
 
-    /// Returns the cached check result of a step that reads the share, if this pass skips the share.
+    /// Returns the cached check result of a reconcile step that reads the share, if this pass skips the share.
     pub(super) fn cached_check(&self, name: StepName) -> Option<CheckOutcome> {
         let record = self.machine.record(name).filter(|_| self.skip_share_read)?;
         let StepState::InSync(detail) = &record.state else { return None };
@@ -82,8 +82,8 @@ impl Reconciler {
         }
     }
 
-    /// Starts a pass immediately if a request file has changed, or the store directory has disappeared or been
-    /// replaced.
+    /// Starts a reconcile pass immediately if a request file from an agent command has changed, or the store directory
+    /// has disappeared or been replaced.
     pub(super) fn handle_request_files(&mut self, identities: RequestFileIdentities) {
         if std::mem::replace(&mut self.request_files, identities) != identities {
             self.reconcile_now();

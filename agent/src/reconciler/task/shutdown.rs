@@ -9,7 +9,8 @@ use crate::reconciler::publish::STOPPING_STEP;
 use crate::signals::SignalRequest;
 
 impl Reconciler {
-    /// Starts the reload check in the background, because the new binary may be slow and a stop request takes priority.
+    /// Starts the check that precedes an agent reload in the background, because the new binary may be slow and a stop
+    /// request takes priority.
     pub(super) fn check_reload(&mut self) {
         let check = (self.reload_check)();
         self.jobs.push(Box::pin(async move { JobResult::ReloadChecked(check.await) }));

@@ -91,7 +91,8 @@ impl Reconciler {
         self.evaluate_watchdogs();
     }
 
-    /// Evaluates the watchdogs and starts a pass immediately if their result has changed.
+    /// Evaluates the hang watchdogs of the engine and the witness and starts a reconcile pass immediately if their
+    /// result has changed.
     fn evaluate_watchdogs(&mut self) {
         let now = Instant::now();
         let hangs = (self.engine_watchdog.detect_hang(now), self.witness_watchdog.detect_hang(now));

@@ -73,8 +73,8 @@ fn overlong_or_nul_options_are_rejected_without_showing_the_password() {
     assert!(fault.message.contains("NUL"), "{fault}");
 }
 
-/// Parses the data like the kernel's `smb3_fs_context_parse_monolithic`: splits at commas and reads a doubled comma as
-/// a literal one.
+/// Parses CIFS mount data like the kernel's `smb3_fs_context_parse_monolithic`: splits at commas and reads a doubled
+/// comma as a literal one.
 fn parse_like_kernel(data: &str) -> Vec<(String, String)> {
     let mut options = Vec::new();
     let mut rest = data.chars().peekable();

@@ -21,7 +21,7 @@ struct FakeMounter {
 struct FakeMounterState {
     /// The mount stack, with the topmost mount last.
     mounts: Vec<MountEntry>,
-    /// Error that probes return, or `None` if they succeed.
+    /// Error that probes of the fake mount return, or `None` if they succeed.
     probe_error: Option<Errno>,
     /// Errors for the next mount calls. Once it is empty, they succeed.
     mount_errors: VecDeque<Errno>,
@@ -29,7 +29,7 @@ struct FakeMounterState {
     last_mount_id: u64,
     /// If set, the next mount call blocks on this channel.
     mount_gate: Option<mpsc::Receiver<()>>,
-    /// If set, the next probe blocks on this channel.
+    /// If set, the next probe of the fake mount blocks on this channel.
     probe_gate: Option<mpsc::Receiver<()>>,
 }
 

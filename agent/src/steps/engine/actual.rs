@@ -18,7 +18,8 @@ use crate::node::ObservedState;
 
 /// Consecutive failed JetStream API probes before the agent acts. A single failure may be a leader election.
 const API_FAILURE_THRESHOLD: u32 = 2;
-/// Consecutive probes without a route before it counts as missing. Fewer may only mean that a node has just started.
+/// Consecutive probes without a route to a peer before the route counts as missing. Fewer may only mean that a node has
+/// just started.
 const MISSING_ROUTE_THRESHOLD: u32 = 3;
 
 impl EngineStep {
@@ -41,8 +42,8 @@ impl EngineStep {
         desired_engine(&self.settings, server, observed, new_password_only, &self.certificates)
     }
 
-    /// Returns whether the client gate is needed. The running server's version takes precedence, because a newer binary
-    /// may already be installed and waiting for a restart.
+    /// Returns whether the engine needs the client gate, a config include that can lock clients out. The running
+    /// server's version takes precedence, because a newer binary may already be installed and waiting for a restart.
     fn requires_client_gate(&self, binary: &Path, observed: &ObservedState) -> Result<bool, Fault> {
         let is_responding =
             observed.runs_nats_server(&self.settings) && observed.view.responding_pid == observed.engine.pid;
@@ -53,7 +54,7 @@ impl EngineStep {
         Ok(version.is_some_and(needs_client_gate))
     }
 
-    /// Collects the actual state to compare with `desired`.
+    /// Collects the engine's actual state to compare with `desired`.
     pub(super) fn collect_inputs<'a>(
         &self,
         observed: &'a ObservedState,

@@ -103,7 +103,7 @@ impl EngineStep {
         self.secrets_store.update(dir, move |secrets| Ok(change(secrets))).await
     }
 
-    /// Validates and writes the configuration, requests a run from the supervisor, and then performs `action`.
+    /// Validates and writes the engine's configuration, requests a run from the supervisor, and then performs `action`.
     async fn configure_and_run(
         &self,
         run: EngineRunSpec,
@@ -140,7 +140,7 @@ impl EngineStep {
             EngineAction::Restart(restart) => self.restart(observed, restart).await,
             EngineAction::SwitchToNimsforest(pid) => {
                 let Some(nimsforest_spec) = &run.nimsforest_spec else {
-                    return Ok("nothing to do".to_owned());
+                    return Ok("the engine needs no change".to_owned());
                 };
                 let result = self.switch_to_nimsforest(pid, nimsforest_spec, observed).await?;
                 self.state().record_replacement(pid, Instant::now());
@@ -154,7 +154,7 @@ impl EngineStep {
         }
     }
 
-    /// Persists the state that must exist before a start, and writes a draft of the configuration.
+    /// Persists the state that must exist before the engine starts, and writes a draft of the configuration.
     fn prepare_start(&self, run: EngineRunSpec) -> Result<(EngineRunSpec, DraftConfig), Fault> {
         // An old server may reject the configuration, which would hide the real cause.
         if let Err(fault) =

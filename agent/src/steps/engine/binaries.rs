@@ -65,7 +65,7 @@ impl EngineStep {
         Ok(None)
     }
 
-    /// Checks that each binary in `run` is allowed to use the store.
+    /// Checks that each binary in `run` is new enough to use the JetStream store.
     pub(super) fn check_downgrades(&self, run: &EngineRunSpec) -> Result<(), Fault> {
         let server = &run.server_spec.command.binary;
         match (self.settings.engine.kind, &run.nimsforest_spec) {
@@ -116,7 +116,8 @@ mod tests {
     use crate::share::io_worker::IoWorker;
     use crate::steps::{AuxiliaryServerBinary, NodeRegistrar, SecretsStore};
 
-    /// The version cannot be read from the NimsForest binary, and no previous agent run has recorded it.
+    /// In this test the embedded NATS server version cannot be read from the NimsForest binary, and no previous agent
+    /// run has recorded it.
     #[test]
     fn standby_server_must_match_the_version_reported_by_the_running_nimsforest() {
         let dir = tempfile::tempdir().unwrap();

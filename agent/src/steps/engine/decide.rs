@@ -30,13 +30,13 @@ pub(super) const FILE_TIMESTAMP_TOLERANCE: SignedDuration = SignedDuration::from
 /// reload helped.
 const MIN_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// In-memory record of the step's previous actions.
+/// In-memory record of what the reconciler last did to the engine: run requests, reloads and replacements.
 #[derive(Clone, Default)]
 pub(super) struct EngineStepState {
     last_request: Option<EngineRunRequest>,
-    /// The pid and configuration of the last confirmed configuration load.
+    /// The engine's pid and configuration of the last confirmed configuration load.
     loaded_config: Option<(u32, RenderedConfig)>,
-    /// Time of the last reload signal.
+    /// Time of the last reload signal sent to the engine.
     last_reload_at: Option<Instant>,
     /// Pid of the server whose routes were switched to the new password.
     new_password_pid: Option<u32>,
@@ -44,22 +44,22 @@ pub(super) struct EngineStepState {
     last_replacement: Option<(u32, Instant)>,
 }
 
-/// A request sent to the supervisor.
+/// A request to the process supervisor to run or stop the engine.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum EngineRunRequest {
-    /// Run this command with this validated configuration.
+    /// Run the engine with this command with this validated configuration.
     Run(Box<LaunchSpec>),
     /// Stop the engine.
     Stop,
 }
 
 impl EngineStepState {
-    /// Returns whether this run of the agent has sent any request to the supervisor.
+    /// Returns whether this run of the agent has sent any request about the engine to the process supervisor.
     pub(super) fn has_sent_request(&self) -> bool {
         self.last_request.is_some()
     }
 
-    /// Returns the launch spec of the last request, if that was a request to run.
+    /// Returns the engine command and config last sent to the supervisor, unless the last request was to stop.
     pub(super) fn requested_spec(&self) -> Option<LaunchSpec> {
         match &self.last_request {
             Some(EngineRunRequest::Run(spec)) => Some((**spec).clone()),
@@ -67,12 +67,12 @@ impl EngineStepState {
         }
     }
 
-    /// Records a request to the supervisor.
+    /// Records a request to the process supervisor to run or stop the engine.
     pub(super) fn record_request(&mut self, request: EngineRunRequest) {
         self.last_request = Some(request);
     }
 
-    /// Records that a reload signal is being sent.
+    /// Records that a reload signal is being sent to the engine.
     pub(super) fn record_reload_signal(&mut self, now: Instant) {
         self.last_reload_at = Some(now);
     }
@@ -82,14 +82,14 @@ impl EngineStepState {
         self.loaded_config = Some((pid, config));
     }
 
-    /// Records a request to replace the process `pid`.
+    /// Records a request to replace the engine process `pid`, switching between NimsForest and the standby server.
     pub(super) fn record_replacement(&mut self, pid: u32, now: Instant) {
         self.last_replacement = Some((pid, now));
     }
 
-    /// Returns whether the server has been missing a route since the old password was revoked. It then lists only the
-    /// new password until it exits or the rotation ends. `pid` is the running server, or `None` outside that stage of a
-    /// rotation.
+    /// Returns whether the server has been missing a route since the old route password was revoked. It then lists only
+    /// the new password until it exits or the rotation ends. `pid` is the running server, or `None` outside that stage
+    /// of a rotation.
     pub(super) fn uses_new_route_password(&mut self, pid: Option<u32>, all_routes_up: bool) -> bool {
         if self.new_password_pid != pid || pid.is_none() {
             self.new_password_pid = pid.filter(|_| !all_routes_up);
@@ -107,7 +107,7 @@ pub(super) struct EngineInputs<'a> {
     pub(super) child: ChildSummary,
     /// The engine's pid, if it is a nats-server configured by the agent and it responds.
     pub(super) server_pid: Option<u32>,
-    /// The NATS version and engine kind of the responding process.
+    /// The NATS version and engine kind of the responding engine process.
     pub(super) version: Option<(NatsVersion, EngineKind)>,
     /// The time of the last configuration load, as reported by the server.
     pub(super) config_loaded_at: Option<Timestamp>,
@@ -115,53 +115,53 @@ pub(super) struct EngineInputs<'a> {
     pub(super) all_routes_up: bool,
     /// Whether the server follows a meta leader but its JetStream API is unreachable.
     pub(super) is_api_unreachable: bool,
-    /// Further inputs that apply if the engine should run.
+    /// Further observed state that matters only if the engine should run.
     pub(super) actual: ActualEngine<'a>,
 }
 
-/// How the running process's launch options compare with the current configuration.
+/// How the running engine's launch options (environment, arguments and files) compare with the current configuration.
 #[derive(Default)]
 pub(super) enum LaunchOptionsMatch {
-    /// The process was started with the current options. The digest is persisted.
+    /// The engine was started with the currently configured launch options. Their hash is persisted.
     Matches(LaunchDigest),
-    /// The process was started with different options.
+    /// The engine was started with launch options that differ from the configured ones.
     #[default]
     Differs,
-    /// There is nothing to compare, as with a NimsForest process on a node that does not know yet whether it should run
-    /// it.
+    /// There are no desired launch options to compare with, as with a NimsForest process on a node that does not know
+    /// yet whether it should run it.
     NoLaunchSpec,
 }
 
-/// The actual state that matters when the engine should run.
+/// The observed state of the engine that matters when the engine should run.
 #[derive(Default)]
 pub(super) struct ActualEngine<'a> {
-    /// The error if the service user cannot be used.
+    /// The error if the system user that the engine runs as cannot be used.
     pub(super) service_user_error: Option<Fault>,
-    /// Time at which the desired configuration was written, or `None` if the file differs from it.
+    /// Time at which the engine's desired configuration was written, or `None` if the file differs from it.
     pub(super) config_written_at: Option<Timestamp>,
-    /// The previous configuration from this agent and its write time, if the file still holds it.
+    /// The previous engine configuration that this agent wrote and its write time, if the file still holds it.
     pub(super) previous_config: Option<(RenderedConfig, Timestamp)>,
-    /// Whether the process is recorded as having loaded the whole configuration except the routes.
+    /// Whether the engine process is recorded as having loaded the whole configuration except the routes.
     pub(super) has_pending_routes: bool,
     pub(super) launch_match: LaunchOptionsMatch,
-    /// The reason why a desired binary must not use the store.
+    /// The reason why the engine must not start, because its binary is not allowed to use the JetStream store.
     pub(super) start_blocker: Option<Fault>,
-    /// The reason to restart the process, if any.
+    /// The reason to restart the engine process, if any.
     pub(super) restart: Option<RestartReason>,
-    /// Whether a restart requested by the operator has completed.
+    /// Whether an engine restart requested by the operator has completed.
     pub(super) is_restart_complete: bool,
     /// The state of the NimsForest startup, on the node that should run NimsForest.
     pub(super) swap: Option<swap::SwapInputs<'a>>,
 }
 
-/// The action to take on the running process once the configuration is ready.
+/// The action to take on the running engine process once the configuration is ready.
 #[derive(Clone)]
 pub(super) enum EngineAction {
-    /// Leave the process running.
+    /// Leave the engine process running.
     KeepRunning,
     /// Reload the server with this configuration, which is chosen so that no established route is closed.
     Reload(u32, RenderedConfig),
-    /// Restart the process.
+    /// Restart the engine process.
     Restart(RestartReason),
     /// Prepare the store through this standby server, and then replace the server with NimsForest.
     SwitchToNimsforest(u32),
@@ -169,21 +169,21 @@ pub(super) enum EngineAction {
     SwitchToStandby(u32, String),
 }
 
-/// A fact to persist for later runs of the agent.
+/// A fact about the engine to persist for later runs of the agent.
 pub(super) enum EngineStateUpdate {
     /// The engine's storage limits.
     Limits(JetStreamLimits),
-    /// The engine's certificate.
+    /// Persist the engine's TLS certificate.
     Certificate,
-    /// The bootstrap id and this node's join phase.
+    /// Persist the id of the forest's bootstrap and how far this node has got in joining the meta group.
     JoinPhase(String, JoinPhase),
-    /// The pid and the digest of the options that it was started with.
+    /// Persist the engine's pid and a hash of the launch options that it was started with.
     LaunchDigest(u32, LaunchDigest),
-    /// The process has loaded all of this configuration except the routes.
+    /// Persist that the engine process has loaded all of this configuration except the routes.
     PendingRoutes(u32, RenderedConfig),
-    /// The version and kind of the server that writes to the store.
+    /// Persist the version and kind of the server that writes to the store.
     Version(NatsVersion, EngineKind),
-    /// The requested restart has completed.
+    /// Persist that the engine restart which the operator requested has completed.
     RestartCompleted,
 }
 
@@ -265,7 +265,7 @@ fn decide_run(
     Decision::Pending(Fault::new(Reason::EngineStarting, drift), action)
 }
 
-/// Decides what to do with the running process, assuming that everything else is in sync.
+/// Decides what to do with the running engine process, assuming that everything else is in sync.
 fn decide_process(
     inputs: &EngineInputs<'_>,
     run: &EngineRunSpec,

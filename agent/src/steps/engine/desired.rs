@@ -25,10 +25,10 @@ pub(super) enum DesiredEngine {
     /// Start NimsForest once on an empty store. The fault explains why no standby server could prepare the store for a
     /// restart.
     RunWithoutStandby(Box<LaunchSpec>, Fault),
-    /// Acquire a join slot, revoking those of the listed nodes. The number is the expected voter count, or `None` for
-    /// an exclusive slot.
+    /// Acquire a join slot (permission to join the meta group now), revoking those of the listed nodes. The number is
+    /// the expected voter count, or `None` for an exclusive slot.
     AcquireJoinSlot(Vec<String>, Option<usize>),
-    /// Become the founder's bootstrap peer.
+    /// Become the bootstrap peer: the second node, with which the founder first forms the meta group.
     BecomeBootstrapPeer,
     /// Do not start the engine, for this reason. A running engine is left alone.
     DoNotStart(Fault),
@@ -44,7 +44,8 @@ pub(super) enum DesiredEngine {
 #[derive(Clone, Copy)]
 pub(super) struct NatsServerBinary<'a> {
     pub(super) binary: &'a Path,
-    /// See [`needs_client_gate`](crate::nats::quirks::needs_client_gate).
+    /// Whether this nats-server needs the client gate, a config include that can lock clients out. See
+    /// [`needs_client_gate`](crate::nats::quirks::needs_client_gate).
     pub(super) has_client_gate: bool,
 }
 
@@ -53,19 +54,19 @@ pub(super) struct EngineRunSpec {
     pub(super) server_spec: LaunchSpec,
     /// The launch spec of NimsForest, which replaces the standby server, if this node should run it.
     pub(super) nimsforest_spec: Option<LaunchSpec>,
-    /// The storage limits in the configuration. They are fixed, because recomputed limits would vary with free space
-    /// and a running server rejects changes to them.
+    /// The JetStream storage limits in the configuration. They are fixed, because recomputed limits would vary with
+    /// free space and a running server rejects changes to them.
     pub(super) limits: JetStreamLimits,
-    /// The bootstrap id and phase to write to the join marker first.
+    /// The bootstrap id and meta group join phase to persist in the join marker file before the engine starts.
     pub(super) join_marker: Option<(String, JoinPhase)>,
-    /// Whether the node has joined and must release its join slot.
+    /// Whether the node has joined the meta group and must release its join slot, so that the next node can join.
     pub(super) releases_join_slot: bool,
     /// Route address of a server that must be listening before this one starts.
     pub(super) start_after: Option<SocketAddr>,
 }
 
 impl EngineRunSpec {
-    /// Returns the launch spec for a process of this kind, if there is one.
+    /// Returns the command and config for an engine process of this kind, if there is one.
     pub(super) fn spec_for(&self, kind: Option<EngineKind>) -> Option<&LaunchSpec> {
         match kind? {
             EngineKind::NatsServer => Some(&self.server_spec),
@@ -213,10 +214,10 @@ fn leaving_since(settings: &AgentSettings, observed: &ObservedState) -> Option<S
     should_stop.then(|| leaving.since.clone())
 }
 
-/// The inputs for a member's route configuration.
+/// The inputs for a cluster member's route configuration.
 struct MemberRouteInputs<'a> {
     address: NodeAddress,
-    /// See [`routes::engine_dial_credentials`].
+    /// Whether route URLs carry only the new password of a rotation. See [`routes::engine_dial_credentials`].
     new_password_only: bool,
     tls: Option<&'a TlsFiles>,
 }

@@ -25,7 +25,8 @@ use crate::supervisor::DesiredRun;
 
 /// Number of bytes that must be writable before a server is restarted after a disk failure.
 const WRITE_TEST_BYTES: usize = 1 << 20;
-/// Maximum wait for the new engine before other nodes may restart theirs. It is longer than an election.
+/// Maximum wait for the restarted engine to become ready, before other nodes may restart theirs. It is longer than an
+/// election.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(45);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,11 +35,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone)]
 pub(super) struct RestartReason {
     pid: u32,
-    /// The failure that requires the restart, or `None` if the operator requested it.
+    /// The failure that requires the engine restart, or `None` if the operator requested it.
     hang_kind: Option<HangKind>,
-    /// Whether the restart may proceed now or must wait for other nodes.
+    /// Whether the engine restart may proceed now or must wait for other nodes.
     pub(super) action: RestartOrderAction,
-    /// The fault that is reported while the restart is pending.
+    /// The fault that is reported while the engine restart is pending.
     pub(super) fault: Fault,
 }
 
@@ -51,7 +52,8 @@ impl RestartReason {
 }
 
 impl EngineStep {
-    /// Returns the pending restart, if any, and whether an operator-requested restart has completed. Writes nothing.
+    /// Returns the pending engine restart, if any, and whether an operator-requested restart has completed. Writes
+    /// nothing.
     pub(super) fn pending_restart(
         &self,
         observed: &ObservedState,
@@ -68,7 +70,7 @@ impl EngineStep {
             let fault = match &action {
                 RestartOrderAction::Wait(blocker) => Fault::new(
                     hang_fault.reason,
-                    format!("{}; the restart is waiting for {blocker}", hang_fault.message),
+                    format!("{}; {blocker}", hang_fault.message),
                 )
                 .mark_public(),
                 _ => hang_fault,
@@ -83,8 +85,8 @@ impl EngineStep {
         Ok((None, observed.engine.pid.is_some() && request.as_ref().is_some_and(is_witness_replaced)))
     }
 
-    /// Decides when to restart. An unresponsive engine restarts at once because it is already down. Any other may still
-    /// be needed for the quorum.
+    /// Decides when to restart a hung engine. An unresponsive engine restarts at once because it is already down. Any
+    /// other may still be needed for the quorum.
     fn schedule_restart(&self, observed: &ObservedState, hang: &Hang) -> Result<RestartOrderAction, Fault> {
         if hang.kind == HangKind::Unresponsive {
             return Ok(RestartOrderAction::Restart);
@@ -105,7 +107,7 @@ impl EngineStep {
         }))
     }
 
-    /// Stops the process. The supervisor already has the command and starts the next one.
+    /// Restarts the engine by stopping its process. The supervisor already has the command and starts the next one.
     pub(super) async fn restart(
         &self,
         observed: &ObservedState,
@@ -173,8 +175,8 @@ impl EngineStep {
         Ok(format!("restarted the engine (pid {pid}) because its JetStream was not working"))
     }
 
-    /// Stops the process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that clients
-    /// can move.
+    /// Stops the engine process, killing it if necessary. With `use_lame_duck`, it first enters lame duck mode so that
+    /// clients can move.
     async fn stop_process(&self, pid: u32, use_lame_duck: bool) {
         let log = self.settings.state_dir.join("log/engine.log");
         if !(use_lame_duck && lame_duck::shut_down(pid, &log).await) {

@@ -26,14 +26,14 @@ use crate::supervisor::DesiredRun;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of restarts if NimsForest's configured components fail to start. After that it keeps running without them.
 const MAX_PARTIAL_START_RETRIES: u32 = 3;
-/// Time during which a request to the supervisor is not repeated.
+/// Time during which a request to the supervisor to replace the engine process is not repeated.
 const REPLACE_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a consumer to become unbound. That happens almost immediately once the bound process has exited.
 const CONSUMER_UNBIND_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Inputs of the decision to switch.
+/// Inputs of the decision to switch the engine between NimsForest and the standby nats-server.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SwapInputs<'a> {
     /// The engine's pid, or `None` if no process is running or it has been asked to stop.
@@ -44,7 +44,7 @@ pub(super) struct SwapInputs<'a> {
     now: Instant,
 }
 
-/// The next action for the engine process.
+/// The next action when switching the engine between NimsForest and the standby nats-server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SwapAction {
     /// Do nothing, because NimsForest is running or a process is being started.
@@ -57,7 +57,8 @@ pub(super) enum SwapAction {
     SwitchToStandby(u32, String),
 }
 
-/// Returns the next action. `last_replacement` is the pid and time of the last request to replace a process.
+/// Returns the next action in switching between NimsForest and the standby nats-server. `last_replacement` is the pid
+/// and time of the last request to replace a process.
 pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32, Instant)>) -> SwapAction {
     let (Some(pid), runs, now) = (inputs.pid, inputs.runs, inputs.now) else { return SwapAction::DoNothing };
     if last_replacement.is_some_and(|(replaced_pid, requested_at)| {
@@ -94,8 +95,8 @@ pub(super) fn next_action(inputs: &SwapInputs<'_>, last_replacement: Option<(u32
 }
 
 impl EngineStep {
-    /// Returns the inputs of the decision, or `None` if this node should not run NimsForest or another node may be
-    /// running it.
+    /// Returns the inputs of the decision to switch from the standby nats-server to NimsForest, or `None` if this node
+    /// should not run NimsForest or another node may be running it.
     pub(super) fn swap_inputs<'a>(
         &self,
         observed: &'a ObservedState,
@@ -196,7 +197,7 @@ async fn wait_until_consumer_unbound(client: &NatsClient) -> Result<(), RequestE
             Err(err) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => return Err(err),
             Ok(_) if started_at.elapsed() >= CONSUMER_UNBIND_TIMEOUT => {
                 let request = format!("consumer {} of stream {}", streams::DECOMPOSER, streams::HUMUS);
-                return Err(RequestError { request, cause: "a client is still bound to it".to_owned() });
+                return Err(RequestError { request, cause: "a client is still bound to the consumer".to_owned() });
             }
             _ => sleep(POLL_INTERVAL).await,
         }

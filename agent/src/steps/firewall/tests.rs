@@ -123,7 +123,7 @@ impl FirewallFixture {
         }
     }
 
-    /// Returns the same machine with different settings.
+    /// Returns a fixture with the same fake firewall but different agent settings.
     fn with_settings(self, extra_yaml: &str) -> Self {
         let step = FirewallStep::new(Arc::new(settings(extra_yaml)), self.fake.clone());
         Self { step, ..self }
@@ -140,7 +140,7 @@ impl FirewallFixture {
         outcome.result
     }
 
-    /// Applies the step if it has drifted, and returns the fault that described the drift.
+    /// Applies the firewall reconcile step if it has drifted, and returns the fault that described the drift.
     async fn converge(&mut self) -> Option<Fault> {
         let StepCheck::Drifted(fault) = self.check().await.unwrap() else { return None };
         self.step.apply(self.observed.clone()).await.unwrap();
@@ -173,13 +173,13 @@ async fn the_rules_follow_the_registry() {
         ("grove-node-3", "10.0.0.3"),
     ]);
     let fault = fixture.converge().await.unwrap();
-    assert_eq!(fault.message, "would allow 10.0.0.3, fd00::2");
+    assert_eq!(fault.message, "the firewall would allow 10.0.0.3, fd00::2");
     assert_eq!(
         fault.public_override.as_deref(),
         Some(Reason::FirewallDrifted.meaning().trim().trim_end_matches('.'))
     );
     fixture.set_registry_nodes(&[("grove-node-1", "fd00::1"), ("grove-node-3", "10.0.0.3")]);
-    assert_eq!(fixture.converge().await.unwrap().message, "would block fd00::2");
+    assert_eq!(fixture.converge().await.unwrap().message, "the firewall would block fd00::2");
 
     fixture.fake.change(|state| drop(state.table.as_mut().unwrap().1.pop()));
     assert!(fixture.converge().await.unwrap().message.contains("has drifted"));
@@ -219,7 +219,7 @@ async fn ufw_gets_rules_only_while_it_is_active() {
     assert_eq!(fixture.observed.firewall_rules, Some(9));
     fixture.set_registry_nodes(&[]);
     let fault = fixture.converge().await.unwrap();
-    assert_eq!(fault.message, "would block fd00::2; would add 0 and delete 1 ufw rules");
+    assert_eq!(fault.message, "the firewall would block fd00::2; would add 0 and delete 1 ufw rules");
     assert!(remove_rules(&settings(""), fixture.fake.clone()).await.unwrap());
     assert!(!fixture.has_rules());
     assert!(!remove_rules(&settings(""), fixture.fake.clone()).await.unwrap());

@@ -13,7 +13,7 @@ use crate::config::AgentSettings;
 use crate::fault::format_chain;
 use crate::removal_marker::RemovalMarker;
 
-/// The cached registry and the removal marker, both in `state_dir`.
+/// The local copy of the registry, and the marker file that says this node was removed. Both are in `state_dir`.
 #[derive(Debug, Clone)]
 pub struct RegistryCache {
     registry: PathBuf,
@@ -64,12 +64,14 @@ impl RegistryCache {
         self.registry().filter(has_own_entry)
     }
 
-    /// Returns when this node was removed, according to the removal marker or the cached registry.
+    /// Returns when this node was removed from the forest, according to the local removal marker file or the cached
+    /// registry.
     pub fn cached_removal_time(&self) -> Option<String> {
         self.marker.removed_at().or_else(|| self.registry()?.tombstone(&self.forest, &self.node))
     }
 
-    /// Returns when this node was removed, according to `tombstone` or else the marker left by an earlier tombstone.
+    /// Returns when this node was removed from the forest, according to its registry `tombstone` or else the local
+    /// marker file written for an earlier tombstone.
     pub(crate) async fn removal_time(&self, tombstone: Option<String>) -> Option<String> {
         let marker = self.marker.clone();
         match tombstone {

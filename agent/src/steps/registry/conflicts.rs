@@ -16,7 +16,7 @@ use crate::instance_id;
 use crate::node::{NodeAddresses, ObservedState};
 use crate::share::ShareDir;
 
-/// Maximum number of concurrent probes.
+/// Maximum number of concurrent liveness probes of nodes with conflicting registry entries.
 const MAX_CONCURRENT_PROBES: usize = 16;
 
 impl NodeRegistrar {
@@ -24,8 +24,8 @@ impl NodeRegistrar {
         self.duplicate_detector.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records this machine's address in the entry that a live clone of this machine holds, so that the clone detects
-    /// the conflict.
+    /// Records this machine's address in the registry entry that a live clone of this machine holds, so that the clone
+    /// detects the conflict.
     pub(super) async fn report_clone(&self, dir: &ShareDir, addresses: &NodeAddresses) -> Result<(), Fault> {
         let registration = self.registration(addresses, ProbeResults::default());
         self.apply_change(dir, move |registry| registry::record_clone_address(registry, &registration))
@@ -33,8 +33,8 @@ impl NodeRegistrar {
             .map(drop)
     }
 
-    /// Returns an `id_conflict` fault if another live machine holds this node's entry. No server may run here then,
-    /// because two servers with one name would act as one meta group member.
+    /// Returns an `id_conflict` fault if another live machine holds this node's registry entry. No server may run here
+    /// then, because two servers with one name would act as one meta group member.
     ///
     /// An engine that was running before the entry was taken over is left alone.
     pub async fn id_conflict(&self, observed: &ObservedState) -> Option<Fault> {
@@ -50,7 +50,7 @@ impl NodeRegistrar {
         plan_result.err().filter(|fault| fault.reason == Reason::IdConflict)
     }
 
-    /// Probes each entry's address to find out whether the agent that wrote it is alive.
+    /// Probes each registry entry's address to find out whether the agent that wrote it is alive.
     pub(super) async fn probe_entries(&self, entries: Vec<NodeEntry>, probes: &mut ProbeResults) {
         let requests = entries.into_iter().map(|entry| async move {
             let is_alive = self.is_alive(&entry).await;
@@ -62,8 +62,8 @@ impl NodeRegistrar {
         }
     }
 
-    /// Returns whether the entry's node is alive. A response from a different node, or from this agent itself, does not
-    /// count.
+    /// Returns whether the registry entry's node is alive. A response from a different node, or from this agent itself,
+    /// does not count.
     async fn is_alive(&self, entry: &NodeEntry) -> bool {
         if self.responds_as_other_agent(entry).await {
             self.duplicate_detector().record_response(&entry.ip);

@@ -6,15 +6,17 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Time for which an agent that rewrote the entry is considered alive. After that the entry is overwritten again.
+/// Time for which another agent that rewrote this node's registry entry is considered alive. After that the entry is
+/// overwritten again.
 const OVERWRITTEN_ADDRESS_TTL: Duration = Duration::from_secs(600);
 
-/// The addresses that this process has overwritten in its entry, each with the time.
+/// Detects another machine with this node's id. Holds the addresses that this process has overwritten in its registry
+/// entry, each with the time.
 #[derive(Debug, Default)]
 pub(super) struct DuplicateIdDetector(BTreeMap<String, Instant>);
 
 impl DuplicateIdDetector {
-    /// Records that the unresponsive `addresses` in this node's entry were replaced with `own_address`.
+    /// Records that the unresponsive `addresses` in this node's registry entry were replaced with `own_address`.
     pub(super) fn record_overwritten(&mut self, addresses: Vec<String>, own_address: &str, now: Instant) {
         self.0.retain(|_, overwritten_at| {
             now.saturating_duration_since(*overwritten_at) < OVERWRITTEN_ADDRESS_TTL
@@ -24,13 +26,14 @@ impl DuplicateIdDetector {
         self.0.remove(own_address);
     }
 
-    /// Records that `address` has responded. From now on, a failed probe is enough to consider it dead.
+    /// Records that the agent at `address`, which may share this node's id, has responded. From now on, a failed probe
+    /// is enough to consider it dead.
     pub(super) fn record_response(&mut self, address: &str) {
         self.0.remove(address);
     }
 
-    /// Returns whether `address` was overwritten recently, so that its presence in the entry proves that its agent is
-    /// alive.
+    /// Returns whether `address` was recently overwritten in this node's registry entry, so that its reappearance there
+    /// proves that its agent is alive.
     pub(super) fn was_recently_overwritten(&self, address: &str, now: Instant) -> bool {
         self.0.get(address).is_some_and(|overwritten_at| {
             now.saturating_duration_since(*overwritten_at) < OVERWRITTEN_ADDRESS_TTL

@@ -13,8 +13,8 @@ use crate::config::AgentSettings;
 /// Directory for machine-wide locks.
 const MACHINE_LOCK_DIR: &str = "/run/lock";
 
-/// Returns the lock's path, derived from the share's source and the registry's location on it. This never accesses the
-/// share, which may hang.
+/// Returns the path of the local lock file on which this machine's registry writers queue, derived from the share's
+/// source and the registry's location on it. This never accesses the share, which may hang.
 pub fn lock_path(settings: &AgentSettings) -> PathBuf {
     let dir = settings.registry.parent().unwrap_or(Path::new(""));
     let identity = match &settings.share {

@@ -18,20 +18,21 @@ pub(super) struct ActualWitness {
     pub(super) has_store: bool,
     /// Streams with a replica on the witness.
     pub(super) streams_on_witness: Vec<String>,
-    /// Further inputs that apply if the witness should run.
+    /// Further observed state that matters only if the witness should run.
     pub(super) run_state: WitnessRunState,
 }
 
 /// The actual state that matters when the witness should run.
 #[derive(Debug, Clone, Default)]
 pub(super) struct WitnessRunState {
-    /// A problem with the binary that a download would fix.
+    /// A problem with the witness's nats-server binary that a download would fix.
     pub(super) binary_problem: Option<Fault>,
     /// Whether the running process is a witness with a different name.
     pub(super) is_other_witness: bool,
-    /// Whether the configuration is written with the current credentials and the supervisor has been asked to run it.
+    /// Whether the witness's configuration is written with the current credentials and the supervisor has been asked to
+    /// run it.
     pub(super) is_prepared: bool,
-    /// Pid of a process that must be restarted.
+    /// Pid of a witness process that must be restarted.
     pub(super) restart_pid: Option<u32>,
 }
 
@@ -49,7 +50,8 @@ pub(super) enum WitnessAction {
     MoveReplicas(String),
     /// Assign the witness to this node.
     AssignToSelf,
-    /// Bootstrap with a witness on this node instead of a bootstrap peer, which is named if one was chosen.
+    /// Bootstrap the meta group with a witness on this node instead of a bootstrap peer, which is named if one was
+    /// chosen.
     BootstrapWithWitness(Option<String>),
     /// Mark the named witness as retiring in the cluster record.
     Retire(String),

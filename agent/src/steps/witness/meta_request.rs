@@ -23,8 +23,8 @@ use crate::node::{ObservedState, SystemEndpoint};
 
 /// Timeout for a request to the meta leader.
 pub(super) const META_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Short timeout for a step-down, because no server responds during the election. The next check observes the new
-/// leader.
+/// Short timeout for a meta leader step-down request, because no server responds during the election. The next check
+/// observes the new leader.
 const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl WitnessStep {
@@ -65,7 +65,8 @@ impl WitnessStep {
         })
     }
 
-    /// Returns the cluster that the admin server must join. Only NimsForest clusters need one.
+    /// Returns the cluster that the admin server, a temporary nats-server that relays system requests, must join. Only
+    /// NimsForest clusters need one.
     fn admin_server_target<'a>(
         &self,
         membership: &'a MembershipInputs,
@@ -84,8 +85,9 @@ impl WitnessStep {
 }
 
 impl WitnessMetaRequest {
-    /// Sends the request about the server `name`. The meta group is queried again first, because the observed state may
-    /// be one poll interval old. A server is not removed if it is now the leader or if `nodes` still need its vote.
+    /// Sends the step-down or peer-remove request for the witness `name`. The meta group is queried again first,
+    /// because the observed state may be one poll interval old. A server is not removed if it is now the leader or if
+    /// `nodes` still need its vote.
     async fn send(
         self,
         client: NatsClient,
@@ -111,16 +113,16 @@ impl WitnessMetaRequest {
             {
                 None => Err(refusal("no response from a meta leader")),
                 Some(group) if group.leader == name => {
-                    Err(refusal("refused because it is now the meta leader"))
+                    Err(refusal("not removing the witness because it is now the meta leader"))
                 }
                 Some(group)
                     if !can_remove_witness(&remaining_nodes(&nodes, &record), &record, &group, &name) =>
                 {
-                    Err(refusal("refused because not all nodes are current"))
+                    Err(refusal("not removing the witness because not all nodes are current in the meta group"))
                 }
                 // An unassigned witness is removed only if it is dead. This one was merely behind, as a new member is.
                 Some(group) if group.has_current_member(&name) && !is_assigned(&record, &name) => {
-                    Err(refusal("refused because the server is alive and current"))
+                    Err(refusal("not removing the witness because it is alive and current in the meta group"))
                 }
                 Some(group) => remover.remove(&client, &name, &group.leader, META_REQUEST_TIMEOUT).await,
             },

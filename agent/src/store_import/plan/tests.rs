@@ -28,7 +28,7 @@ struct NodeModel {
     lost_messages: u64,
 }
 
-/// An event that happens between two actions of the command.
+/// An event that happens between two actions of the `import-store` command.
 #[derive(Debug, Clone)]
 enum InjectedEvent {
     Kill,
@@ -178,7 +178,7 @@ impl NodeModel {
         }
     }
 
-    /// Runs the command. Returns `true` if it finished and `false` if it was killed.
+    /// Runs the simulated `import-store` command. Returns `true` if it finished and `false` if it was killed.
     fn run(&mut self, events: &mut impl Iterator<Item = InjectedEvent>) -> bool {
         if let Some(journal) = &mut self.journal {
             journal.mark_for_verification();
@@ -257,7 +257,7 @@ impl NodeModel {
         }
     }
 
-    /// Completes a restore, as its last chunk does.
+    /// Completes a simulated stream restore, as its last chunk does.
     fn complete_restore(&mut self, name: &str) {
         if self.streams.get(name) == Some(&StreamModel::NameOnly) {
             self.streams.insert(name.to_owned(), restored_stream(name));
@@ -265,7 +265,7 @@ impl NodeModel {
         }
     }
 
-    /// Returns the progress to record after verifying a stream.
+    /// Returns the restore progress to record after verifying an imported stream.
     fn progress_after_verify(&self, name: &str) -> RestoreProgress {
         let matches_snapshot = self.streams.get(name) == Some(&restored_stream(name));
         if matches_snapshot && self.wrong_positions.contains(name) {

@@ -26,7 +26,7 @@ pub(super) struct LogFile {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LogPosition {
     pub(super) inode: u64,
-    /// Offset of the first byte that has not been processed.
+    /// Offset of the log file's first byte that has not been processed.
     pub(super) offset: u64,
 }
 
@@ -55,8 +55,8 @@ fn position_path(log: &Path) -> PathBuf {
 }
 
 impl LogFile {
-    /// Opens or creates the file at `path` and resumes at the saved position. Starts at the end if no position is saved
-    /// for this file, and at the beginning if the file has since been truncated.
+    /// Opens or creates the log file at `path` and resumes at the saved position. Starts at the end if no position is
+    /// saved for this file, and at the beginning if the file has since been truncated.
     pub(super) fn open(path: &Path) -> io::Result<Self> {
         let file = open_or_create(path)?;
         let metadata = file.metadata()?;
@@ -84,7 +84,7 @@ impl LogFile {
         self.offset = offset;
     }
 
-    /// Reads from the current offset and advances it. Returns 0 at the end of the file.
+    /// Reads the log file from the current offset and advances it. Returns 0 at the end of the file.
     pub(super) fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         use std::os::unix::fs::FileExt;
 
@@ -93,13 +93,13 @@ impl LogFile {
         Ok(read)
     }
 
-    /// Returns the current position minus the `pending` bytes that were read but not yet processed.
+    /// Returns the current log read position minus the `pending` bytes that were read but not yet processed.
     pub(super) fn position(&self, pending: u64) -> io::Result<LogPosition> {
         Ok(LogPosition { inode: self.file.metadata()?.ino(), offset: self.offset.saturating_sub(pending) })
     }
 
-    /// Switches to the new file if the path has been replaced, and returns whether it did. Call it after reading to the
-    /// end. A deleted file is still followed, because the child keeps writing to it.
+    /// Switches to the new log file if the path has been replaced, and returns whether it did. Call it after reading to
+    /// the end. A deleted file is still followed, because the child process keeps writing to it.
     pub(super) fn reopen_if_replaced(&mut self) -> io::Result<bool> {
         let Ok(metadata) = std::fs::metadata(&self.path) else {
             return Ok(false);
@@ -113,8 +113,8 @@ impl LogFile {
         Ok(!is_same_file)
     }
 
-    /// Copies the last `max` bytes to `<path>.0`, plus up to 25 % more that arrives during the copy. Returns the offset
-    /// at which the copy ends.
+    /// Copies the last `max` bytes of the log to `<path>.0`, plus up to 25 % more that arrives during the copy. Returns
+    /// the offset at which the copy ends.
     pub(super) fn copy_for_rotation(&mut self, max: u64) -> io::Result<u64> {
         // Allow for output that arrives during the copy, but finish however fast the child writes.
         let max_bytes = max + max / 4;
@@ -131,7 +131,7 @@ impl LogFile {
         Ok(from + copied?)
     }
 
-    /// Renames the copy to `<path>.1` and renumbers the older files, keeping `files` files in total.
+    /// Renames the log's rotation copy to `<path>.1` and renumbers the older files, keeping `files` files in total.
     pub(super) fn shift_rotated_files(&mut self, files: u32) -> io::Result<()> {
         for n in (1..files).rev() {
             match std::fs::rename(self.rotated_path(n - 1), self.rotated_path(n)) {
@@ -169,7 +169,7 @@ fn open_creating_dir(path: &Path, options: &OpenOptions) -> io::Result<File> {
     }
 }
 
-/// Creates the parent directory for its owner only, because a child's output may contain secrets.
+/// Creates the log file's parent directory for its owner only, because a child process's output may contain secrets.
 fn create_parent_dir(path: &Path) -> Result<(), FileError> {
     path.parent().map_or(Ok(()), atomic_file::create_private_dir)
 }

@@ -2,15 +2,15 @@
 
 use forest_core::redact::Redactor;
 
-/// Maximum number of lines retained per run.
+/// Maximum number of significant log lines retained per run of a child process.
 const MAX_RETAINED_LINES: usize = 20;
 
 /// Classification of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogLineClass {
-    /// The line starts a new run. The lines retained from the previous run are discarded.
+    /// The log line starts a new run of the child process. The lines retained from the previous run are discarded.
     RunStart,
-    /// The line is significant and is retained for the rest of the run.
+    /// The log line is significant and is retained for the rest of the child process's run.
     Significant,
     Ordinary,
 }
@@ -19,7 +19,7 @@ pub enum LogLineClass {
 #[derive(Debug, Clone)]
 pub struct LogFilter {
     pub redactor: Redactor,
-    /// Classifies a line.
+    /// Classifies a log line as the start of a run, significant or ordinary.
     pub classify: fn(&str) -> LogLineClass,
 }
 
@@ -30,7 +30,8 @@ impl Default for LogFilter {
 }
 
 impl LogFilter {
-    /// Appends `line` to the run's retained lines if it is significant. A line that starts a run replaces them.
+    /// Appends the log `line` to the lines retained for the child process's current run if it is significant. A line
+    /// that starts a run replaces them.
     pub(super) fn retain_if_significant(&self, retained: &mut Vec<String>, line: &str) {
         match (self.classify)(line) {
             LogLineClass::RunStart => retained.clear(),

@@ -6,9 +6,9 @@
 pub(super) struct LineSplitter {
     max_line_bytes: usize,
     line: Vec<u8>,
-    /// Length of the unterminated line, including dropped bytes.
+    /// Length of the unterminated log line, including dropped bytes.
     pending_bytes: u64,
-    /// Whether the start of the unterminated line was skipped. Such a line is discarded.
+    /// Whether the start of the unterminated log line was skipped. Such a line is discarded.
     start_skipped: bool,
 }
 
@@ -34,7 +34,7 @@ impl LineSplitter {
         }
     }
 
-    /// Emits the unterminated line, if any, as a complete line.
+    /// Emits the unterminated log line, if any, as a complete line.
     pub(super) fn finish(&mut self, mut on_line: impl FnMut(&[u8])) {
         if self.pending_bytes > 0 && !self.start_skipped {
             on_line(&self.line);
@@ -50,15 +50,15 @@ impl LineSplitter {
         self.start_skipped = true;
     }
 
-    /// Returns the number of bytes consumed for the unterminated line.
+    /// Returns the number of bytes consumed for the unterminated log line.
     pub(super) fn pending_bytes(&self) -> u64 {
         self.pending_bytes
     }
 }
 
 /// Converts `line` to a single line of text. Replaces invalid UTF-8 and escapes control characters, so that a child
-/// cannot control a terminal or forge a log line. Masks passwords in URLs, because nats-server logs route URLs with
-/// their credentials.
+/// process cannot control a terminal or forge a log line. Masks passwords in URLs, because nats-server logs route URLs
+/// with their credentials.
 pub(super) fn sanitize_line(line: &[u8]) -> String {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let text = mask_url_passwords(&String::from_utf8_lossy(line));

@@ -28,15 +28,15 @@ use self::thread::{LogCommand, LogRequest};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct LogState {
-    /// The last lines, oldest first.
+    /// The last lines of the child process's log, oldest first.
     pub(super) tail: Vec<String>,
-    /// Significant lines of the current or most recent run, beginning with its start line.
+    /// Significant log lines of the child process's current or most recent run, beginning with its start line.
     pub(super) significant_lines: Vec<String>,
-    /// Whether the child's output exceeds the flood threshold.
+    /// Whether the child process's output exceeds the flood threshold.
     pub(super) is_flooding: bool,
 }
 
-/// Callback that receives each forwarded line.
+/// Callback that receives each line forwarded from a child process's log.
 pub(super) type LineSink = Box<dyn FnMut(&str) + Send>;
 
 /// Returns a sink that writes lines to the agent's log.
@@ -49,7 +49,7 @@ pub(super) fn path(state_dir: &Path, name: &str) -> PathBuf {
     state_dir.join("log").join(format!("{name}.log"))
 }
 
-/// Creates the log directory for its owner only, because a child's output may contain secrets.
+/// Creates the log directory for its owner only, because a child process's output may contain secrets.
 pub(super) fn create_dir(state_dir: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
 
@@ -65,28 +65,30 @@ pub(super) struct LogHandle {
 }
 
 impl LogHandle {
-    /// Returns a receiver for the log's state, which changes as the child writes.
+    /// Returns a receiver for the log's state, which changes as the child process writes.
     pub(super) fn state(&self) -> watch::Receiver<LogState> {
         self.state.clone()
     }
 
-    /// Waits until the file is being tailed or has failed to open. No output of a child started afterwards is missed.
+    /// Waits until the log file is being tailed or has failed to open. No output of a child process started afterwards
+    /// is missed.
     pub(super) async fn sync(&self) {
         self.request(LogRequest::Sync).await;
     }
 
-    /// Restores the normal poll interval, because a child is about to write.
+    /// Restores the log's normal poll interval, because a child process is about to write.
     pub(super) fn expect_output(&self) {
         // The response is not needed.
         let _ = self.commands.send(LogCommand::Request(self.id, LogRequest::Sync, oneshot::channel().0));
     }
 
-    /// Waits until all output of a child that has exited is in the state, including an unterminated last line.
+    /// Waits until all output of a child process that has exited is in the published log state, including an
+    /// unterminated last line.
     pub(super) async fn drain_after_exit(&self) {
         self.request(LogRequest::ChildExited).await;
     }
 
-    /// Stops tailing and waits until the position is saved.
+    /// Stops tailing the log and waits until the read position is saved.
     pub(super) async fn close(self) {
         self.request(LogRequest::Close).await;
     }

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Rate limiter that passes a fixed number of lines per second and counts the rest.
+/// Rate limiter that passes a fixed number of log lines per second and counts the rest.
 #[derive(Debug)]
 pub(super) struct LineRateLimiter {
     lines_per_window: u32,
@@ -13,16 +13,16 @@ pub(super) struct LineRateLimiter {
     suppressed: SuppressedOutput,
 }
 
-/// Amount of output that was suppressed.
+/// Amount of log output that the rate limiter suppressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct SuppressedOutput {
     pub(super) lines: u64,
-    /// Bytes that were skipped without being split into lines.
+    /// Log bytes that were skipped without being split into lines.
     pub(super) bytes: u64,
 }
 
 impl LineRateLimiter {
-    /// Creates a limiter that passes the given number of lines per second.
+    /// Creates a limiter that passes the given number of log lines per second.
     pub(super) fn new(lines_per_window: u32, now: Instant) -> Self {
         Self { lines_per_window, window_start: now, lines_passed: 0, suppressed: SuppressedOutput::default() }
     }
@@ -37,12 +37,13 @@ impl LineRateLimiter {
         is_allowed
     }
 
-    /// Counts bytes that were skipped without being read.
+    /// Counts log bytes that were skipped without being read.
     pub(super) fn record_skipped(&mut self, bytes: u64) {
         self.suppressed.bytes += bytes;
     }
 
-    /// Starts the next window if the current one has elapsed, and returns what was suppressed in it, if anything.
+    /// Starts the next rate limit window if the current one has elapsed, and returns what was suppressed in it, if
+    /// anything.
     pub(super) fn advance_window(&mut self, now: Instant) -> Option<SuppressedOutput> {
         if now.duration_since(self.window_start) < RATE_WINDOW {
             return None;

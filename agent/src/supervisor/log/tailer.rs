@@ -14,17 +14,17 @@ use super::rate_limit::{FloodDetector, LineRateLimiter, SuppressedOutput};
 use super::{LineSink, LogFilter, LogState};
 use crate::supervisor::limits::LogLimits;
 
-/// Size of one read in bytes, and the amount that is read from the end of a flood.
+/// Size of one log read in bytes, and the amount that is read from the end of a flooded log.
 pub(super) const READ_CHUNK_BYTES: usize = 64 << 10;
 
-/// Maximum attempts per rotation to copy a file that keeps growing during the copy.
+/// Maximum attempts per rotation to copy a log file that keeps growing during the copy.
 const MAX_COPY_ATTEMPTS: u32 = 3;
 
-/// Maximum attempts to read to the end of a growing file before it is truncated regardless.
+/// Maximum attempts to read to the end of a growing log file before it is truncated regardless.
 const MAX_CATCH_UP_ATTEMPTS: u32 = 8;
 
-/// Interval at which the position is saved. If the agent is killed, the next one forwards the lines since the last save
-/// again.
+/// Interval at which the log read position is saved. If the agent is killed, the next one forwards the lines since the
+/// last save again.
 const POSITION_SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct LogTailer {
@@ -33,16 +33,16 @@ pub(super) struct LogTailer {
     splitter: LineSplitter,
     outputs: LineOutputs,
     flood_detector: FloodDetector,
-    /// File length at the last poll.
+    /// Log file length at the last poll.
     last_len: u64,
-    /// Bytes added since the last poll.
+    /// Bytes added to the log file since the last poll.
     new_bytes: u64,
     last_save: (Option<LogPosition>, Instant),
     buffer: Vec<u8>,
     state: watch::Sender<LogState>,
 }
 
-/// Destinations of the lines: the rate-limited sink, the tail and the retained lines.
+/// Destinations of a child process's log lines: the rate-limited sink, the tail and the retained lines.
 struct LineOutputs {
     rate_limiter: LineRateLimiter,
     sink: LineSink,
@@ -127,7 +127,7 @@ impl LogTailer {
         }
     }
 
-    /// Fills the tail from the lines before the current offset, without forwarding them.
+    /// Fills the buffer of recent log lines from the lines before the current offset, without forwarding them.
     pub(super) fn refill_tail(&mut self) -> io::Result<()> {
         let end = self.file.offset();
         let start = end.saturating_sub(READ_CHUNK_BYTES as u64);
@@ -143,7 +143,7 @@ impl LogTailer {
         Ok(())
     }
 
-    /// Reads and forwards new output, and rotates the file if it is full. Returns the number of new bytes.
+    /// Reads and forwards new log output, and rotates the file if it is full. Returns the number of new bytes.
     pub(super) fn poll(&mut self) -> io::Result<u64> {
         let len = self.file.len()?;
         self.rewind_if_truncated(len);
@@ -161,14 +161,14 @@ impl LogTailer {
         Ok(new_bytes)
     }
 
-    /// Reads the remaining output of a child that has exited, including an unterminated last line.
+    /// Reads the remaining output of a child process that has exited, including an unterminated last line.
     pub(super) fn drain_after_exit(&mut self) -> io::Result<()> {
         self.poll()?;
         self.splitter.finish(|line| self.outputs.forward(line));
         self.publish(0)
     }
 
-    /// Saves the position now, regardless of the save interval.
+    /// Saves the log read position now, regardless of the save interval.
     pub(super) fn save_position(&mut self) -> io::Result<()> {
         let position = self.file.position(self.splitter.pending_bytes())?;
         if self.last_save.0 != Some(position) {
@@ -207,7 +207,7 @@ impl LogTailer {
         }
     }
 
-    /// Reads to the end of the file, up to the backlog limit. The next poll reads the rest.
+    /// Reads to the end of the log file, up to the backlog limit. The next poll reads the rest.
     fn read_new_output(&mut self) -> io::Result<()> {
         let limit = self.file.offset() + self.limits.max_backlog_bytes;
         while self.file.offset() < limit {
@@ -220,8 +220,8 @@ impl LogTailer {
         Ok(())
     }
 
-    /// Rotates a full file. While the child writes faster than the file can be read and copied, the file may grow to
-    /// twice its limit, so that nothing is lost if the child pauses.
+    /// Rotates a full log file. While the child process writes faster than the file can be read and copied, the file
+    /// may grow to twice its limit, so that nothing is lost if the child pauses.
     fn rotate(&mut self) -> io::Result<()> {
         let mut copied = Ok(0);
         for _ in 0..MAX_COPY_ATTEMPTS {
@@ -247,7 +247,7 @@ impl LogTailer {
         result
     }
 
-    /// Reads to the end of the file, with a limited number of attempts.
+    /// Reads to the end of the log file, with a limited number of attempts.
     fn catch_up(&mut self) -> io::Result<()> {
         for _ in 0..MAX_CATCH_UP_ATTEMPTS {
             let len = self.file.len()?;

@@ -18,10 +18,11 @@ use crate::supervisor::limits::LogLimits;
 
 /// Bytes per poll above which a log is polled faster.
 const FAST_POLL_BYTES_THRESHOLD: u64 = READ_CHUNK_BYTES as u64;
-/// Time without output after which a log is polled less often. Usually three of the four children are not running.
+/// Time without output after which a log is polled less often. Usually three of the four child processes are not
+/// running.
 const IDLE_DELAY: Duration = Duration::from_secs(30);
 
-/// Handle of the log thread. The thread exits when all handles and logs have been dropped.
+/// Handle of the thread that tails the children's logs. The thread exits when all handles and logs have been dropped.
 #[derive(Debug, Clone)]
 pub(in crate::supervisor) struct LogThread {
     commands: mpsc::Sender<LogCommand>,
@@ -29,17 +30,17 @@ pub(in crate::supervisor) struct LogThread {
 
 pub(super) enum LogCommand {
     Tail(u64, Box<TailedLog>),
-    /// A request that is acknowledged when it is done. If the log cannot be opened, the error is logged and no
-    /// acknowledgement is sent.
+    /// A request to the log tailing thread that is acknowledged when it is done. If the log cannot be opened, the error
+    /// is logged and no acknowledgement is sent.
     Request(u64, LogRequest, oneshot::Sender<()>),
 }
 
 pub(super) enum LogRequest {
-    /// Read everything in the file into the state.
+    /// Read everything in the log file into the published log state.
     Sync,
-    /// Read everything in the file into the state, including an unterminated last line.
+    /// Read everything in the log file into the published log state, including an unterminated last line.
     ChildExited,
-    /// Save the position and stop tailing.
+    /// Save the read position and stop tailing the log.
     Close,
 }
 
@@ -112,16 +113,16 @@ fn run_log_thread(inbox: &mpsc::Receiver<LogCommand>) {
     }
 }
 
-/// The log thread's state for one log.
+/// The tailing thread's state for one log.
 pub(super) struct TailedLog {
     path: PathBuf,
     limits: LogLimits,
-    /// Arguments for the tailer, held until the file has been opened.
+    /// Arguments for the log tailer, held until the file has been opened.
     tailer_args: Option<(LogFilter, LineSink, watch::Sender<LogState>)>,
     tailer: Option<LogTailer>,
-    /// Whether the current failure has been logged. Reset by the next success.
+    /// Whether the current failure to tail the log has been logged. Reset by the next success.
     error_logged: bool,
-    /// Time of the last output or request.
+    /// Time of the last output in the log, or the last request about it.
     last_activity: Instant,
     next_poll: Instant,
 }
@@ -141,8 +142,8 @@ impl TailedLog {
             );
     }
 
-    /// Handles a request and returns whether the log is open. The requester must not wait for a log that cannot be
-    /// opened.
+    /// Handles a request to sync or close a tailed log, and returns whether the log is open. The requester must not
+    /// wait for a log that cannot be opened.
     fn handle_request(&mut self, request: &LogRequest) -> bool {
         match request {
             LogRequest::ChildExited => self.with_tailer(LogTailer::drain_after_exit),
@@ -181,7 +182,7 @@ impl TailedLog {
     fn open(&mut self) -> io::Result<LogTailer> {
         let file = LogFile::open(&self.path)?;
         let (filter, sink, state) =
-            self.tailer_args.take().ok_or_else(|| io::Error::other("the log was already opened"))?;
+            self.tailer_args.take().ok_or_else(|| io::Error::other("the child's log file was already opened for tailing"))?;
         let mut tailer = LogTailer::new(file, self.limits.clone(), filter, sink, state);
         if let Err(err) = tailer.refill_tail() {
             log_error_once(&self.path, &err, &mut self.error_logged);

@@ -30,25 +30,25 @@ use std::time::Duration;
 
 use super::limits::SupervisorLimits;
 
-/// Desired state of the child.
+/// Desired state of the child process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum DesiredChildState {
     Run,
-    /// The child should not run, for this human-readable reason.
+    /// The child process should not run, for this human-readable reason.
     Stop(String),
 }
 
-/// Lifecycle phase of the child. Times are measured from the start of the supervisor.
+/// Lifecycle phase of the child process. Times are measured from the start of the supervisor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SupervisorPhase {
-    /// No desired state has been set, and no running child was found.
+    /// No desired state has been set, and no running child process was found.
     Idle,
     Starting,
     Running {
-        /// Time at which the child was started or adopted.
+        /// Time at which the child process was started or adopted.
         since: Duration,
     },
-    /// The child exited or failed to start, and will be retried.
+    /// The child process exited or failed to start, and will be retried.
     Backoff {
         until: Duration,
     },
@@ -60,19 +60,20 @@ pub(super) enum SupervisorPhase {
     Stopped,
 }
 
-/// Complete state of the state machine.
+/// Complete state of the child process supervisor's state machine.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SupervisorState {
-    /// Desired state. It is `None` until one is set, and an adopted child is left alone until then.
+    /// Desired state. It is `None` until one is set, and an adopted child process is left alone until then.
     pub(super) desired: Option<DesiredChildState>,
     pub(super) phase: SupervisorPhase,
-    /// Number of restarts.
+    /// Number of restarts of the child process.
     pub(super) restarts: u64,
     /// Number of consecutive failures, counting exits and failed spawns.
     pub(super) attempt: u32,
-    /// Set by too many exits within the crash window. Cleared by a long healthy run.
+    /// Whether the child process is crash-looping. Set by too many exits within the crash window, and cleared by a long
+    /// healthy run.
     pub(super) crash_loop: bool,
-    /// Set when the child does not exit in time on SIGTERM. Cleared at the next start.
+    /// Set when the child process does not exit in time on SIGTERM. Cleared at the next start.
     pub(super) ignores_sigterm: bool,
     /// Whether the process was stopped in order to be replaced. The normal backoff applies to its replacement.
     replaced: bool,
@@ -107,21 +108,22 @@ impl Default for SupervisorState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SupervisorEvent {
     SetDesired(DesiredChildState),
-    /// A running child of a previous agent was found. This can only be the first event.
+    /// A running child process of a previous agent was found. This can only be the first event.
     Adopted,
     Spawned,
     SpawnFailed,
-    /// The process has exited and its leftovers have been killed.
+    /// The process has exited and its leftover descendants have been killed.
     Exited,
     /// The process has exited and a different command runs next. There is no backoff, because that command has not
     /// failed.
     ExitedForNewCommand {
-        /// Whether the process was stopped for that command. If so, the start does not count as a restart.
+        /// Whether the child process was stopped in order to run a different command. If so, the start does not count
+        /// as a restart.
         planned: bool,
     },
     Healthy,
     Unhealthy,
-    /// The cause of the failure is gone, so the backoff ends now.
+    /// The cause of the child process's failure is gone, so the restart backoff ends now.
     Retry,
     /// The running process must be stopped and replaced.
     Replace,
@@ -130,12 +132,12 @@ pub(super) enum SupervisorEvent {
     Tick,
 }
 
-/// The time and randomness that accompany an event.
+/// The time and randomness that accompany a supervisor event.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct EventTime {
     /// Monotonic time since the start of the supervisor.
     pub(super) at: Duration,
-    /// A random number from 0 to 1.
+    /// A random number from 0 to 1, used to jitter the restart backoff.
     pub(super) jitter: f64,
 }
 
@@ -149,8 +151,8 @@ pub(super) enum SupervisorAction {
     Kill,
 }
 
-/// Applies `event` at `now`, and returns the new state and the actions to take. An event that does not apply to the
-/// current phase is ignored.
+/// Applies `event` to the supervisor's state machine at `now`, and returns the new state and the actions to take. An
+/// event that does not apply to the current phase is ignored.
 pub(super) fn step(
     mut state: SupervisorState,
     event: SupervisorEvent,
@@ -262,7 +264,7 @@ impl SupervisorState {
         }
     }
 
-    /// Moves the phase towards the desired state.
+    /// Moves the child process's lifecycle phase towards the desired state.
     fn move_towards_desired(&mut self, at: Duration) -> Option<SupervisorAction> {
         match (&self.desired, self.phase) {
             (Some(DesiredChildState::Run), SupervisorPhase::Idle | SupervisorPhase::Stopped) => {
@@ -281,7 +283,7 @@ impl SupervisorState {
         }
     }
 
-    /// Handles expired timers.
+    /// Handles the supervisor's expired timers, such as the restart backoff and the stop grace period.
     fn handle_timers(&mut self, at: Duration, limits: &SupervisorLimits) -> Option<SupervisorAction> {
         match self.phase {
             SupervisorPhase::Backoff { until } if at >= until => {
@@ -311,8 +313,8 @@ impl SupervisorState {
         self.phase = SupervisorPhase::Running { since: at };
     }
 
-    /// Handles an unexpected exit. A child that was healthy for a long time gets a minimal backoff, because the exit
-    /// was probably a one-off and its streams are unavailable until it is back.
+    /// Handles an unexpected exit. A child process that was healthy for a long time gets a minimal backoff, because the
+    /// exit was probably a one-off and its streams are unavailable until it is back.
     fn handle_unexpected_exit(&mut self, now: EventTime, limits: &SupervisorLimits) {
         let was_stable = self.is_stable(now.at, limits);
         self.record_exit(now.at, limits);
@@ -339,7 +341,7 @@ impl SupervisorState {
         self.phase = SupervisorPhase::Backoff { until: now.at + delay };
     }
 
-    /// Resets the failure history after a long healthy run.
+    /// Resets the child process's failure history after a long healthy run.
     fn reset_failures_if_stable(&mut self, at: Duration, limits: &SupervisorLimits) {
         if self.is_stable(at, limits) {
             self.attempt = 0;

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An input that the model applies next.
+/// An input that the supervisor's test model applies next.
 #[derive(Debug, Clone, Copy)]
 enum ModelInput {
     RequestRun,
@@ -22,7 +22,7 @@ enum ModelInput {
     Tick,
 }
 
-/// The state machine together with the model of its process.
+/// The supervisor's state machine together with a test model of its child process.
 struct SupervisorModel {
     limits: SupervisorLimits,
     state: SupervisorState,
@@ -34,7 +34,7 @@ struct SupervisorModel {
     should_run: bool,
     replaced: bool,
     exit_expected: bool,
-    /// Times of unplanned exits. This and the next two fields track crash loops independently of the state machine.
+    /// Times of unplanned exits. The test model tracks crash loops independently of the state machine.
     exits: Vec<Duration>,
     healthy_since: Option<Duration>,
     crash_loop: bool,

@@ -20,7 +20,7 @@ pub(super) struct AgentProcess {
 
 impl AgentProcess {
     /// Starts an agent that supervises the script of `fixture`. With `reexec`, the agent re-executes itself once the
-    /// child is running.
+    /// child process is running.
     pub(super) fn start(fixture: &ChildFixture, reexec: bool) -> Self {
         let mut process = agent_command(fixture.dir.path(), reexec).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(process.stdout.take().unwrap()).lines();

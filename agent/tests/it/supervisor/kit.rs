@@ -28,7 +28,7 @@ impl ChildFixture {
         fixture
     }
 
-    /// Replaces the script atomically, as an upgrade would.
+    /// Replaces the test child process's script atomically, as an upgrade would.
     pub(super) fn write_script(&self, body: &str) {
         write_executable(&self.script_path(), &format!("#!/bin/sh\n{body}\n"));
     }
@@ -41,7 +41,8 @@ impl ChildFixture {
         self.dir.path().join("children.json")
     }
 
-    /// Returns the command that runs the script. Its working directory identifies the processes of this test.
+    /// Returns the command that runs the test child's script. Its working directory identifies the processes of this
+    /// test.
     pub(super) fn command(&self) -> ChildCommand {
         ChildCommand::new(self.script_path()).cwd(self.dir.path())
     }
@@ -51,13 +52,13 @@ impl ChildFixture {
         supervise(self.dir.path())
     }
 
-    /// Returns the running process group leaders that were started in this directory.
+    /// Returns the running process group leaders that were started in the fixture's directory.
     pub(super) fn group_leaders(&self) -> Vec<i32> {
         let pids = self.pids();
         pids.into_iter().filter(|pid| process_group(*pid) == Some(*pid)).collect()
     }
 
-    /// Returns all running processes that were started in this directory.
+    /// Returns all running processes that were started in the fixture's directory.
     pub(super) fn pids(&self) -> Vec<i32> {
         let entries = std::fs::read_dir("/proc").unwrap().flatten();
         let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -76,7 +77,7 @@ impl ChildFixture {
         self.pids().into_iter().filter(is_sleep).collect()
     }
 
-    /// Waits until every process started in this directory has exited.
+    /// Waits until every process started in the fixture's directory has exited.
     pub(super) async fn wait_until_all_exited(&self) {
         eventually("all processes to exit", || self.pids().is_empty()).await;
     }
@@ -120,7 +121,7 @@ impl Drop for UnrelatedProcess {
     }
 }
 
-/// Starts a supervisor for the child in `dir`, with short timeouts.
+/// Starts a supervisor for the child process in `dir`, with short timeouts.
 pub(super) fn supervise(dir: &Path) -> SupervisorHandle {
     let env = vec![("PATH".into(), "/usr/bin:/bin".into())];
     let factory = SupervisorFactory::open(dir, dir, env).unwrap();
@@ -141,7 +142,7 @@ fn limits() -> SupervisorLimits {
     limits
 }
 
-/// Waits until the status satisfies `predicate`.
+/// Waits until the child process's status satisfies `predicate`.
 pub(super) async fn wait_for(
     handle: &SupervisorHandle,
     description: &str,
@@ -155,7 +156,7 @@ pub(super) async fn wait_for(
     }
 }
 
-/// Waits until the child is running, and returns its pid.
+/// Waits until the child process is running, and returns its pid.
 pub(super) async fn wait_until_running(handle: &SupervisorHandle) -> i32 {
     let is_running = |status: &ChildStatus| matches!(status.phase, ChildPhase::Running { .. });
     let status = wait_for(handle, "the child to run", is_running).await;

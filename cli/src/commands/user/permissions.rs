@@ -23,22 +23,22 @@ pub(super) struct PermissionFlags {
     /// NAME; repeatable; replaces the respond list
     #[arg(long, value_name = "PREFIX", num_args = 0..=1, require_equals = true, default_missing_value = "_INBOX")]
     respond: Vec<InboxPrefix>,
-    /// Empty the publish list
+    /// Clear the subjects that the user may publish to
     #[arg(long, conflicts_with = "publish")]
     no_publish: bool,
-    /// Empty the subscribe list
+    /// Clear the subjects that the user may subscribe to
     #[arg(long, conflicts_with = "subscribe")]
     no_subscribe: bool,
-    /// Empty the respond list
+    /// Clear the inbox prefixes that the user may reply to
     #[arg(long, conflicts_with = "respond")]
     no_respond: bool,
-    /// Remove all limits: allow every subject, including the JetStream API
+    /// Remove all of the user's limits: allow every subject, including the JetStream API
     #[arg(long, conflicts_with_all = ["publish", "subscribe", "respond", "no_publish", "no_subscribe", "no_respond"])]
     unrestricted: bool,
 }
 
 impl PermissionFlags {
-    /// Returns whether any flag replaces or empties a list.
+    /// Returns whether any flag replaces or empties a user's publish, subscribe or respond list.
     pub(super) fn changes_any_list(&self) -> bool {
         self.changes_publish() || self.changes_subscribe() || self.changes_respond()
     }
@@ -55,7 +55,8 @@ impl PermissionFlags {
         self.no_respond || !self.respond.is_empty()
     }
 
-    /// Returns the warnings about `result`, the outcome of [`Self::apply`], and about flags that had no effect.
+    /// Returns the warnings about the user permissions in `result`, the outcome of [`Self::apply`], and about
+    /// permission flags that had no effect.
     pub(super) fn warnings(&self, result: &UserPermissions) -> Vec<String> {
         let mut messages = warnings(result);
         if !self.respond.is_empty() && result.allow_lists().is_none() {
@@ -64,7 +65,8 @@ impl PermissionFlags {
         messages
     }
 
-    /// Returns the permissions that result from applying the flags to `current`, which is `None` for a new user.
+    /// Returns the user permissions that result from applying the command-line flags to `current`, which is `None` for
+    /// a new user.
     ///
     /// # Errors
     /// A usage error if `--no-respond` would have no effect because an unrestricted user keeps its publish permission.
@@ -121,7 +123,7 @@ fn join_or_none(items: impl Iterator<Item = impl Display>) -> String {
     if items.is_empty() { "(none)".to_owned() } else { items.join(" ") }
 }
 
-/// Returns a sentence for each list of a limited user that allows more or less than it appears to.
+/// Returns a warning for each permission list of a limited user that allows more or less than it appears to.
 ///
 /// The reasons are in docs/security.md, "Limits of user permissions".
 pub(super) fn warnings(permissions: &UserPermissions) -> Vec<String> {

@@ -28,7 +28,7 @@ fn new_key() -> PublicNkey {
     KeyPair::new_user().public_key().parse().unwrap()
 }
 
-/// Returns secrets whose only user is `shop`, with the stored form `entry`.
+/// Returns a forest's secrets whose only user is `shop`, with the stored form `entry`.
 fn secrets_with_entry(entry: &Value) -> ClusterDocument {
     ClusterDocument::parse(json!({"clients": {"users": {"shop": entry}}}).to_string().as_bytes()).unwrap()
 }

@@ -25,7 +25,7 @@ pub(super) enum FeedUpdate {
     Event(NodeId, NodeEvent),
 }
 
-/// A stream of probe results and events. Dropping it stops all requests.
+/// A live stream of the nodes' probe results and events for `morpheus watch`. Dropping it stops all requests.
 pub(super) struct LiveFeed {
     updates: mpsc::Receiver<FeedUpdate>,
     _tasks: JoinSet<()>,
@@ -79,7 +79,8 @@ async fn follow_events(http: ProbeClient, target: ProbeTarget, sender: mpsc::Sen
     }
 }
 
-/// Returns whether the set of nodes in the health reports differs from the watched and `absent` nodes.
+/// Returns whether the set of nodes in the health reports differs from the watched nodes and those without a known
+/// address (`absent`).
 pub(super) fn has_membership_changed<'a>(
     probes: impl IntoIterator<Item = &'a NodeProbe>,
     absent: &[AbsentNode],
@@ -108,7 +109,7 @@ impl EventHistory {
         self.0.contains_key(node)
     }
 
-    /// Records the events and returns those that are new.
+    /// Records a node's events and returns those that are new.
     pub(super) fn record(&mut self, node: &NodeId, events: Vec<NodeEvent>) -> Vec<NodeEvent> {
         let known = self.0.entry(node.clone()).or_default();
         let unseen: Vec<_> = events.into_iter().filter(|event| !known.contains(event)).collect();

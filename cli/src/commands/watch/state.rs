@@ -14,19 +14,19 @@ use crate::commands::events::sort_and_filter_events;
 use crate::forest::probe::{NodeEvent, NodeProbe};
 use crate::forest::report::AbsentNode;
 
-/// Number of samples kept per node, at one sample per second.
+/// Number of load samples that the dashboard keeps per node, at one sample per second.
 const MAX_SAMPLES: usize = 300;
-/// Number of log lines kept.
+/// Number of log lines that the dashboard keeps.
 const MAX_LOG_LINES: usize = 1000;
 
-/// The measurements of one probe. A field is `None` if the node did not report it.
+/// The load measurements from one probe of a node. A field is `None` if the node did not report it.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(super) struct LoadSample {
-    /// CPU load, in percent of one core.
+    /// The engine's CPU load, in percent of one core.
     pub(super) cpu_percent: Option<f64>,
-    /// Memory use, in MB.
+    /// The engine's memory use, in MB.
     pub(super) memory_mb: Option<f64>,
-    /// Messages received by the server per second.
+    /// Messages received by the NATS server per second.
     pub(super) messages_per_sec: Option<f64>,
     /// Round-trip time from the agent to its NATS server, in milliseconds.
     pub(super) round_trip_ms: Option<f64>,
@@ -35,13 +35,13 @@ pub(super) struct LoadSample {
 #[derive(Debug)]
 pub(super) struct WatchedNode {
     pub(super) probe: NodeProbe,
-    /// Recent samples, oldest first.
+    /// The node's recent load samples, oldest first.
     pub(super) samples: VecDeque<LoadSample>,
     /// The time and value of the last reading of the server's message counter.
     last_message_count: Option<(Instant, u64)>,
 }
 
-/// The sort order of the node table.
+/// The sort order of the dashboard's node table.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum SortColumn {
     #[default]
@@ -55,16 +55,16 @@ pub(super) enum SortColumn {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum DashboardPage {
-    /// The table of all nodes, and the recent events.
+    /// The dashboard page with the table of all nodes, and the recent events.
     #[default]
     Forest,
-    /// The checks and load charts of one node.
+    /// The dashboard page with the health checks and load charts of one node.
     Node,
-    /// The log of one node.
+    /// The dashboard page with the log of one node.
     Log,
 }
 
-/// An action that a key press requests from the caller.
+/// An action that a key press in the dashboard triggers, and that the event loop must perform.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum KeyAction {
     Quit,
@@ -83,7 +83,7 @@ pub(super) struct DashboardState {
     pub(super) absent: Vec<AbsentNode>,
     nodes: Vec<WatchedNode>,
     history: EventHistory,
-    /// The selected node.
+    /// The node that is selected in the dashboard.
     selected: Option<NodeId>,
 }
 
@@ -118,7 +118,7 @@ impl DashboardState {
         }
     }
 
-    /// Removes the nodes that are not in the given set.
+    /// Removes from the dashboard the nodes that are not in the given set.
     pub(super) fn retain_nodes(&mut self, nodes: &WatchedNodes) {
         self.nodes.retain(|node| nodes.targets.iter().any(|target| target.node == node.probe.target.node));
         self.absent.clone_from(&nodes.absent);
@@ -129,7 +129,7 @@ impl DashboardState {
         feed::has_membership_changed(self.nodes.iter().map(|node| &node.probe), &self.absent)
     }
 
-    /// Appends a line to the followed log. Late lines from a previously selected node are dropped.
+    /// Appends a line to the node log that the dashboard shows. Late lines from a previously selected node are dropped.
     pub(super) fn append_log_line(&mut self, node: &NodeId, line: String) {
         if self.page != DashboardPage::Log || self.selected.as_ref() != Some(node) {
             return;
@@ -140,7 +140,7 @@ impl DashboardState {
         }
     }
 
-    /// Returns all nodes in the selected sort order.
+    /// Returns the dashboard's nodes in the selected sort order.
     pub(super) fn nodes(&self) -> Vec<&WatchedNode> {
         let mut nodes: Vec<_> = self.nodes.iter().collect();
         // Nodes without a measurement sort last.
@@ -208,7 +208,7 @@ impl DashboardState {
         self.open_log_page()
     }
 
-    /// Pins the selection to the highlighted node, so that it follows that node when the order changes.
+    /// Pins the dashboard's selection to the highlighted node, so that it follows that node when the order changes.
     fn pin_selection(&mut self) -> Option<NodeId> {
         let node = self.nodes().get(self.selected())?.probe.target.node.clone();
         self.selected = Some(node.clone());
@@ -224,7 +224,7 @@ impl DashboardState {
 }
 
 impl SortColumn {
-    /// Returns the header of the column that the table is sorted by.
+    /// Returns the header of the column that the dashboard's node table is sorted by.
     pub(super) fn column(self) -> &'static str {
         match self {
             Self::Node => "node",

@@ -20,17 +20,17 @@ use crate::ui::screen::{FullScreen, KeyStream};
 
 /// Minimum interval between registry reads that look for added or removed nodes.
 const MIN_LOCATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of log lines taken in per redraw.
+/// Maximum number of log lines that the dashboard takes in per redraw.
 const MAX_LINES_PER_REDRAW: usize = 200;
 
-/// A request from the screen task for background work.
+/// A request from the dashboard's drawing task to locate nodes or follow a log in the background.
 enum BackgroundRequest {
     LocateNodes,
     FollowLog(NodeId),
     StopFollowingLog,
 }
 
-/// A result of background work.
+/// A result of the dashboard's background work: the located nodes or a log line.
 pub(super) enum BackgroundResult {
     Nodes(WatchedNodes),
     /// A log line of a node.

@@ -13,7 +13,8 @@ use crate::commands::events::format_event;
 use crate::commands::status::{node_health_summary, status_label};
 use crate::sanitize;
 
-/// The header and width of each column. On a narrow terminal, columns are dropped from the right.
+/// The header and width of each column of the dashboard's node table. On a narrow terminal, columns are dropped from
+/// the right.
 const COLUMNS: [(&str, u16); 8] = [
     ("health", 11),
     ("cpu %", 6),
@@ -51,7 +52,7 @@ pub(super) fn draw(dashboard: &DashboardState, frame: &mut Frame<'_>) {
     }
 }
 
-/// Returns the end of the log, wrapped at the terminal width so that whole lines are readable.
+/// Returns the end of a node's log, wrapped at the terminal width so that whole lines are readable.
 fn visible_log_lines(dashboard: &DashboardState, area: Rect) -> Vec<Line<'static>> {
     let width = usize::from(area.width).max(1);
     let height = usize::from(area.height);
@@ -163,7 +164,7 @@ fn draw_node_table(dashboard: &DashboardState, nodes: &[&WatchedNode], frame: &m
     }
 }
 
-/// Returns the text of a cell. The column `None` is the node name.
+/// Returns the text of a cell in the dashboard's node table. The column `None` is the node name.
 fn cell_text(node: &WatchedNode, column: Option<usize>) -> Span<'static> {
     let latest = node.latest_sample();
     let load = node.probe.load();
@@ -211,7 +212,7 @@ fn to_thousandths(value: f64) -> u64 {
     (value * 1000.0) as u64
 }
 
-/// A chart: its label, the function that reads its value, and its minimum full-scale value.
+/// A load chart in the dashboard: its label, the function that reads its value, and its minimum full-scale value.
 type ChartSpec = (&'static str, fn(&LoadSample) -> Option<f64>, f64);
 
 const CHARTS: [ChartSpec; 4] = [
@@ -221,7 +222,7 @@ const CHARTS: [ChartSpec; 4] = [
     ("NATS RTT, ms", |sample| sample.round_trip_ms, 5.0),
 ];
 
-/// Draws the page of one node: its checks, and charts of the last few minutes.
+/// Draws the dashboard page of one node: its health checks, and charts of the last few minutes.
 fn draw_node_page(node: &WatchedNode, frame: &mut Frame<'_>, area: Rect) {
     let rows = [Constraint::Fill(1), Constraint::Length(8)];
     let [checks, charts] = Layout::vertical(rows).areas(area);

@@ -306,7 +306,7 @@ fn normal_startup_states_get_short_progress_messages() {
         report_mut(&mut node).step = step.to_owned();
         crate::forest::readiness::startup_progress_message(report_mut(&mut node))
     };
-    let registering = Some("adding itself to the registry");
+    let registering = Some("the node is adding itself to the registry");
     assert_eq!(message_for("registry", Some((RegistryEntry, Reason::EntryMissing))), registering);
     assert_eq!(message_for("secrets", Some((RegistryEntry, Reason::SecretsMissing))), registering);
     assert_eq!(

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::error::CliError;
 
-/// The result of a change: the new registry, the forest record, and the nodes to provision.
+/// The result of a change to a forest record: the new registry, the forest record, and the nodes to provision.
 pub type ForestRecordChange<P> = (Option<Registry>, ForestRecord<P>, Vec<NodeId>);
 
 /// The settings of a new forest.
@@ -31,12 +31,12 @@ pub struct PlantRequest<P> {
     pub binaries: P,
     /// The access policy for the engines' monitoring port.
     pub monitoring: MonitoringAccess,
-    /// The launch options of the engines.
+    /// The environment variables and files of the engines.
     pub launch_options: LaunchOptions,
 }
 
 impl<P: RecordedBinaries> PlantRequest<P> {
-    /// Returns the initial record, which has no members.
+    /// Returns a new forest's initial record, which has no members.
     fn initial_record(&self, forest: &ForestId) -> ForestRecord<P> {
         ForestRecord {
             id: forest.clone(),
@@ -109,7 +109,8 @@ pub fn plant<P: RecordedBinaries>(
     Ok((next, record, nodes))
 }
 
-/// Records `count` more nodes. Abandoned pending nodes are resumed, and count towards that number.
+/// Adds `count` more nodes to the forest record. Nodes whose creation was abandoned are resumed, and count towards that
+/// number.
 ///
 /// # Errors
 /// Returns a [`CliError`] if the forest does not exist, is partly torn down, or has run out of node names or addresses.
@@ -153,7 +154,7 @@ pub fn mark_for_recreation<P: RecordedBinaries>(
     Ok((edit_forest(registry, forest, writer.now, |stored| record.write_into(stored)), record, missing))
 }
 
-/// Reassigns these pending nodes to `writer`.
+/// Makes the process `writer` responsible for creating these unfinished nodes.
 fn reassign_pending<P: RecordedBinaries>(
     record: &mut ForestRecord<P>,
     nodes: &[NodeId],
@@ -167,7 +168,8 @@ fn reassign_pending<P: RecordedBinaries>(
         .collect();
 }
 
-/// Marks the `healthy` nodes as ready. The forest becomes active when no node is pending.
+/// Marks the `healthy` nodes as ready in the forest record. The forest becomes active when no node is still being
+/// created.
 pub fn mark_ready<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
@@ -182,7 +184,7 @@ pub fn mark_ready<P: RecordedBinaries>(
     edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
-/// Removes `node` from the members.
+/// Removes `node` from the members in the forest record.
 pub fn remove_member<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
@@ -236,7 +238,7 @@ fn write_binaries<P: RecordedBinaries>(
     edit_forest(registry, &record.id, now, |stored| record.write_into(stored))
 }
 
-/// Records the launch options of the forest's engines.
+/// Records the environment variables and files of the forest's engines.
 pub fn set_launch_options<P: RecordedBinaries>(
     registry: &Registry,
     forest: &ForestId,
@@ -250,7 +252,7 @@ pub fn set_launch_options<P: RecordedBinaries>(
     edit_forest(registry, forest, now, |stored| record.write_into(stored))
 }
 
-/// Removes the entries of `nodes` and adds tombstones, so that they cannot register again.
+/// Removes the registry entries of `nodes` and adds tombstones, so that they cannot register again.
 pub fn tombstone_and_remove_entries(
     registry: &Registry,
     forest: &ForestId,
@@ -281,7 +283,7 @@ pub fn mark_removing<P: RecordedBinaries>(
     })
 }
 
-/// Removes all node entries of the forest, but keeps its record.
+/// Removes all node entries of the forest from the registry, but keeps the forest record.
 pub fn clear_entries(registry: &Registry, forest: &ForestId, now: Timestamp) -> Option<Registry> {
     apply_to_each_node(registry, None, registered_nodes(registry, forest), |registry, node| {
         remove_entry(registry, forest, node, now)

@@ -24,7 +24,7 @@ fn mark_removing(registry: &Registry) -> Option<Registry> {
     super::mark_removing::<TestBinaries>(registry, &grove(), NOW)
 }
 
-/// Returns a writer on another host, whose process cannot be checked for liveness.
+/// Returns a forest record writer on another host, whose process cannot be checked for liveness.
 fn writer_on(host: &str, now: Timestamp) -> RecordWriter {
     let owner = ProcessIdentity {
         host: host.to_owned(),
@@ -145,7 +145,7 @@ fn teardown_adds_tombstones_then_removes_entries_and_the_record() {
     assert_eq!(remove_forest(&cleared, &grove(), NOW).unwrap().forest(&grove()), None);
 }
 
-/// The stored format must not change by accident.
+/// The stored format of the forest record must not change by accident.
 #[test]
 fn stored_record_matches_the_golden_file() {
     let grove = grove();
@@ -208,7 +208,7 @@ fn stored_record_matches_the_golden_file() {
     crate::golden::assert_matches_golden_file("hetzner.txt", &states);
 }
 
-/// Every node can write the record, so its names are untrusted.
+/// Every node can write the forest record, so the names in it are untrusted.
 #[test]
 fn unsafe_names_in_the_record_are_discarded() {
     let record_with = |provisioning_id: &str, file: &str| {

@@ -100,12 +100,13 @@ fn node_that_lags_behind_the_stage_is_named() {
     let mut reports = three_reports(Some(record.rotation_progress()));
     reports[2]["rotation"] = json!(RotationProgress::NONE);
     let RotationAction::Wait(lagging) = next_action(record, &parse_reports(&reports), true) else { panic!() };
-    assert_eq!(lagging, [("n3".parse().unwrap(), "has not reached rotation stage offered yet".to_owned())]);
+    assert_eq!(lagging, [("n3".parse().unwrap(), "the node has not reached rotation stage offered yet".to_owned())]);
 }
 
 proptest! {
-    /// Nodes apply stages with any delay and in any order, and the command may be restarted at any time. Exactly one
-    /// rotation must run to completion, and no stage may be recorded before every node has completed the previous one.
+    /// Nodes apply the stages of a credential rotation with any delay and in any order, and the command may be
+    /// restarted at any time. Exactly one rotation must run to completion, and no stage may be recorded before every
+    /// node has completed the previous one.
     #[test]
     fn exactly_one_rotation_completes_despite_delays_and_restarts(steps in proptest::collection::vec((0usize..3, any::<bool>()), 60)) {
         let mut secrets = bootstrapped_secrets();

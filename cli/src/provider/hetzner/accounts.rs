@@ -24,14 +24,14 @@ use super::storage_box::generate_password;
 use crate::config::registry::{SmbShare, smb_source};
 use crate::webdav::WebDavLocation;
 
-/// Server label that holds the ID of the node's subaccount.
+/// Hetzner server label that holds the ID of the node's Storage Box subaccount.
 pub const ACCOUNT_LABEL: &str = "account";
-/// Subaccount label that identifies the CLI host that the account belongs to.
+/// Storage Box subaccount label that identifies the CLI host that the account belongs to.
 const CLI_HOST_LABEL: &str = "cli-host";
-/// Timeout for creating an account, longer than any observed duration.
+/// Timeout for creating a Storage Box subaccount, longer than any observed duration.
 const ACCOUNT_CREATE_TIMEOUT: Duration = Duration::from_secs(300);
-/// Access settings for node accounts. Nodes are inside Hetzner's network, so their passwords need not work from outside
-/// it.
+/// Access settings for the nodes' Storage Box subaccounts. Nodes are inside Hetzner's network, so their passwords need
+/// not work from outside it.
 const NODE_ACCESS_SETTINGS: AccessSettings =
     AccessSettings { reachable_externally: false, ..AccessSettings::REQUIRED };
 
@@ -39,13 +39,13 @@ const NODE_ACCESS_SETTINGS: AccessSettings =
 pub struct SubaccountManager {
     api: StorageBoxClient,
     storage_box: StorageBox,
-    /// The directory, relative to the root of the box.
+    /// The subaccounts' home directory, relative to the root of the Storage Box.
     home_dir: String,
-    /// Accounts that this command created. A retried server creation reuses the node's account.
+    /// Storage Box subaccounts that this command created. A retried server creation reuses the node's account.
     created: RefCell<BTreeMap<NodeId, ShareAccount>>,
 }
 
-/// A usable subaccount, with its SMB and WebDAV access details.
+/// A usable Storage Box subaccount, with its SMB and WebDAV access details.
 #[derive(Debug, Clone)]
 pub struct ShareAccount {
     pub id: u64,
@@ -56,8 +56,9 @@ pub struct ShareAccount {
 }
 
 impl SubaccountManager {
-    /// Finds the accounts for the directory that `username` sees at `dir_segments`. Returns `None` if the box is not in
-    /// the token's project, or if the directory is the root of the box, which only the main account can access.
+    /// Finds the Storage Box subaccounts for the directory that `username` sees at `dir_segments`. Returns `None` if
+    /// the box is not in the token's project, or if the directory is the root of the box, which only the main account
+    /// can access.
     pub async fn find(
         api: StorageBoxClient,
         username: &str,
@@ -84,12 +85,12 @@ impl SubaccountManager {
         Ok((!home.is_empty()).then(|| Self::new(api, candidate, home)))
     }
 
-    /// Returns the accounts for the directory `home_dir` of a box.
+    /// Returns the subaccount manager for the directory `home_dir` of a Storage Box.
     pub fn new(api: StorageBoxClient, storage_box: StorageBox, home_dir: String) -> Self {
         Self { api, storage_box, home_dir, created: RefCell::default() }
     }
 
-    /// Returns placeholder access details for a node account that does not exist yet, for previews.
+    /// Returns placeholder access details for a node's Storage Box subaccount that does not exist yet, for dry runs.
     pub fn placeholder_account(&self, password: Secret) -> Option<(SmbShare, WebDavLocation)> {
         let main = self.storage_box.username.as_deref()?;
         let username = format!("{main}-subN");
@@ -97,7 +98,7 @@ impl SubaccountManager {
         Some((SmbShare { source: smb_source(location.host(), &username, &[]), username, password }, location))
     }
 
-    /// Creates an account for a node, or returns the one that this command already created for it.
+    /// Creates a Storage Box subaccount for a node, or returns the one that this command already created for it.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if a request fails. The account may have been created anyway.
@@ -118,8 +119,8 @@ impl SubaccountManager {
         Ok(account)
     }
 
-    /// Returns the account of the CLI host that has this password, and creates it if necessary. The password must be
-    /// unique to that host.
+    /// Returns the Storage Box subaccount of the CLI host that has this password, and creates it if necessary. The
+    /// password must be unique to that host.
     ///
     /// # Errors
     /// Fails in the same cases as [`Self::ensure_node_account`].
@@ -170,7 +171,7 @@ impl SubaccountManager {
         let subaccounts = self.api.subaccounts(storage_box, "").await?;
         let created = subaccounts.into_iter().find(|account| account.id == id);
         created.map_or_else(
-            || Err(self.invalid_response_error("the new subaccount is missing from the listing")),
+            || Err(self.invalid_response_error("Hetzner does not list the new Storage Box subaccount")),
             |created| self.to_share_account(created, password),
         )
     }
@@ -186,9 +187,9 @@ impl SubaccountManager {
         Ok(ShareAccount { id: subaccount.id, share, location })
     }
 
-    /// Deletes the accounts that this command created but no server references, because another command created the
-    /// server first or no server was created. For each server that does use this command's account, also deletes the
-    /// node's previous accounts listed in `previous`.
+    /// Deletes the Storage Box subaccounts that this command created but no server references, because another command
+    /// created the server first or no server was created. For each server that does use this command's account, also
+    /// deletes the node's previous accounts listed in `previous`.
     pub async fn delete_unused(
         &self,
         servers: &[CloudServer],
@@ -205,7 +206,7 @@ impl SubaccountManager {
         self.delete_accounts(unused.chain(replaced).collect()).await
     }
 
-    /// Lists the node accounts of one forest instance.
+    /// Lists the nodes' Storage Box subaccounts of one forest instance.
     pub async fn list_node_accounts(
         &self,
         forest_labels: &ForestLabels,
@@ -217,7 +218,7 @@ impl SubaccountManager {
             .collect())
     }
 
-    /// Deletes these accounts. An account that is already gone is not an error.
+    /// Deletes the given Storage Box subaccounts. An account that is already gone is not an error.
     pub async fn delete_accounts(&self, accounts: Vec<u64>) -> Result<(), ApiError> {
         let mut failure = None;
         // The box runs one action at a time. A failure does not stop the remaining deletions.
@@ -242,19 +243,20 @@ impl SubaccountManager {
     }
 }
 
-/// Returns whether the account is too old for any command to still be assigning it to a node.
+/// Returns whether a Storage Box subaccount is too old for any command to still be assigning it to a node.
 pub fn is_past_assignment_window(account: &Subaccount) -> bool {
     account
         .created
         .is_some_and(|created| Timestamp::now().duration_since(created) > SignedDuration::from_hours(1))
 }
 
-/// Returns the main account's name, which is the prefix of its subaccounts' names.
+/// Returns the name of a Storage Box's main account, which is the prefix of its subaccounts' names.
 pub fn main_account_name(username: &str) -> &str {
     username.split("-sub").next().unwrap_or(username)
 }
 
-/// Returns the registry's location on a subaccount's host, which serves the account's directory as its root.
+/// Returns the registry's WebDAV URL on a Storage Box subaccount's host, which serves the account's directory as its
+/// root.
 fn registry_location(server: &str) -> Option<WebDavLocation> {
     WebDavLocation::parse(&format!("https://{server}/registry.json")).ok()
 }

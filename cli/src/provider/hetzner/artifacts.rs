@@ -35,7 +35,7 @@ pub struct TargetPlatform {
     pub image: String,
 }
 
-/// Source of a binary.
+/// Where a binary for new nodes comes from: a local file, a URL or the share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum BinarySource {
     File(PathBuf),
@@ -44,12 +44,12 @@ enum BinarySource {
     Url(DownloadSource),
 }
 
-/// A binary and its source.
+/// A binary for new nodes, and where it comes from.
 #[derive(Debug, Clone)]
 pub struct SourcedBinary {
-    /// File name and digest on the share.
+    /// The binary's file name and SHA-256 digest on the share.
     pub artifact: Artifact,
-    /// The validated contents, or `None` if the binary has not been loaded or downloaded.
+    /// The validated contents of the binary, or `None` if the binary has not been loaded or downloaded.
     bytes: Option<Arc<Vec<u8>>>,
     source: BinarySource,
     name: &'static str,
@@ -66,8 +66,9 @@ pub struct BinarySet {
 }
 
 impl BinarySet {
-    /// Finds and validates the binaries. The command line takes precedence, then the configuration, then the directory
-    /// of morpheus and `PATH`. If that yields no supported nats-server, `downloader` provides one.
+    /// Finds and validates the agent and engine binaries for new nodes. The command line takes precedence, then the
+    /// configuration, then the directory of morpheus and `PATH`. If that yields no supported nats-server, `downloader`
+    /// provides one.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the binary that is missing or cannot run on the target platform.
@@ -214,7 +215,7 @@ impl SourcedBinary {
         Self { artifact, bytes: None, source: BinarySource::Url(download.clone()), name }
     }
 
-    /// Describes the binary's source for display.
+    /// Describes where a binary comes from (file, URL or share), for display.
     pub fn describe_source(&self) -> String {
         match &self.source {
             BinarySource::File(path) => path.display().to_string(),
@@ -277,7 +278,7 @@ fn artifact_for(name: &str, platform: &TargetPlatform, sha256: Sha256) -> Artifa
     }
 }
 
-/// Resolves an explicitly specified file. `option` is the option or key that specified it.
+/// Resolves the path of a binary that the operator specified. `option` is the option or key that specified it.
 fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
     let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("find", path, &err))?;
     match absolute.is_file() {
@@ -290,8 +291,9 @@ fn resolve_file(path: &Path, option: &str) -> Result<PathBuf, CliError> {
     }
 }
 
-/// Searches the directory of morpheus, then `PATH`. In each directory a name with the architecture suffix takes
-/// precedence over the plain name. Binaries for other architectures and unsupported nats-server versions are skipped.
+/// Searches for a binary in the directory of morpheus, then `PATH`. In each directory a name with the architecture
+/// suffix takes precedence over the plain name. Binaries for other architectures and unsupported nats-server versions
+/// are skipped.
 fn search_binary(name: &str, platform: &TargetPlatform, env: &Environment) -> Result<PathBuf, CliError> {
     let exe_dir = std::env::current_exe().ok().and_then(|exe| exe.parent().map(Path::to_owned));
     let mut rejected = Vec::new();
@@ -354,7 +356,7 @@ fn validate_binary(
     platform: &TargetPlatform,
 ) -> Result<(), CliError> {
     let requirements = elf::parse_requirements(bytes)
-        .map_err(|err| CliError::new(Reason::BinaryArchitecture, format!("{name}: {origin} {err}")))?;
+        .map_err(|err| CliError::new(Reason::BinaryArchitecture, format!("{name}: {origin}: {err}")))?;
     if requirements.architecture != platform.architecture {
         let message = format!(
             "{name}: {origin} is built for {}, but the nodes are {} machines; {}",

@@ -20,10 +20,12 @@ use crate::forest::probe::has_ipv6;
 use crate::provider::checks::{CheckArea, SetupChecks};
 use crate::ui::pluralize;
 
-/// Timeout for API checks. It is short because an operator who is troubleshooting should not have to wait.
+/// Timeout for the Hetzner API requests of `morpheus check`. It is short because an operator who is troubleshooting
+/// should not have to wait.
 const API_CHECK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Runs the selected checks. With `fix`, also enables the Storage Box access settings that forests require.
+/// Runs the selected checks of the operator's Hetzner setup. With `fix`, also enables the Storage Box access settings
+/// that forests require.
 pub(in crate::provider) async fn check_setup(
     checks: &mut SetupChecks<'_>,
     is_selected: impl Fn(CheckArea) -> bool,
@@ -59,8 +61,8 @@ fn check_config(checks: &mut SetupChecks<'_>) {
         _ => checks.warn(
             "config",
             "machine.provider",
-            "not set to hetzner, so `morpheus plant` does not use the cloud unless you run `morpheus plant \
-             cloud`"
+            "the provider is not set to hetzner, so `morpheus plant` does not use the cloud unless you run \
+             `morpheus plant cloud`"
                 .to_owned(),
         ),
     }
@@ -73,12 +75,12 @@ fn check_config(checks: &mut SetupChecks<'_>) {
                            and the nodes can reach";
             CliError::new(Reason::ConfigInvalid, message)
         })?;
-        Ok(format!("CLI: {}, nodes: {}", location.dir(), share.source))
+        Ok(format!("the CLI uses the share at {}, and nodes mount {}", location.dir(), share.source))
     });
     checks.record("config", "registry", storage);
 }
 
-/// Checks connectivity to the nodes and to the API.
+/// Checks connectivity to the nodes and to the Hetzner API.
 async fn check_network(checks: &mut SetupChecks<'_>) {
     let path = locate_config(checks.config_path, checks.env).path;
     let machine = path.as_deref().map(|path| load_machine_config(path, checks.env)).transpose();
@@ -141,8 +143,8 @@ async fn check_ssh(checks: &mut SetupChecks<'_>) {
     let Ok(api) = provider.api() else { return };
     let keys = with_check_timeout(async { Ok(api.ssh_keys().await?) }).await;
     let key_status = keys.map(|keys| match key.find_in(&keys) {
-        Some(uploaded_key) => format!("the key is in the Hetzner project as {}", uploaded_key.name),
-        None => "the key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
+        Some(uploaded_key) => format!("the SSH key is in the Hetzner project as {}", uploaded_key.name),
+        None => "the SSH key is not in the Hetzner project yet; `morpheus plant` uploads it".to_owned(),
     });
     checks.record("ssh", "project", key_status);
 }
@@ -181,7 +183,7 @@ async fn record_access_settings_check(checks: &mut SetupChecks<'_>, fix: bool) {
     }
 }
 
-/// Checks the share's directory and the registry, as far as WebDAV access allows.
+/// Checks that the share's directory and the registry are usable, as far as WebDAV access allows.
 fn check_storage(checks: &mut SetupChecks<'_>) {
     let provider = match HetznerProvider::open(checks.config_path, checks.env) {
         Ok(provider) => provider,
@@ -205,7 +207,7 @@ fn check_storage(checks: &mut SetupChecks<'_>) {
     if let Ok(registry) = &registry {
         let nodes = artifacts::share_connection_count(registry);
         let detail = format!(
-            "{} and the CLI use one connection each, out of about {MAX_SHARE_CONNECTIONS}",
+            "{} and the CLI use one share connection each, out of about {MAX_SHARE_CONNECTIONS}",
             pluralize(nodes, "node")
         );
         match nodes + 1 > MAX_SHARE_CONNECTIONS {
@@ -254,7 +256,7 @@ fn describe_machine_config(machine: &MachineConfig) -> String {
     format!("{server_type} in {}, {}{ipv4}", machine.location, machine.image)
 }
 
-/// Runs API requests under the check timeout.
+/// Runs Hetzner API requests under the short timeout of `morpheus check`.
 async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
     tokio::time::timeout(API_CHECK_TIMEOUT, future).await.unwrap_or_else(|_| {
         let reason = Reason::HetznerUnreachable;
@@ -267,7 +269,7 @@ async fn with_check_timeout<T>(future: impl Future<Output = Result<T, CliError>>
     })
 }
 
-/// Checks that the token is valid and that the configured server types are offered.
+/// Checks that the Hetzner API token is valid and that the configured server types are offered.
 async fn check_api(api: &HetznerClient, machine: &MachineConfig) -> Result<String, CliError> {
     let managed_servers = api.servers(&label_selector(&[MANAGED_BY_LABEL])).await?.len();
     let catalogue = ServerCatalogue::fetch(api, &machine.image).await?;

@@ -48,14 +48,14 @@ pub struct HetznerProvider {
     pub deployment_records: DeploymentRecords,
     pub(super) env: Environment,
     backend: WebDavBackend,
-    /// The API client, or the error from creating it.
+    /// The Hetzner Cloud API client, or the error from creating it.
     api: Result<HetznerClient, CliError>,
     /// Path of the configuration file.
     config_path: PathBuf,
 }
 
 impl HetznerProvider {
-    /// Loads the configuration and creates the clients, without making any request.
+    /// Loads the configuration and creates the Hetzner provider's API and WebDAV clients, without making any request.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.
@@ -101,7 +101,7 @@ impl HetznerProvider {
         open_storage_client(&self.config_path, &self.env)
     }
 
-    /// Returns the manager of per-node accounts, or `None` if the nodes must use the configured account.
+    /// Returns the manager of per-node Storage Box subaccounts, or `None` if the nodes must use the configured account.
     pub async fn accounts(&self) -> Result<Option<SubaccountManager>, CliError> {
         let storage_client = self.storage_client()?;
         match SubaccountManager::find(storage_client, &self.share.username, &self.location.dir_segments())
@@ -151,7 +151,7 @@ impl HetznerProvider {
         }
     }
 
-    /// Returns whether the file is more than 24 hours old, which is longer than any upload takes.
+    /// Returns whether a file on the share is more than 24 hours old, which is longer than any upload takes.
     fn is_abandoned_upload(&self, path: &str) -> bool {
         let modified = self.backend.modified(path);
         modified.is_ok_and(|time| Timestamp::now().duration_since(time) > SignedDuration::from_hours(24))
@@ -179,8 +179,8 @@ impl RegistryAccess for HetznerProvider {
         self.registry_client.delete_secrets(forest)
     }
 
-    /// Deletes unused binaries and abandoned uploads. After the last forest, also deletes their directories. Failures
-    /// are not fatal.
+    /// Deletes unused binaries and abandoned uploads from the share. After the last forest is torn down, also deletes
+    /// their directories. Failures are not fatal.
     fn delete_unused_artifacts(&self, registry: &Registry, _: &ForestId, files: &[Artifact]) {
         for file in artifacts::unused_artifacts(registry, files) {
             self.remove_share_file(&format!("{SHARE_BIN_DIR}/{}", file.file));

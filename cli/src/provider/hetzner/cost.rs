@@ -11,7 +11,8 @@ use crate::error::CliError;
 use crate::forest::cost::MonthlyCost;
 
 impl HetznerProvider {
-    /// Fetches the resources and their prices. If Storage Boxes cannot be listed, the result covers servers only.
+    /// Fetches the Hetzner project's billed resources and their prices. If Storage Boxes cannot be listed, the result
+    /// covers servers only.
     pub(super) async fn fetch_cost(&self) -> Result<MonthlyCost, CliError> {
         let api = self.api()?;
         let managed_selector = label_selector(&[MANAGED_BY_LABEL]);
@@ -24,7 +25,7 @@ impl HetznerProvider {
     }
 }
 
-/// Adds up the net monthly prices. A resource without a known price is counted but adds no cost.
+/// Adds up the net monthly prices of Hetzner resources. A resource without a known price is counted but adds no cost.
 fn total_cost(
     servers: &[CloudServer],
     types: &[ServerType],

@@ -33,7 +33,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub struct NodeUserData {
     /// User data for cloud-init.
     pub user_data: Secret,
-    /// ID of the node's own Storage Box account, if it has one.
+    /// ID of the node's own Storage Box subaccount, if it has one.
     pub account: Option<u64>,
 }
 
@@ -51,15 +51,15 @@ impl<F: Fn(&NodeId) -> Secret> UserDataSource for F {
 /// An operation that creates the servers for a set of nodes.
 pub struct ServerCreation<'a> {
     pub api: &'a HetznerClient,
-    /// The desired resources.
+    /// The desired Hetzner resources: servers, firewall rules and SSH key.
     pub desired: &'a DesiredServers,
     /// Candidate server types and locations, best first.
     pub offers: &'a [ServerOffer],
-    /// Source of each server's user data.
+    /// Source of each server's cloud-init user data.
     pub user_data_source: &'a dyn UserDataSource,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
-    /// Reads from the registry whether the nodes are still wanted.
+    /// Reads from the registry whether the nodes being created are still members of the forest.
     pub check_membership: &'a dyn Fn() -> Result<MembershipStatus, CliError>,
 }
 
@@ -117,7 +117,7 @@ impl ServerCreation<'_> {
         }
     }
 
-    /// Builds the user data for the servers that these steps create.
+    /// Builds the cloud-init user data for the servers that the given plan steps create.
     async fn build_user_data(
         &self,
         steps: &[CreateStep],
@@ -134,7 +134,8 @@ impl ServerCreation<'_> {
         Ok(user_data)
     }
 
-    /// Deletes the resources that are no longer wanted, and returns the error to report.
+    /// Deletes the Hetzner resources of nodes that another command removed during their creation, and returns the error
+    /// to report.
     async fn roll_back(&self, membership: &MembershipStatus, timeout: Duration) -> CliError {
         let forest_labels = &self.desired.forest_labels;
         let failure = removed_concurrently_error(forest_labels, membership);
@@ -147,8 +148,8 @@ impl ServerCreation<'_> {
         };
         let Err(err) = delete_result else { return failure };
         let message = format!(
-            "{}; failed to delete the resources created for it: {}; delete the resources labelled \
-             instance={} in the Hetzner console",
+            "{}; failed to delete the resources that this command created: {}; delete the resources \
+             labelled instance={} in the Hetzner console",
             failure.message, err.message, forest_labels.instance_id
         );
         CliError::new(failure.reason, message)
@@ -168,8 +169,8 @@ impl ServerCreation<'_> {
         delete_servers(self.api, &servers, timeout).await
     }
 
-    /// Runs the steps concurrently and waits for their actions. Recoverable failures are recorded for the next plan.
-    /// The first unrecoverable failure is returned after all steps have finished.
+    /// Runs server creation steps concurrently and waits for their asynchronous Hetzner actions. Recoverable failures
+    /// are recorded for the next plan. The first unrecoverable failure is returned after all steps have finished.
     async fn run_round(
         &self,
         steps: &[CreateStep],
@@ -301,7 +302,8 @@ impl ServerCreation<'_> {
     }
 }
 
-/// The actions that a step started, and the ID and offer index of the server that it created, if any.
+/// The asynchronous Hetzner actions that a server creation step started, and the ID and offer index of the server that
+/// it created, if any.
 struct StartedStep {
     actions: Vec<ApiAction>,
     server: Option<(u64, usize)>,

@@ -19,7 +19,7 @@ use super::record::HetznerForestRecord;
 use crate::error::CliError;
 use crate::forest::teardown::{NodeOutcome, known_nodes};
 
-/// Poll interval while waiting for a resource to be deleted or released.
+/// Poll interval while waiting for a Hetzner resource to be deleted or released.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Deletes the servers, the firewall and the placement groups of a forest instance.
@@ -91,7 +91,7 @@ pub async fn destroy_forest(
     Ok(known_nodes(registry, record).into_iter().map(|(node, ip)| (node, ip, Ok(()))).collect())
 }
 
-/// Deletes these servers.
+/// Deletes the given Hetzner servers.
 ///
 /// # Errors
 /// Returns the first [`ApiError`] after all deletions have been attempted.

@@ -6,7 +6,7 @@ use super::api::types::{CloudFirewall, CloudServer, PlacementGroup, ResourceLabe
 use super::api::{ApiError, HetznerClient};
 use super::labels::ForestLabels;
 
-/// All resources with the forest's label, and all SSH keys of the project.
+/// All Hetzner resources with the forest's label, and all SSH keys of the project.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CloudInventory {
     pub servers: Vec<CloudServer>,
@@ -17,7 +17,7 @@ pub struct CloudInventory {
 }
 
 impl CloudInventory {
-    /// Fetches the inventory from the API.
+    /// Fetches a forest's cloud resources and the project's SSH keys from the Hetzner API.
     pub async fn fetch(api: &HetznerClient, forest_labels: &ForestLabels) -> Result<Self, ApiError> {
         let selector = forest_labels.forest_selector();
         let (servers, firewalls, placement_groups, ssh_keys) = try_join!(
@@ -29,7 +29,7 @@ impl CloudInventory {
         Ok(Self { servers, firewalls, placement_groups, ssh_keys })
     }
 
-    /// Returns only the resources of this forest instance. All SSH keys are kept.
+    /// Returns only the Hetzner resources of this forest instance. All SSH keys are kept.
     pub fn owned_by(&self, forest_labels: &ForestLabels) -> Self {
         let mut owned = self.clone();
         owned.servers.retain(|server| forest_labels.matches(&server.labels));
@@ -38,7 +38,7 @@ impl CloudInventory {
         owned
     }
 
-    /// Returns the names of the resources that belong to another instance of the forest.
+    /// Returns the names of the Hetzner resources that belong to another forest with the same name.
     pub fn foreign_names(&self, forest_labels: &ForestLabels) -> Vec<String> {
         self.labels_and_names()
             .filter(|(labels, _)| !forest_labels.matches(labels))

@@ -17,12 +17,12 @@ use crate::forest::logs::LogLine;
 use crate::forest::provider::LogQuery;
 use crate::sanitize;
 
-/// Default number of lines per node without `--since`.
+/// Default number of log lines shown per node without `--since`.
 const DEFAULT_TAIL_LINES: &str = "1000";
 /// Maximum number of bytes of ssh's stderr to report.
 const MAX_STDERR_BYTES: u64 = 2000;
 
-/// A line of a node's journal, or the exit result of its ssh process.
+/// A line of a node's systemd journal, or the exit result of its ssh process.
 enum JournalEvent {
     Line(NodeId, String),
     Exited(NodeId, Result<(), String>),

@@ -6,7 +6,7 @@ use forest_core::id::{ForestId, NodeId};
 use super::api::types::{FirewallRule, ResourceLabels};
 use crate::forest::record::node_number;
 
-/// Label on every resource that morpheus manages.
+/// Label on every Hetzner resource that morpheus manages.
 pub const MANAGED_BY_LABEL: (&str, &str) = ("managed-by", "morpheus");
 /// Maximum number of servers in a placement group.
 const MAX_PLACEMENT_GROUP_SIZE: u64 = 10;
@@ -21,7 +21,7 @@ const OPEN_TCP_PORTS: [(&str, &str); 7] = [
     ("8223", "forest-agent health"),
 ];
 
-/// Identifies one instance of a forest in resource labels.
+/// Identifies one instance of a forest in the labels of Hetzner resources.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ForestLabels {
     pub forest: ForestId,
@@ -30,25 +30,25 @@ pub struct ForestLabels {
 }
 
 impl ForestLabels {
-    /// Returns the labels for forest-wide resources.
+    /// Returns the labels for forest-wide Hetzner resources, such as the firewall.
     pub fn labels(&self) -> ResourceLabels {
         let pairs = [MANAGED_BY_LABEL, ("forest", self.forest.as_str()), ("instance", &self.instance_id)];
         pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).into()
     }
 
-    /// Returns the labels for a node's server.
+    /// Returns the labels for a node's Hetzner server.
     pub fn node_labels(&self, node: &NodeId) -> ResourceLabels {
         let mut labels = self.labels();
         labels.insert("node".to_owned(), node.to_string());
         labels
     }
 
-    /// Returns whether a resource with these labels belongs to this forest instance.
+    /// Returns whether a Hetzner resource with the given labels belongs to this forest instance.
     pub fn matches(&self, labels: &ResourceLabels) -> bool {
         self.labels().iter().all(|(key, value)| labels.get(key) == Some(value))
     }
 
-    /// Returns a selector for the resources of every forest with this name, including other instances.
+    /// Returns a label selector for the Hetzner resources of every forest with this name, including other instances.
     pub fn forest_selector(&self) -> String {
         crate::provider::hetzner::api::endpoints::label_selector(&[
             MANAGED_BY_LABEL,
@@ -56,7 +56,7 @@ impl ForestLabels {
         ])
     }
 
-    /// Returns the selector for the current and future servers that the firewall applies to.
+    /// Returns the Hetzner label selector for the current and future servers that the firewall applies to.
     pub fn firewall_selector(&self) -> String {
         crate::provider::hetzner::api::endpoints::label_selector(&[
             ("forest", self.forest.as_str()),

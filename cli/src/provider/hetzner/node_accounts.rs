@@ -25,7 +25,7 @@ use crate::forest::teardown::NodeOutcome;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
-/// Builds the user data for each new machine.
+/// Builds the cloud-init user data for each new machine.
 pub(super) struct UserDataBuilder<'a> {
     pub(super) provider: &'a HetznerProvider,
     pub(super) inputs: UserDataInputs<'a>,
@@ -49,8 +49,8 @@ impl UserDataSource for UserDataBuilder<'_> {
 }
 
 impl HetznerProvider {
-    /// Deletes the accounts that this command left unused. A failure is only logged, because the account is deleted
-    /// with its node later.
+    /// Deletes the Storage Box subaccounts that this command left unused. A failure is only logged, because the account
+    /// is deleted with its node later.
     pub(super) async fn clean_up_unused_accounts(
         &self,
         accounts: &SubaccountManager,
@@ -66,8 +66,8 @@ impl HetznerProvider {
         }
     }
 
-    /// Deletes the accounts of the nodes for which `is_gone` returns true. A failure to list Storage Boxes is only
-    /// logged if the servers' labels show that no node has an account.
+    /// Deletes the Storage Box subaccounts of the nodes for which `is_gone` returns true. A failure to list Storage
+    /// Boxes is only logged if the servers' labels show that no node has an account.
     pub(super) async fn delete_node_accounts(
         &self,
         forest_labels: &ForestLabels,
@@ -144,7 +144,7 @@ impl HetznerProvider {
         Ok(())
     }
 
-    /// Records the account's ID in a label on the node's server.
+    /// Records the ID of a node's Storage Box subaccount in a label on the node's server.
     async fn label_server_with_account(
         &self,
         forest_labels: &ForestLabels,

@@ -14,9 +14,10 @@ use super::api::{ApiError, HetznerClient};
 use crate::config::MachineConfig;
 use crate::error::CliError;
 
-/// Minimum cores and GB of memory if no type is configured. The cheapest type that meets them is preferred.
+/// Minimum cores and GB of memory if no Hetzner server type is configured. The cheapest type that meets them is
+/// preferred.
 const MIN_CORES_AND_MEMORY_GB: (u32, f64) = (2, 4.0);
-/// Number of the cheapest types to try.
+/// Number of the cheapest Hetzner server types to try if none is configured.
 const MAX_DEFAULT_TYPES: usize = 3;
 
 /// A server type in a location where it can be ordered.
@@ -24,30 +25,30 @@ const MAX_DEFAULT_TYPES: usize = 3;
 pub struct ServerOffer {
     pub server_type: String,
     pub location: String,
-    /// `x86` or `arm`.
+    /// CPU architecture of the server type: `x86` or `arm`.
     pub architecture: String,
     pub image_id: u64,
-    /// Price per hour.
+    /// Price of the server per hour.
     pub hourly: PriceAmount,
-    /// Maximum price per month.
+    /// Maximum price of the server per month.
     pub monthly: PriceAmount,
-    /// Availability as reported by the API, if known.
+    /// Whether the Hetzner API reports the server type as available in the location, if known.
     pub reported_available: Option<bool>,
 }
 
-/// The API's catalogue of server types, locations and images.
+/// The Hetzner API's catalogue of server types, locations and images.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ServerCatalogue {
     pub types: Vec<ServerType>,
     pub locations: Vec<DatacenterLocation>,
-    /// The images with the configured name.
+    /// The Hetzner OS images with the configured name.
     pub images: Vec<OsImage>,
-    /// Currency of the prices.
+    /// Currency of Hetzner's server prices.
     pub currency: String,
 }
 
 impl ServerCatalogue {
-    /// Fetches the catalogue.
+    /// Fetches Hetzner's catalogue of server types, locations and OS images.
     pub async fn fetch(api: &HetznerClient, image: &str) -> Result<Self, ApiError> {
         let (types, locations, images, currency) =
             try_join!(api.server_types(), api.locations(), api.images(image), api.currency())?;
@@ -55,7 +56,7 @@ impl ServerCatalogue {
     }
 }
 
-/// Returns the offers for `config`, best first. The list is never empty.
+/// Returns the pairs of Hetzner server type and location that suit `config`, best first. The list is never empty.
 ///
 /// # Errors
 /// Returns a [`CliError`] that names the configuration value that matches nothing, and suggests alternatives.
@@ -86,7 +87,7 @@ pub fn rank_offers(
     Ok(offers)
 }
 
-/// Returns the preferred location, followed by the others in its network zone.
+/// Returns the preferred Hetzner location, followed by the others in its network zone.
 fn candidate_locations<'a>(
     config: &MachineConfig,
     catalogue: &'a ServerCatalogue,
@@ -104,7 +105,8 @@ fn candidate_locations<'a>(
     Ok(std::iter::once(preferred.name.as_str()).chain(others).collect())
 }
 
-/// Returns the preferred type followed by the fallback types, omitting retired ones. The list is never empty.
+/// Returns the preferred Hetzner server type followed by the fallback types, omitting retired ones. The list is never
+/// empty.
 fn candidate_types<'a>(
     config: &MachineConfig,
     catalogue: &'a ServerCatalogue,
@@ -133,7 +135,7 @@ fn candidate_types<'a>(
     Ok(candidates)
 }
 
-/// Returns the cheapest x86 types that are large enough.
+/// Returns the cheapest x86 server types that have enough cores and memory for a node.
 fn cheapest_types<'a>(
     config: &MachineConfig,
     catalogue: &'a ServerCatalogue,
@@ -166,7 +168,7 @@ fn cheapest_types<'a>(
     Ok(candidates.into_iter().take(MAX_DEFAULT_TYPES).map(|(_, server_type)| server_type).collect())
 }
 
-/// Returns the offer for a type in a location, if the type is offered there.
+/// Returns the offer for a Hetzner server type in a location, if the type is offered there.
 fn offer_in_location(
     server_type: &ServerType,
     location_name: &str,
@@ -205,7 +207,7 @@ fn find_image_id(
     })
 }
 
-/// Returns whether a deprecated type can no longer be ordered at `now`.
+/// Returns whether a deprecated Hetzner server type can no longer be ordered at `now`.
 pub fn is_retired(deprecation: Option<&DeprecationNotice>, now: Timestamp) -> bool {
     let end = deprecation.and_then(|notice| notice.unavailable_after.parse::<Timestamp>().ok());
     end.is_some_and(|end| end <= now)

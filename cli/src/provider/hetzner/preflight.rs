@@ -26,13 +26,13 @@ use crate::forest::server_download::ServerDownloader;
 use crate::sanitize;
 use crate::ui::pluralize;
 
-/// Results of the preflight checks.
+/// Results of the checks that run before Hetzner servers are created.
 pub struct HetznerPreflight {
     /// Candidate server types and locations, best first.
     pub offers: Vec<ServerOffer>,
-    /// Currency of their prices.
+    /// Currency of the prices of the candidate server types.
     pub currency: String,
-    /// SSH key that may log in.
+    /// SSH key that may log in to the new servers.
     pub key: SshPublicKey,
     /// Binaries for the new nodes. None of them is trusted on the basis of the registry alone.
     pub binaries: Binaries,
@@ -42,7 +42,7 @@ pub struct HetznerPreflight {
     pub binary_set: Option<BinarySet>,
     /// Manager of the per-node Storage Box accounts, or `None` if the nodes use the configured account.
     pub accounts: Option<SubaccountManager>,
-    /// Notes for the operator.
+    /// Notes for the operator from the checks that run before servers are created.
     pub notes: Vec<String>,
 }
 
@@ -109,7 +109,7 @@ impl HetznerProvider {
         })
     }
 
-    /// Returns the warning that all nodes will share the configured account.
+    /// Returns the warning that all nodes will share the configured Storage Box account.
     fn shared_account_warning(&self) -> String {
         let username = &self.share.username;
         format!(
@@ -170,7 +170,7 @@ impl HetznerProvider {
         Ok(true)
     }
 
-    /// Checks that no unrelated server in the project has the name of one of these nodes.
+    /// Checks that no unrelated server in the Hetzner project has the name of one of the given nodes.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the conflicting server.
@@ -196,7 +196,7 @@ impl HetznerProvider {
     }
 }
 
-/// Returns whether the offer has this architecture, given as a target name such as `x86_64`.
+/// Returns whether an offered server type has this CPU architecture, given as a target name such as `x86_64`.
 fn has_architecture(offer: &ServerOffer, architecture: &str) -> bool {
     CpuArchitecture::from_api_name(&offer.architecture).is_some_and(|offered| offered.name() == architecture)
 }

@@ -15,7 +15,7 @@ use crate::error::CliError;
 use crate::ui::pluralize;
 use crate::ui::table::render_table;
 
-/// Returns the preview as JSON and as text.
+/// Returns the dry-run preview of a Hetzner forest as JSON and as text.
 pub(super) fn render(
     provider: &HetznerProvider,
     record: &HetznerForestRecord,
@@ -94,7 +94,7 @@ fn render_text(
         })
         .collect();
     if !alternatives.is_empty() {
-        text.push_str(&format!("\nalternatives if sold out: {}", alternatives.join(", ")));
+        text.push_str(&format!("\nalternative server types if sold out: {}", alternatives.join(", ")));
     }
     if let Some(binary_set) = &preflight.binary_set {
         for binary in binary_set.all() {
@@ -144,7 +144,7 @@ fn multiply_price(price: &PriceAmount, count: usize) -> PriceAmount {
     PriceAmount { net: multiply(&price.net), gross: multiply(&price.gross) }
 }
 
-/// Rounds a price to four decimals. The API returns ten.
+/// Rounds a price to four decimals. The Hetzner API returns ten.
 fn round_price(text: &str) -> String {
     text.parse::<f64>().map_or_else(|_| text.to_owned(), |price| format!("{price:.4}"))
 }

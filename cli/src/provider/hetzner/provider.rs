@@ -48,7 +48,7 @@ use crate::ui::progress::ProgressReporter;
 
 /// Timeout for creating servers. `--timeout` applies only to the phases after that.
 const SERVER_CREATE_TIMEOUT: Duration = Duration::from_secs(900);
-/// Timeout for the cost query.
+/// Timeout for fetching the project's monthly cost from the Hetzner API.
 const COST_QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for deleting servers.
 pub(super) const SERVER_DELETE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -58,9 +58,9 @@ impl Provider for HetznerProvider {
     type Preflight = HetznerPreflight;
     type UpgradeBinaries = HetznerUpgrade;
 
-    /// Allows time for new machines to boot, download their binaries and join one at a time.
+    /// Provisioning timeout, long enough for new machines to boot, download their binaries and join one at a time.
     const PROVISION_TIMEOUT: Duration = Duration::from_secs(900);
-    /// Allows time to download binaries, drain clients and restart a server.
+    /// Timeout for restarting a node, long enough to download binaries, drain clients and restart a server.
     const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
 
     fn http(&self) -> &ProbeClient {
@@ -82,7 +82,8 @@ impl Provider for HetznerProvider {
         format!("the servers already created for {forest} keep running and are billed")
     }
 
-    /// Returns a resume command without the binary options, because the binaries are stored on the share.
+    /// Returns the command line that resumes an interrupted command. It omits the binary options, because the binaries
+    /// are stored on the share.
     fn resume_command(_: String, cli_args: &str) -> String {
         format!("morpheus plant cloud {cli_args}")
     }
@@ -95,8 +96,8 @@ impl Provider for HetznerProvider {
         Ok(None)
     }
 
-    /// Locates nodes from the registry and, if it is available, the API's server list. Addresses from the API take
-    /// precedence over those that nodes report.
+    /// Locates nodes from the registry and, if it is available, the Hetzner API's server list. Addresses from the API
+    /// take precedence over those that nodes report.
     async fn locate(&self, registry: &Registry, record: &HetznerForestRecord) -> LocatedNodes {
         let servers = self.list_servers(record).await;
         let forest_labels = record.forest_labels();
@@ -340,7 +341,7 @@ impl Provider for HetznerProvider {
         let name = record.id.as_str();
         progress.set_status(name, "deleting servers, firewall, registry entries and secrets");
         let outcomes = self.destroy_servers_and_accounts(registry, record).await;
-        progress.finish(name, if outcomes.is_ok() { "removed" } else { "not fully removed" });
+        progress.finish(name, if outcomes.is_ok() { "removed" } else { "forest not fully removed" });
         outcomes
     }
 
@@ -399,7 +400,7 @@ impl Provider for HetznerProvider {
                     Ok(None)
                 });
                 if let Err(err) = cleanup {
-                    tracing::warn!(%err, "failed to remove the refused binaries from the share");
+                    tracing::warn!(%err, "failed to remove the binaries of a rejected upgrade from the share");
                 }
                 return Err(refusal);
             }

@@ -6,7 +6,7 @@ use forest_core::registry::Registry;
 use super::labels::ForestLabels;
 use crate::forest::{artifacts, record};
 
-/// Provider name in the records of Hetzner forests.
+/// Provider name in the registry records of Hetzner forests.
 pub const PROVIDER_NAME: &str = "hetzner";
 
 /// Desired state of a cloud forest.
@@ -18,7 +18,7 @@ pub fn find_record(registry: &Registry, forest: &ForestId) -> Option<HetznerFore
 }
 
 impl HetznerForestRecord {
-    /// Returns the identity that labels all of the forest's resources.
+    /// Returns the forest name and instance ID that label all of the forest's Hetzner resources.
     pub fn forest_labels(&self) -> ForestLabels {
         ForestLabels { forest: self.id.clone(), instance_id: self.provisioning_id.clone() }
     }
@@ -28,13 +28,13 @@ impl HetznerForestRecord {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MembershipStatus {
     AllMembers,
-    /// These nodes are no longer members.
+    /// Another command removed the listed nodes from the forest while their servers were being created.
     NodesRemoved(Vec<NodeId>),
     /// The forest instance is gone or is being torn down.
     ForestRemoved,
 }
 
-/// Checks whether these nodes are still members of the forest instance.
+/// Checks whether the given nodes are still members of the forest instance.
 pub fn membership_status(
     registry: &Registry,
     forest_labels: &ForestLabels,

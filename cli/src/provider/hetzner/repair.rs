@@ -19,20 +19,21 @@ use crate::forest::probe::{ProbeTarget, has_ipv6};
 use crate::forest::record::{RecordWriter, tombstone_and_remove_entries};
 use crate::ui::{Ui, pluralize};
 
-/// Drift between members, servers and registry entries.
+/// Mismatches between a forest's member list, its Hetzner servers and its registry entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ForestDrift {
-    /// Members without a server.
+    /// Forest members without a Hetzner server.
     pub missing_servers: Vec<NodeId>,
-    /// (ID, name) pairs of servers whose nodes are not members.
+    /// (ID, name) pairs of Hetzner servers whose nodes are not members of the forest.
     pub orphan_servers: Vec<(u64, String)>,
-    /// Nodes that have a registry entry but are not members.
+    /// Nodes that have a registry entry but are not members of the forest.
     pub orphan_entries: Vec<NodeId>,
 }
 
 impl ForestDrift {
-    /// Detects drift. `before` and `after` are the servers listed before and after the registry was read. A node is
-    /// always recorded before its server is created, so a server that another command is creating is not reported.
+    /// Detects mismatches between a forest's members, Hetzner servers and registry entries. `before` and `after` are
+    /// the servers listed before and after the registry was read. A node is always recorded before its server is
+    /// created, so a server that another command is creating is not reported.
     pub fn detect(
         registry: &Registry,
         record: &HetznerForestRecord,
@@ -101,8 +102,8 @@ impl HetznerProvider {
         Ok(drift.missing_servers)
     }
 
-    /// Deletes the accounts of nodes that are not members. A node is always recorded before its account is created, so
-    /// an account is orphaned if a registry read after the listing has no such member.
+    /// Deletes the Storage Box subaccounts of nodes that are not members. A node is always recorded before its account
+    /// is created, so an account is orphaned if a registry read after the listing has no such member.
     async fn delete_orphan_accounts(
         &self,
         record: &HetznerForestRecord,
@@ -180,7 +181,7 @@ mod tests {
         "grove".parse().unwrap()
     }
 
-    /// Returns a writer whose process does not exist on this host.
+    /// Returns a registry writer identity whose process does not exist on this host.
     fn exited_writer() -> RecordWriter {
         RecordWriter {
             owner: ProcessIdentity { pid: 0x3fff_fff0, ..ProcessIdentity::current("morpheus") },

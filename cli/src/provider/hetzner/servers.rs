@@ -17,26 +17,26 @@ use crate::error::CliError;
 use crate::forest::provider::RegistryAccess;
 use crate::ui::progress::ProgressReporter;
 
-/// Template for new servers.
+/// Settings shared by all of a forest's new Hetzner servers.
 pub struct ServerTemplate<'a> {
     /// Candidate server types and locations, best first.
     pub offers: &'a [ServerOffer],
-    /// SSH key that may log in.
+    /// SSH key that may log in to the new servers.
     pub key: Option<SshPublicKey>,
-    /// Source of each server's user data.
+    /// Source of each server's cloud-init user data.
     pub user_data_source: &'a dyn UserDataSource,
     /// Whether servers get an IPv4 address in addition to IPv6.
     pub ipv4: bool,
 }
 
-/// Access to the Cloud API and the registry.
+/// The Hetzner Cloud API and registry clients that are used to create a forest's servers.
 pub struct ServerProvisioner<'a> {
     pub api: &'a HetznerClient,
     pub registry_access: &'a dyn RegistryAccess,
 }
 
 impl ServerProvisioner<'_> {
-    /// Creates the missing servers of these nodes.
+    /// Creates the missing Hetzner servers of the given nodes.
     ///
     /// # Errors
     /// Returns a [`CliError`] if creation fails. The resources created so far remain, and the next command resumes from

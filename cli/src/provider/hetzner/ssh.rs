@@ -20,7 +20,7 @@ use crate::shell_quote;
 /// Path of the agent binary on a node.
 pub const REMOTE_AGENT_PATH: &str = "/usr/local/bin/forest-agent";
 
-/// Login user. Hetzner's images have no other.
+/// SSH login user. Hetzner's images have no other.
 const LOGIN_USER: &str = "root";
 
 /// Options that the user's SSH configuration cannot override, because ssh uses the first value it finds and reads the
@@ -54,7 +54,7 @@ pub struct CloudSshClient {
 }
 
 impl CloudSshClient {
-    /// Creates the settings for the nodes of one forest instance.
+    /// Creates the SSH settings for the nodes of one forest instance.
     ///
     /// # Errors
     /// Returns a [`CliError`] if ssh is not installed or the directory for host keys cannot be created.

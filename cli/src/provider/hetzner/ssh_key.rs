@@ -10,12 +10,12 @@ use crate::config::MachineConfig;
 use crate::environment::Environment;
 use crate::error::CliError;
 
-/// Default key paths, relative to the home directory.
+/// Default paths of the SSH public key, relative to the home directory.
 const DEFAULT_KEY_PATHS: [&str; 3] = [".ssh/id_ed25519.pub", ".ssh/id_ecdsa.pub", ".ssh/id_rsa.pub"];
 /// Maximum size of a public key file, in bytes.
 const MAX_KEY_FILE_BYTES: u64 = 16_384;
 
-/// Returns the configured key, or else the first default key that exists. Returns `None` if there is none.
+/// Returns the configured SSH public key, or else the first default key that exists. Returns `None` if there is none.
 ///
 /// # Errors
 /// Returns a [`CliError`] if the file cannot be read or does not contain a public key.
@@ -34,15 +34,15 @@ pub fn find_public_key(machine: &MachineConfig, env: &Environment) -> Result<Opt
 
 fn read_public_key(path: &Path) -> Result<String, CliError> {
     let invalid = |problem: &str| {
-        let message = format!("machine.ssh.key_path: {} {problem}", path.display());
+        let message = format!("machine.ssh.key_path: {}: {problem}", path.display());
         CliError::new(Reason::ConfigInvalid, message)
     };
-    let file = std::fs::File::open(path).map_err(|err| invalid(&format!("cannot be read: {err}")))?;
+    let file = std::fs::File::open(path).map_err(|err| invalid(&format!("the SSH key file cannot be read: {err}")))?;
     let mut text = String::new();
     let read_result = file.take(MAX_KEY_FILE_BYTES).read_to_string(&mut text);
-    read_result.map_err(|err| invalid(&format!("is not a public key: {err}")))?;
+    read_result.map_err(|err| invalid(&format!("the file is not a public key: {err}")))?;
     if text.starts_with("-----BEGIN") {
-        return Err(invalid("is a private key; use the matching .pub file"));
+        return Err(invalid("the file is a private key; use the matching .pub file"));
     }
     let line = text.trim();
     let mut fields = line.split_whitespace();
@@ -51,12 +51,12 @@ fn read_public_key(path: &Path) -> Result<String, CliError> {
     match fields.next() {
         Some(_) if is_known_type && !line.contains('\n') => Ok(line.to_owned()),
         _ => Err(invalid(
-            "is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…",
+            "the file is not a public key: expected one line that starts with ssh-ed25519, ssh-rsa or ecdsa-…",
         )),
     }
 }
 
-/// Derives the key's name in the project from its comment, or else from the user name.
+/// Derives an SSH key's name in the Hetzner project from its comment, or else from the user name.
 fn derive_key_name(key: &str, env: &Environment) -> String {
     let comment = key.split_whitespace().nth(2).or(env.get("USER")).unwrap_or("cli");
     let sanitized: String =

@@ -15,36 +15,36 @@ use super::offers::is_retired;
 use crate::error::CliError;
 use crate::ui::Ui;
 
-/// Name of the box that morpheus orders.
+/// Name of the Storage Box that morpheus orders.
 const DEFAULT_BOX_NAME: &str = "morpheus";
-/// Timeout for an action on a box, longer than any observed duration.
+/// Timeout for an asynchronous action on a Storage Box, longer than any observed duration.
 const BOX_ACTION_TIMEOUT: Duration = Duration::from_secs(900);
 
-/// The desired Storage Box.
+/// The Hetzner Storage Box to use for the share: an existing one, or a new one in a given location.
 pub struct DesiredStorageBox<'a> {
-    /// Name or user name of an existing box to use.
+    /// Name or user name of an existing Storage Box to use.
     pub existing_name: Option<&'a str>,
-    /// Location for a new box.
+    /// Hetzner location for a new Storage Box.
     pub location: &'a str,
 }
 
-/// The next step towards a usable box.
+/// The next step towards a usable Storage Box.
 #[derive(Debug, Clone, PartialEq)]
 enum StorageBoxStep {
-    /// Order the cheapest type.
+    /// Order the cheapest type of Storage Box.
     Order { box_type: String, price: String },
-    /// Wait, because the box is still being created or has no host name yet.
+    /// Wait, because the Storage Box is still being created or has no host name yet.
     Wait(u64),
-    /// Enable the required access settings. `prompt` holds the confirmation prompt for a box that morpheus did not
-    /// create.
+    /// Enable the required Storage Box access settings. `prompt` holds the confirmation prompt for a box that morpheus
+    /// did not create.
     EnableAccess { id: u64, prompt: Option<String> },
-    /// Enable deletion protection.
+    /// Enable deletion protection on the Storage Box.
     EnableDeleteProtection(u64),
-    /// The box is ready.
+    /// The Storage Box is ready for use.
     Ready(Box<StorageBox>),
 }
 
-/// Chooses the next step from the API's listings. The function is pure.
+/// Chooses the next step towards a usable Storage Box from the Hetzner API's listings. The function is pure.
 fn next_step(
     desired: &DesiredStorageBox<'_>,
     boxes: &[StorageBox],
@@ -116,15 +116,15 @@ fn order_cheapest(
 fn unknown_box_error(name: &str, boxes: &[StorageBox]) -> CliError {
     let known_names: Vec<&str> = boxes.iter().map(|storage_box| storage_box.name.as_str()).collect();
     let known_names =
-        if known_names.is_empty() { "the project has none".to_owned() } else { known_names.join(", ") };
+        if known_names.is_empty() { "the project has no Storage Boxes".to_owned() } else { known_names.join(", ") };
     CliError::new(
         Reason::Usage,
         format!("no Storage Box named {}; known: {known_names}", name.escape_default()),
     )
 }
 
-/// Returns a usable box, ordering or configuring it as needed. `before_order` is called before an order. The main
-/// account's password is discarded, because the token's owner can reset it in the Hetzner console.
+/// Returns a usable Storage Box, ordering or configuring it as needed. `before_order` is called before an order. The
+/// main account's password is discarded, because the token's owner can reset it in the Hetzner console.
 ///
 /// # Errors
 /// Returns a [`CliError`] if a request fails or the operator declines.
@@ -175,7 +175,7 @@ pub async fn ensure_storage_box(
     }
 }
 
-/// Returns the required access settings that are disabled on the account `username` or on its box. With `fix`,
+/// Returns the required access settings that are disabled on the account `username` or on its Storage Box. With `fix`,
 /// enables them and returns an empty list. Returns `None` if the project has no such box.
 pub async fn check_access_settings(
     api: &StorageBoxClient,

@@ -20,7 +20,7 @@ pub const MASK: &str = "********";
 /// Mount point of the share on nodes.
 const MOUNTPOINT: &str = "/mnt/forest";
 
-/// Inputs to the user data that all nodes of a forest have in common.
+/// Inputs to the cloud-init user data that all nodes of a forest have in common.
 pub struct UserDataInputs<'a> {
     /// ID of the forest.
     pub forest: &'a ForestId,
@@ -28,7 +28,7 @@ pub struct UserDataInputs<'a> {
     pub binaries: &'a Binaries,
     /// Launch options of the engines.
     pub launch_options: &'a LaunchOptions,
-    /// Access policy for the engines' monitoring port.
+    /// Access policy for the engines' NATS monitoring port.
     pub monitoring: MonitoringAccess,
 }
 
@@ -88,7 +88,7 @@ fn mounted_bin_dir() -> String {
 fn download_with_digest(url: Url, binary: &Artifact) -> Result<DownloadSource, CliError> {
     let sha256 = binary.sha256.parse();
     let sha256 = sha256
-        .map_err(|err: ParseSha256Error| user_data_error(&format!("the digest of {} {err}", binary.file)))?;
+        .map_err(|err: ParseSha256Error| user_data_error(&format!("invalid SHA-256 digest for {}: {err}", binary.file)))?;
     Ok(DownloadSource { url, sha256 })
 }
 

@@ -129,7 +129,7 @@ fn find_agent_binary(args: &args::BinaryArgs, env: &Environment) -> Result<PathB
     })
 }
 
-/// Resolves an explicitly specified executable. `option` is the option or key that specified it.
+/// Resolves the path of an executable that the operator specified. `option` is the option or key that specified it.
 pub fn resolve_executable(path: &Path, option: &str) -> Result<PathBuf, CliError> {
     let absolute = std::path::absolute(path).map_err(|err| CliError::local_io("find", path, &err))?;
     if is_executable(&absolute) {

@@ -22,8 +22,8 @@ use crate::error::CliError;
 use crate::forest::{agent_exec, fetch, upgrade_check};
 use crate::ui::progress::ProgressReporter;
 
-/// Returns the path of the forest's copy of `source`. The path is derived from the file's device, inode, size and
-/// modification time, so each build gets its own.
+/// Returns the path of a local forest's own copy of the binary `source`. The path is derived from the file's device,
+/// inode, size and modification time, so each build gets its own.
 fn cache_path(layout: &LocalLayout, forest: &ForestId, source: &Path) -> Result<PathBuf, CliError> {
     let cache_dir = layout.binaries_dir(forest);
     if source.starts_with(&cache_dir) {
@@ -36,7 +36,8 @@ fn cache_path(layout: &LocalLayout, forest: &ForestId, source: &Path) -> Result<
     Ok(cache_dir.join(Sha256::digest(identity).hex_prefix(6)).join(source.file_name().unwrap_or_default()))
 }
 
-/// Maps the paths of the binaries that are local files. An engine that each node downloads is left unchanged.
+/// Applies a function to the paths of a forest's binaries that are local files. An engine that each node downloads is
+/// left unchanged.
 fn map_binary_paths(
     binaries: &LocalBinaries,
     mut map_path: impl FnMut(&Path) -> Result<PathBuf, CliError>,
@@ -48,7 +49,7 @@ fn map_binary_paths(
     Ok(LocalBinaries { agent: map_path(&binaries.agent)?, binary, ..binaries.clone() })
 }
 
-/// Returns `binaries` with the paths that the copies will have, without copying anything.
+/// Returns `binaries` with the paths that the local forest's own copies will have, without copying anything.
 pub fn planned_paths(
     layout: &LocalLayout,
     forest: &ForestId,
@@ -92,7 +93,7 @@ fn link_or_copy(layout: &LocalLayout, source: &Path, target: &Path) -> io::Resul
     File::open(dir)?.sync_all()
 }
 
-/// Finds another forest's copy of the same file.
+/// Finds another local forest's cached copy of a binary.
 fn find_in_other_forest(layout: &LocalLayout, target: &Path) -> Option<PathBuf> {
     let name = target.file_name()?;
     let digest = target.parent()?.file_name()?;
@@ -101,7 +102,7 @@ fn find_in_other_forest(layout: &LocalLayout, target: &Path) -> Option<PathBuf> 
     ids.map(|id| layout.binaries_dir(&id).join(digest).join(name)).find(|path| path.is_file())
 }
 
-/// Removes the copies that the forest no longer runs. Failures are only logged.
+/// Removes the cached binaries that a local forest no longer runs. Failures are only logged.
 pub fn remove_unused(layout: &LocalLayout, forest: &ForestId, binaries: &LocalBinaries) {
     let cache_dir = layout.binaries_dir(forest);
     let is_in_use = |dir: &Path| {

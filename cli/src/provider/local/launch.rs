@@ -15,7 +15,7 @@ use super::layout::NodeDir;
 use crate::error::CliError;
 use crate::forest::launch_options::LaunchOptions;
 
-/// Variables that the agent must not inherit, because they would point it to a service manager or another
+/// Environment variables that the agent must not inherit, because they would point it to a service manager or another
 /// configuration.
 const EXCLUDED_ENV_VARS: [&str; 4] =
     ["JOURNAL_STREAM", "NOTIFY_SOCKET", "WATCHDOG_USEC", "FOREST_AGENT_CONFIG"];

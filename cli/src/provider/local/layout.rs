@@ -10,12 +10,12 @@ use forest_core::registry::{Registry, SharedDocument as _};
 pub struct LocalLayout(PathBuf);
 
 impl LocalLayout {
-    /// Creates the layout under `root`.
+    /// Creates the directory layout of local forests under `root`.
     pub fn new(root: PathBuf) -> Self {
         Self(root)
     }
 
-    /// Returns the root directory, which contains the registry.
+    /// Returns the root directory of the local forests, which contains the registry.
     pub fn root(&self) -> &Path {
         &self.0
     }
@@ -54,12 +54,12 @@ impl LocalLayout {
         files.filter_map(|file| Registry::parse(&std::fs::read(file).ok()?).ok()).collect()
     }
 
-    /// Returns the directory of the forest's binaries. Its name is not a valid node ID.
+    /// Returns the directory of the forest's binaries. Its name cannot collide with a node's directory.
     pub fn binaries_dir(&self, forest: &ForestId) -> PathBuf {
         self.forest(forest).join(".binaries")
     }
 
-    /// Returns the directory of the files for the forest's engines. Its name is not a valid node ID.
+    /// Returns the directory of the files for the forest's engines. Its name cannot collide with a node's directory.
     pub fn engine_files_dir(&self, forest: &ForestId) -> PathBuf {
         self.forest(forest).join(".engine-files")
     }
@@ -70,7 +70,7 @@ impl LocalLayout {
     }
 }
 
-/// The directory of one node.
+/// The directory of one node of a local forest.
 #[derive(Debug, Clone)]
 pub struct NodeDir(PathBuf);
 

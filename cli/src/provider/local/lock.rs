@@ -7,7 +7,8 @@ use forest_core::registry::{InstanceLock, InstanceLockError};
 use super::layout::LocalLayout;
 use crate::error::{CliError, format_error_chain};
 
-/// Acquires the lock of `forest`. It is held until it is dropped or the process exits.
+/// Acquires the lock that admits one command at a time to the local forest `forest`. It is held until it is dropped or
+/// the process exits.
 ///
 /// # Errors
 /// Returns a [`CliError`] that names the process holding the lock, or the I/O error.
@@ -30,7 +31,7 @@ pub fn acquire(layout: &LocalLayout, forest: &ForestId) -> Result<InstanceLock, 
     }
 }
 
-/// Removes the lock file. The caller must hold the lock.
+/// Removes a local forest's lock file. The caller must hold the lock.
 pub fn remove(layout: &LocalLayout, forest: &ForestId) -> Result<(), CliError> {
     let path = layout.lock(forest);
     std::fs::remove_file(&path).map_err(|err| CliError::local_io("remove", &path, &err))

@@ -18,7 +18,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of bytes read from a log at once. If there are more, only the end is read.
 const MAX_READ_BYTES: u64 = 16 << 20;
 
-/// Source name of the agent's own log.
+/// Name that labels the lines of the agent's own log.
 const AGENT_SOURCE_NAME: &str = "agent";
 
 /// Reader for the logs of a set of nodes, with its position in each file.
@@ -33,9 +33,9 @@ struct LogFileCursor {
     node: NodeId,
     name: String,
     offset: u64,
-    /// Incomplete last line of the file.
+    /// Incomplete last line of a log file that is being followed.
     partial_line: String,
-    /// Timestamp of the last line that had one. Lines without a timestamp inherit it.
+    /// Timestamp of the last log line that had one. Lines without a timestamp inherit it.
     last_timestamp: Option<Timestamp>,
 }
 
@@ -60,7 +60,7 @@ impl LocalProvider {
 }
 
 impl LocalLogReader {
-    /// Returns the lines written since the previous call, in time order. Unreadable logs are skipped.
+    /// Returns the log lines written since the previous call, in time order. Unreadable logs are skipped.
     pub fn read_new_lines(&mut self) -> Vec<LogLine> {
         self.discover_log_files();
         let mut lines = Vec::new();
@@ -79,7 +79,7 @@ impl LocalLogReader {
         lines
     }
 
-    /// Sleeps for one poll interval.
+    /// Sleeps for one interval between polls of the log files.
     pub async fn wait_poll_interval(&self) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -133,7 +133,7 @@ fn is_forwarded_child_line(line: &str) -> bool {
     child_field.is_some_and(|(_, name)| is_child_name(name))
 }
 
-/// Reads from the last position. A log that has shrunk was truncated and is read from its start.
+/// Reads a log file from where the previous read ended. A log that has shrunk was truncated and is read from its start.
 fn read_from_offset(path: &Path, source: &mut LogFileCursor) -> io::Result<String> {
     let mut file = File::open(path)?;
     let length = file.metadata()?.len();

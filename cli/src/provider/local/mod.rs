@@ -44,7 +44,7 @@ const AGENT_RESTART_TIMEOUT: Duration = Duration::from_secs(90);
 /// Desired state of a local forest.
 pub type LocalForestRecord = record::ForestRecord<LocalBinaries>;
 
-/// The local provider: its directory layout, registry and clients.
+/// The provider that runs forests on this host: its directory layout, registry and clients.
 pub struct LocalProvider {
     /// Directory layout of local forests.
     pub layout: LocalLayout,
@@ -56,7 +56,7 @@ pub struct LocalProvider {
 }
 
 impl LocalProvider {
-    /// Opens the local provider.
+    /// Opens the provider that runs forests on this host.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the OS is not Linux, no home directory is known, or the state directory cannot be
@@ -82,7 +82,7 @@ impl LocalProvider {
         Self { engine, ..self }
     }
 
-    /// Lists the forest's nodes that have a directory.
+    /// Lists a local forest's nodes that have a directory on this host.
     pub fn nodes_with_directory(&self, forest: &ForestId) -> Vec<NodeId> {
         let Ok(entries) = std::fs::read_dir(self.layout.forest(forest)) else {
             return Vec::new();
@@ -125,8 +125,8 @@ impl LocalProvider {
         Err(CliError::new(Reason::NameTaken, message))
     }
 
-    /// Picks an unused loopback network. The search is seeded from the forest's name and the state directory, so a dry
-    /// run predicts the result.
+    /// Picks an unused loopback network for a local forest. The search is seeded from the forest's name and the state
+    /// directory, so a dry run predicts the result.
     fn choose_network(&self, registry: &Registry, forest: &ForestId) -> Result<LoopbackNetwork, CliError> {
         let taken: BTreeSet<LoopbackNetwork> = LocalForestRecord::all(registry)
             .filter_map(|record| record.network)
@@ -242,7 +242,7 @@ impl LocalProvider {
     }
 }
 
-/// Returns the address at which a node is queried.
+/// Returns the address at which a local node's health is queried.
 fn probe_target(record: &LocalForestRecord, node: &NodeId) -> Result<ProbeTarget, CliError> {
     let ip = record.address(node).ok_or_else(|| {
         CliError::new(

@@ -77,7 +77,7 @@ fn engine_files(
 ) -> Result<Vec<EngineFileEntry>, CliError> {
     let file = |engine_file: &EngineFile| {
         let sha256 = engine_file.artifact.sha256.parse().map_err(|err: ParseSha256Error| {
-            CliError::new(Reason::LocalState, format!("the digest of {} {err}", engine_file.path))
+            CliError::new(Reason::LocalState, format!("invalid SHA-256 digest for {}: {err}", engine_file.path))
         })?;
         Ok(EngineFileEntry {
             path: engine_file.path.clone().into(),

@@ -125,7 +125,7 @@ impl ProcessHandle {
         self.pid
     }
 
-    /// Sends SIGTERM.
+    /// Sends SIGTERM to the process.
     ///
     /// # Errors
     /// Fails if the kernel rejects the signal. A process that has already exited is not an error.
@@ -149,7 +149,7 @@ impl ProcessHandle {
         command_line(self.pid).split(|byte| *byte == 0).next() == Some(path.as_os_str().as_bytes())
     }
 
-    /// Sends SIGKILL.
+    /// Sends SIGKILL to the process.
     pub fn kill(&self) -> io::Result<()> {
         self.signal(Signal::KILL)
     }

@@ -85,7 +85,8 @@ impl Provider for LocalProvider {
         format!("the nodes already started for forest {forest} keep running")
     }
 
-    /// Returns the command as typed, because it may specify binaries by path.
+    /// Returns the command line that resumes an interrupted command. It is unchanged, because it may specify binaries
+    /// by path.
     fn resume_command(command_line: String, _: &str) -> String {
         command_line
     }
@@ -438,7 +439,7 @@ impl LocalProvider {
         Ok(())
     }
 
-    /// Copies these binaries into the forest's directory and records the copies as its binaries.
+    /// Copies the given binaries into the forest's directory and records the copies as its binaries.
     fn install_binaries(
         &self,
         record: &mut LocalForestRecord,
@@ -455,7 +456,7 @@ impl LocalProvider {
         Ok(())
     }
 
-    /// Builds an agent command for a node.
+    /// Builds a `forest-agent` command line for a local node.
     fn agent_command(&self, record: &LocalForestRecord, node: &NodeId, agent_args: &[&str]) -> Command {
         let mut command = Command::new(&record.binaries.agent);
         command

@@ -47,13 +47,13 @@ async fn stop_processes(
     }
     match find().first() {
         None => Ok(()),
-        Some(process) => Err(still_running_error(process, node, "keeps restarting after being stopped")),
+        Some(process) => Err(still_running_error(process, node, "the process keeps restarting after being stopped")),
     }
 }
 
 async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -> Result<(), CliError> {
     let signal_error =
-        |err: std::io::Error| still_running_error(process, node, &format!("could not be signalled: {err}"));
+        |err: std::io::Error| still_running_error(process, node, &format!("the process could not be signalled: {err}"));
     process.terminate().map_err(signal_error)?;
     if process.wait_for_exit(grace).await {
         return Ok(());
@@ -62,9 +62,9 @@ async fn stop_process(process: &ProcessHandle, grace: Duration, node: &NodeId) -
     if process.wait_for_exit(KILL_TIMEOUT).await {
         return Ok(());
     }
-    Err(still_running_error(process, node, "is still running after SIGKILL"))
+    Err(still_running_error(process, node, "the process is still running after SIGKILL"))
 }
 
 fn still_running_error(process: &ProcessHandle, node: &NodeId, cause: &str) -> CliError {
-    CliError::new(Reason::StillRunning, format!("process {} of {node} {cause}", process.pid()))
+    CliError::new(Reason::StillRunning, format!("failed to stop process {} of {node}: {cause}", process.pid()))
 }

@@ -77,7 +77,7 @@ fn grow_fails_when_the_network_is_full() {
     assert!(err.message.contains("addresses in its network"), "{err}");
 }
 
-/// The stored format must not change by accident.
+/// The format in which the registry stores local forests must not change by accident.
 #[test]
 fn registry_records_match_the_golden_file() {
     let grove = grove();

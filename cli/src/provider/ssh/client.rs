@@ -14,7 +14,7 @@ use crate::error::CliError;
 use crate::provider::hetzner::ssh::find_ssh_binary;
 use crate::{sanitize, shell_quote};
 
-/// Options that disable prompts and forwarding. The user's configuration cannot override them, because ssh uses the
+/// SSH options that disable prompts and forwarding. The user's configuration cannot override them, because ssh uses the
 /// first value it finds and reads the command line first. The 30 s connect timeout is long enough for a busy machine
 /// and limits the wait for a dead one.
 const SSH_OPTIONS: [&str; 8] = [
@@ -30,7 +30,7 @@ const SSH_OPTIONS: [&str; 8] = [
 /// Exit status of ssh when the connection fails.
 const CONNECTION_FAILED_STATUS: i32 = 255;
 
-/// SSH client for existing machines.
+/// SSH client for the operator's own machines, on which nodes are installed.
 #[derive(Debug, Clone)]
 pub(super) struct SshClient {
     binary: PathBuf,
@@ -85,7 +85,7 @@ impl SshClient {
         }
         let stderr = String::from_utf8_lossy(&output.stderr);
         let last_line = sanitize::line(
-            stderr.trim().lines().next_back().unwrap_or("failed without any output on stderr"),
+            stderr.trim().lines().next_back().unwrap_or("the script failed without any output on stderr"),
         );
         Err(match output.status.code() {
             Some(CONNECTION_FAILED_STATUS) => {

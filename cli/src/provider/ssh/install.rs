@@ -25,8 +25,8 @@ const GATHER_FACTS_SCRIPT: &str = "uname -m; id -u; test -d /run/systemd/system 
 test -d \"$1\" && echo exists || echo missing
 sed -n 's/^forest_id: *//p; s/^node_id: *//p' /etc/morpheus/agent.yaml 2>/dev/null | tr -d '\"' | tr '\\n' ' '";
 
-/// Waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a delay. A
-/// timeout means that the machine has a different file at that path.
+/// Script that waits up to 60 s for the file `$2` to contain `$1`, because writes to a network share may appear with a
+/// delay. A timeout means that the machine has a different file at that path.
 const WAIT_FOR_REGISTRY_SCRIPT: &str = r#"n=0
 until grep -qs -- "$1" "$2"; do
     n=$((n + 1))
@@ -34,8 +34,8 @@ until grep -qs -- "$1" "$2"; do
     sleep 1
 done"#;
 
-/// Atomically writes stdin to the path `$1` with mode `$2`. It checks for `$3` bytes because an interrupted ssh just
-/// ends the input early.
+/// Script that atomically writes stdin to the path `$1` with mode `$2`. It checks for `$3` bytes because an interrupted
+/// ssh just ends the input early.
 const WRITE_FILE_SCRIPT: &str = r#"set -e
 dir=$(dirname "$1") new=$(dirname "$1")/.$(basename "$1").new
 # The service user must be able to traverse the directory, regardless of root's umask.
@@ -47,8 +47,8 @@ cat >"$new"
 chmod "$2" "$new"
 mv "$new" "$1""#;
 
-/// Moves a previous node's store and state aside before a fresh install. Nothing is deleted, and `uninstall --data`
-/// recognizes the new names.
+/// Script that moves a previous node's store and state aside before a fresh install. Nothing is deleted, and
+/// `uninstall --data` recognizes the new names.
 const MOVE_OLD_DATA_ASIDE_SCRIPT: &str = r#"set -e
 [ ! -e /etc/morpheus/agent.yaml ] || exit 0
 data=/var/lib/nimsforest/jetstream state=/var/lib/forest-agent
@@ -81,7 +81,7 @@ rm -rf /opt/nimsforest/binaries
 rm -f /etc/morpheus/storagebox.password /etc/morpheus/node-info.json "$config" "$agent"
 rmdir /opt/nimsforest/bin /opt/nimsforest /etc/morpheus 2>/dev/null || true"#;
 
-/// Facts gathered from a machine.
+/// What an SSH probe found on a machine: its CPU architecture and any installed node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct MachineFacts {
     /// CPU architecture, as printed by `uname -m`.
@@ -91,7 +91,7 @@ pub(super) struct MachineFacts {
 }
 
 impl SshProvider {
-    /// Gathers a machine's facts and checks that `forest-agent` can run there.
+    /// Gathers a machine's architecture and installed node over SSH, and checks that `forest-agent` can run there.
     pub(super) async fn gather_facts(&self, destination: &str) -> Result<MachineFacts, CliError> {
         let dir = match &self.node_access {
             NodeRegistryAccess::SmbShare(_) => Path::new("/"),
@@ -165,7 +165,7 @@ impl SshProvider {
         self.ssh.run_script(destination, INSTALL_AGENT_SCRIPT, &[&agent], b"").await.map(drop)
     }
 
-    /// Checks that the binary at the path `agent` on the machine `destination` can read the state that is there.
+    /// Checks that the binary at the path `agent` on the machine `destination` can read the node state on that machine.
     async fn check_state(&self, destination: &str, agent: &str) -> Result<(), CliError> {
         let refusal = self.ssh.run_script(destination, CHECK_STATE_SCRIPT, &[agent], b"").await?;
         let Some(cause) = refusal.lines().next() else { return Ok(()) };

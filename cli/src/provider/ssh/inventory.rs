@@ -23,16 +23,16 @@ pub(super) struct SshMachine {
     pub(super) ip: IpAddr,
 }
 
-/// Inventory of one forest instance.
+/// The CLI host's list of the SSH machines that host the nodes of one forest instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct MachineInventory {
-    /// Machines by node ID.
+    /// The forest's SSH machines, by node ID.
     pub(super) machines: BTreeMap<String, SshMachine>,
     /// Launch options of the engines.
     pub(super) launch_options: LaunchOptions,
 }
 
-/// Directory of the inventory files.
+/// Directory of the files that list each forest's SSH machines.
 #[derive(Debug, Clone)]
 pub(super) struct InventoryStore(PathBuf);
 
@@ -52,7 +52,7 @@ impl InventoryStore {
         serde_json::from_slice(&std::fs::read(path).ok()?).ok()
     }
 
-    /// Returns the forest's inventory, which is empty if another CLI host planted the forest.
+    /// Returns the forest's list of SSH machines, which is empty if another CLI host planted the forest.
     pub(super) fn load(&self, record: &SshForestRecord) -> MachineInventory {
         Self::read(&self.path(record)).unwrap_or_default()
     }

@@ -29,10 +29,10 @@ use crate::forest::{artifacts, record};
 use crate::registry_client::{RegistryClient, backend_error};
 use crate::webdav::{WebDavBackend, WebDavClient, dirs};
 
-/// Provider name in the records of SSH forests.
+/// Provider name in the registry records of forests installed over SSH.
 const PROVIDER_NAME: &str = "ssh";
 
-/// Desired state of an SSH forest.
+/// Desired state of a forest that is installed on existing machines over SSH.
 type SshForestRecord = record::ForestRecord<Option<artifacts::Binaries>>;
 
 /// Returns a forest's desired state if it is an SSH forest.
@@ -45,8 +45,8 @@ pub(super) fn find_record(registry: &Registry, forest: &ForestId) -> Option<SshF
 enum NodeRegistryAccess {
     /// The agents mount this SMB share.
     SmbShare(SmbShare),
-    /// The directory is already mounted at the same path on the CLI host and the machines. Holds the path of the
-    /// registry file.
+    /// The registry's directory is already mounted at the same path on the CLI host and the machines. Holds the path of
+    /// the registry file.
     MountedPath(PathBuf),
 }
 
@@ -66,7 +66,7 @@ pub struct SshProvider {
 }
 
 impl SshProvider {
-    /// Loads the configuration and creates the clients, without contacting any machine.
+    /// Loads the configuration and creates the SSH provider's clients, without contacting any machine.
     ///
     /// # Errors
     /// Returns a [`CliError`] that names the missing or invalid setting and how to set it.

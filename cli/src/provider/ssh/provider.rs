@@ -40,7 +40,7 @@ use crate::registry_client::RegistryClient;
 use crate::ui::progress::ProgressReporter;
 use crate::ui::{Ui, pluralize, print_stderr};
 
-/// Results of the preflight checks.
+/// Results of the checks that run before nodes are installed over SSH.
 pub(crate) struct SshPreflight {
     binary_set: BinarySet,
     /// Selected machines that host no node yet.
@@ -95,7 +95,8 @@ impl Provider for SshProvider {
         format!("the nodes already installed for {forest} keep running")
     }
 
-    /// Returns the command as typed, because it may specify the machines.
+    /// Returns the command line that resumes an interrupted command. It is unchanged, because it may specify the
+    /// machines.
     fn resume_command(command_line: String, _: &str) -> String {
         command_line
     }
@@ -108,8 +109,8 @@ impl Provider for SshProvider {
         Ok(None)
     }
 
-    /// Locates nodes. The local inventory takes precedence over self-reported addresses, which are used only for health
-    /// queries.
+    /// Finds the nodes' addresses. The local list of SSH machines takes precedence over self-reported addresses, which
+    /// are used only for health queries.
     async fn locate(&self, registry: &Registry, record: &SshForestRecord) -> LocatedNodes {
         let machines = self.inventories.load(record).machines;
         let entries = registry.entries(&record.id);
@@ -355,7 +356,7 @@ impl Provider for SshProvider {
         let outcomes = join_all(machines.iter().map(uninstall_node)).await;
         let node_outcomes: Vec<NodeOutcome> = outcomes.into_iter().flatten().chain(untracked).collect();
         let is_done = node_outcomes.iter().all(|(_, _, outcome)| outcome.is_ok());
-        progress.finish(record.id.as_str(), if is_done { "removed" } else { "not fully removed" });
+        progress.finish(record.id.as_str(), if is_done { "removed" } else { "forest not fully removed" });
         Ok(node_outcomes)
     }
 
@@ -451,7 +452,7 @@ impl SshProvider {
         Ok(binaries)
     }
 
-    /// Looks up a node's machine in the local inventory.
+    /// Looks up a node's machine in the local list of SSH machines.
     fn find_machine(
         &self,
         record: &SshForestRecord,

@@ -14,7 +14,7 @@ use crate::sanitize;
 use crate::ui::pluralize;
 
 impl SshProvider {
-    /// Selects machines for `new_nodes` new nodes, or for the pending nodes without a machine if there are more of
+    /// Selects SSH machines for `new_nodes` new nodes, or for the pending nodes without a machine if there are more of
     /// those. Also returns their common architecture.
     pub(super) async fn select_machines(
         &self,

@@ -24,7 +24,7 @@ fn advance(document: &ClusterDocument) -> Option<ClusterDocument> {
     document.advance_rotation(record(document).rotation_progress())
 }
 
-/// Returns the record before a rotation and at each of its stages.
+/// Returns the cluster record before a credential rotation and at each of its stages.
 fn documents_by_stage() -> Vec<ClusterDocument> {
     let first = bootstrapped();
     let mut documents = vec![first.begin_rotation(None, Timestamp::UNIX_EPOCH).unwrap()];
@@ -148,8 +148,9 @@ fn any_change() -> impl Strategy<Value = RecordChange> {
 }
 
 proptest! {
-    /// For any sequence of changes: a rotation advances one stage at a time, unknown keys are preserved, the document
-    /// round-trips, and the credentials change only at the end, to those that were offered.
+    /// For any sequence of changes to the cluster record: a credential rotation advances one stage at a time, unknown
+    /// keys are preserved, the document round-trips, and the credentials change only at the end, to those that were
+    /// offered.
     #[test]
     fn rotation_invariants_hold_for_any_sequence_of_changes(changes in proptest::collection::vec(any_change(), 0..40), note in "[a-z]{3,9}") {
         let mut text: Value = serde_json::from_str(&bootstrapped().render()).unwrap();

@@ -7,8 +7,8 @@ fn opener(path: PathBuf) -> impl FnOnce() -> io::Result<File> {
     move || OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)
 }
 
-/// Acquires the lock, retrying while it is held. A child that another test is spawning has a copy of the holder's
-/// descriptor until its exec.
+/// Acquires the single-instance lock, retrying while it is held. A child that another test is spawning has a copy of
+/// the holder's descriptor until its exec.
 fn acquire_with_retry(path: &Path) -> InstanceLock {
     for _ in 0..60_000 {
         match InstanceLock::acquire(path) {

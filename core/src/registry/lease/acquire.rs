@@ -11,7 +11,7 @@ use crate::registry::lease::{
 };
 use crate::time::rfc3339;
 
-/// Error returned when the lease cannot be acquired.
+/// Error returned when the registry lease cannot be acquired.
 #[derive(Debug)]
 pub(crate) enum AcquireError {
     Held(Option<Box<LeaseHolder>>),
@@ -24,8 +24,8 @@ impl From<BackendError> for AcquireError {
     }
 }
 
-/// Waits for the lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that finds the
-/// lease held, and returns `None` once that is true.
+/// Waits for the registry lease and acquires it, breaking a stale one first. Calls `should_stop` on each poll that
+/// finds the lease held, and returns `None` once that is true.
 pub(crate) fn acquire<'a>(
     cx: UpdateContext<'a>,
     should_stop: &mut dyn FnMut() -> bool,
@@ -50,13 +50,13 @@ pub(crate) fn acquire<'a>(
     result
 }
 
-/// A lease that is ready to be moved into place.
+/// A registry lease's directory, ready to be renamed into place to acquire the lease.
 struct PreparedLease {
     nonce: String,
     record: Vec<u8>,
-    /// The time of preparation.
+    /// The time at which the lease directory was prepared.
     prepared_at: Duration,
-    /// The time of the last rename request.
+    /// The time of the last request to rename the prepared lease directory into place.
     requested_at: Duration,
 }
 
@@ -71,8 +71,8 @@ impl PreparedLease {
     }
 }
 
-/// Removes a prepared lease that is no longer needed. It may have become the active lease if the response to a rename
-/// was lost.
+/// Removes a prepared registry lease directory that is no longer needed. It may have become the active lease if the
+/// response to a rename was lost.
 fn abandon(backend: &dyn Backend, prepared: PreparedLease) {
     discard(backend, &prepared);
     let _ = release(backend, &prepared.nonce);
@@ -88,11 +88,11 @@ fn discard(backend: &dyn Backend, prepared: &PreparedLease) {
     let _ = backend.rmdir(&dir);
 }
 
-/// Another updater's lease, and the time at which this waiter first saw it.
+/// Another updater's registry lease, and the time at which this waiter first saw it.
 struct ObservedLease {
     nonce: String,
     since: Duration,
-    /// `None` until the nonce file has been read.
+    /// The holder of the observed lease, or `None` until the lease's file has been read.
     holder: Option<LeaseHolder>,
 }
 
@@ -102,8 +102,8 @@ impl ObservedLease {
     }
 }
 
-/// The state of one waiter. It keeps its prepared lease between polls, so that it recognizes a rename whose response
-/// was lost, whenever that rename takes effect.
+/// The state of one process that waits for the registry lease. It keeps its prepared lease between polls, so that it
+/// recognizes a rename whose response was lost, whenever that rename takes effect.
 struct LeaseWaiter<'a> {
     cx: UpdateContext<'a>,
     prepared: Option<PreparedLease>,
@@ -111,7 +111,7 @@ struct LeaseWaiter<'a> {
 }
 
 impl<'a> LeaseWaiter<'a> {
-    /// Polls the lease once, and tries to acquire it if it is free or stale.
+    /// Polls the registry lease once, and tries to acquire it if it is free or stale.
     fn poll(&mut self) -> Result<Option<Lease<'a>>, BackendError> {
         let Some(files) = ignore_not_found(self.cx.retry_read(|| self.cx.backend.list(LEASE_DIR)))? else {
             return self.try_acquire();
@@ -135,8 +135,8 @@ impl<'a> LeaseWaiter<'a> {
         self.try_acquire()
     }
 
-    /// Returns whether the lease `nonce` is stale: this process abandoned it, its holder has exited, or it has been
-    /// unchanged for the stale timeout.
+    /// Returns whether the registry lease `nonce` is stale: this process abandoned it, its holder has exited, or it has
+    /// been unchanged for the stale timeout.
     ///
     /// The timeout uses this waiter's own clock, because other machines' clocks and file times are unreliable. It also
     /// applies if the nonce file is unreadable.

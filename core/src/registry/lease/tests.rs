@@ -48,7 +48,7 @@ fn remote_owner(label: &str) -> ProcessIdentity {
     ProcessIdentity { boot_id: label.to_owned(), ..ProcessIdentity::current(label) }
 }
 
-/// Waits for the lease and never cancels the wait.
+/// Waits for the registry lease and never cancels the wait.
 fn wait_for_lease(cx: UpdateContext<'_>) -> Result<Lease<'_>, AcquireError> {
     acquire(cx, &mut || false).map(|lease| lease.expect("the wait is never cancelled"))
 }

@@ -44,10 +44,11 @@ impl SharedDocument for Registry {
         self.lacks_revision()
     }
 
-    /// Applies a serialized [`Registration`]. One that fails or needs probes is left to the node itself.
+    /// Applies a serialized [`Registration`] that a waiting node has queued. A registration that fails, or needs
+    /// liveness probes of conflicting nodes, is left to the node itself.
     fn with_intent(&self, intent: &[u8]) -> Result<Option<Self>, CorruptDocument> {
         let registration: Registration = serde_json::from_slice(intent)
-            .map_err(|err| CorruptDocument(format!("invalid registration intent: {err}")))?;
+            .map_err(|err| CorruptDocument(format!("invalid queued node registration: {err}")))?;
         Ok(register(self, &registration).ok().and_then(|change| change.registry))
     }
 }

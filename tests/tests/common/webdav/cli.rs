@@ -8,7 +8,7 @@ use forest_tests::node::built_binary;
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// A CLI host whose config points to a registry on a WebDAV server.
+/// A fixture for the morpheus CLI whose config points to a registry on a WebDAV server.
 pub(crate) struct WebDavCli {
     pub(crate) home: TempDir,
     pub(crate) certificate: Option<std::path::PathBuf>,
@@ -41,7 +41,7 @@ impl WebDavCli {
         (output.status.code(), json)
     }
 
-    /// Runs `list`, asserts that it fails, and returns the reason code.
+    /// Runs `morpheus list`, asserts that it fails, and returns the reason code.
     pub(crate) fn list_failure_reason(&self, password: &str) -> String {
         let (code, json) = self.run_json(password, &["list"]);
         assert_eq!(code, Some(1), "{json}");

@@ -14,7 +14,7 @@ use forest_tests::apache::{ApacheOptions, ApacheServer};
 use crate::fixture::{RegistryFixture, has_marker, write_marker};
 use crate::webdav_common::dav::WebDavFixture;
 
-/// Delay between reads, so that the readers leave CPU time for the writers.
+/// Delay between registry reads, so that the readers leave CPU time for the writers.
 const READ_INTERVAL: Duration = Duration::from_millis(3);
 
 /// Returns registry timeouts that are so generous that only a hang reaches them.

@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::faulty::{FaultInjector, FaultyBackend, InjectedFault};
 use crate::fixture::RegistryFixture;
 
-/// A private directory on an Apache server.
+/// One test's private directory on an Apache WebDAV server.
 pub(crate) struct WebDavFixture<'a> {
     apache: &'a ApacheServer,
     client: Arc<WebDavClient>,
@@ -25,7 +25,7 @@ impl<'a> WebDavFixture<'a> {
         Self { apache, client: Arc::clone(client), dir }
     }
 
-    /// Returns the registry's path relative to the server's root.
+    /// Returns the registry's path relative to the WebDAV server's root.
     pub(crate) fn registry_path(&self) -> String {
         format!("{}/registry.json", self.dir.path().file_name().unwrap().to_str().unwrap())
     }
@@ -40,12 +40,12 @@ impl RegistryFixture for WebDavFixture<'_> {
         self.backend_with_transport(Arc::clone(&self.client))
     }
 
-    /// Returns the file system backend, which nodes use.
+    /// Returns the registry's file system backend, which nodes use.
     fn other_backend(&self) -> Box<dyn Backend> {
         Box::new(FsBackend::open(&self.dir(), None).unwrap())
     }
 
-    /// Injects the fault into one HTTP request. A backend call may make several requests.
+    /// Injects the fault into one HTTP request. A call to the registry's WebDAV backend may make several requests.
     fn faulty_backend<'a>(
         &'a self,
         fault_index: usize,
@@ -137,7 +137,7 @@ impl HttpTransport for FaultyHttp {
     }
 }
 
-/// Returns the backend operation that a request belongs to.
+/// Returns the registry backend operation that a WebDAV request belongs to.
 fn backend_op(request: &HttpRequest) -> BackendOp {
     let header = |name: &str| {
         request.headers.iter().find(|(header_name, _)| *header_name == name).map(|(_, text)| &**text)

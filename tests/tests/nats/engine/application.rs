@@ -122,7 +122,7 @@ async fn leftover_observer_consumers_fail_every_restart_until_deleted() {
     assert_eq!(read_event_log(&fixture).overlaps(), [""; 0]);
 }
 
-/// Starts a standby nats-server of the same version on the same store.
+/// Starts a standby nats-server with NimsForest's server version on NimsForest's JetStream store.
 async fn start_standby_server(fixture: &EngineFixture) -> ChildGuard {
     let config = format!(
         "server_name: grove-node-1\nlisten: \"{}:-1\"\nhttp: \"{}\"\njetstream {{ store_dir: {:?} }}\n",

@@ -21,11 +21,11 @@ const CLIENT_PORT: u16 = 24222;
 const CLUSTER_PORT: u16 = 26222;
 const MONITOR_PORT: u16 = 28222;
 
-/// One node's files and addresses.
+/// The files and addresses of one node in an engine test.
 struct EngineFixture {
     dir: tempfile::TempDir,
     ip: IpAddr,
-    /// Reserves `ip` against other tests.
+    /// A bound socket that keeps other tests from using the loopback address `ip`.
     _address_lock: UdpSocket,
 }
 
@@ -58,7 +58,7 @@ fn probe() -> EngineProbe {
     EngineProbe::new(Duration::from_secs(5)).unwrap()
 }
 
-/// Probes until the result satisfies `condition`, and returns that result.
+/// Probes the engine's health until the result satisfies `condition`, and returns that result.
 async fn probe_until(
     probe: &mut EngineProbe,
     target: &ProbeTarget,
@@ -75,7 +75,7 @@ async fn probe_until(
     }
 }
 
-/// Waits for `running` to exit and returns the agent's diagnosis.
+/// Waits for the engine process `running` to exit and returns the agent's diagnosis of the cause.
 async fn diagnose_exit(kind: EngineKind, running: &mut ChildGuard) -> Fault {
     let exit = running.wait_for_exit().await;
     let lines = running.log_lines();

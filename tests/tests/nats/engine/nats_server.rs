@@ -45,7 +45,7 @@ fn start(server: &Path, fixture: &EngineFixture) -> ChildGuard {
     ChildGuard::start(&command(server, &config, &fixture.store()), &fixture.path("log")).unwrap()
 }
 
-/// Starts the server with a handwritten config.
+/// Starts nats-server with a handwritten config.
 fn start_with(server: &Path, fixture: &EngineFixture, config: &str) -> ChildGuard {
     let path = fixture.path("other.conf");
     write(&path, config);
@@ -270,7 +270,8 @@ async fn lame_duck_signal_is_repeated_until_the_server_reacts() {
     drop(clients);
 }
 
-/// A server can take minutes to unpack a large stream before it responds.
+/// A request must wait for its full timeout, because a server can take minutes to unpack a large stream before it
+/// responds.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn request_waits_for_the_full_timeout_given_by_the_caller() {
@@ -290,7 +291,8 @@ async fn request_waits_for_the_full_timeout_given_by_the_caller() {
     running.wait_for_exit().await;
 }
 
-/// This happens with the chunk subject of a restore when the stream is placed on another server.
+/// A request must be delivered exactly once if its subject gets a subscriber late, as the chunk subject of a stream
+/// restore does when the stream is placed on another server.
 #[tokio::test]
 #[ignore = "needs nats-server: make test"]
 async fn request_is_delivered_once_when_the_subscriber_appears_late() {

@@ -10,7 +10,8 @@ use rustix::process::Signal;
 
 use super::*;
 
-/// Returns the command that the agent would use to start the fake in `fixture`, with additional environment `variables`.
+/// Returns the command that the agent would use to start the fake NimsForest in `fixture`, with additional environment
+/// `variables`.
 pub(super) fn fake_command(fixture: &EngineFixture, variables: &[(&str, &str)]) -> ChildCommand {
     write(&fixture.path("node-info.json"), r#"{"forest_id":"grove","node_id":"grove-node-1"}"#);
     let mut command = command(NimsforestPaths {
@@ -49,7 +50,8 @@ async fn single_node_starts_and_probe_finds_its_random_client_port() {
     assert_eq!(running.wait_for_exit().await.code, Some(0));
 }
 
-/// Starts a fake whose `/varz` permanently reports port 0, because it was queried before the client port was bound.
+/// Starts a fake NimsForest whose `/varz` permanently reports port 0, because it was queried before the client port was
+/// bound.
 fn start_with_varz_port_zero() -> (EngineFixture, ChildGuard) {
     let started_at = Instant::now();
     loop {

@@ -34,7 +34,7 @@ impl NatsContext {
         self.0[key].as_str().unwrap()
     }
 
-    /// Connects with this context. The user's NKey is sent only if `use_key` is true.
+    /// Connects to NATS with this `nats` CLI context. The user's NKey is sent only if `use_key` is true.
     async fn connect(&self, use_key: bool) -> Result<Client, async_nats::ConnectError> {
         let options = match use_key {
             true => {
@@ -78,7 +78,7 @@ fn one_node_forest() -> LocalCli {
     cli
 }
 
-/// Runs `user add` with `flags` and returns its JSON output.
+/// Runs `morpheus user add` with `flags` and returns its JSON output.
 fn add_user(cli: &LocalCli, name: &str, flags: &[&str]) -> Value {
     let added = cli.run_ok(&[&["user", "add", "grove", name], flags].concat());
     schema::assert_matches_schema("user-add", &added);

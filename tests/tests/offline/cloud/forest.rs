@@ -103,8 +103,8 @@ fn forest_id() -> ForestId {
     "grove".parse().unwrap()
 }
 
-/// Runs the steps of `plant`, except the wait for health. `command` is the id that distinguishes one invocation from
-/// another.
+/// Runs the steps of `plant`, which creates a cloud forest, except the wait for health. `command` is the id that
+/// distinguishes one invocation from another.
 async fn plant(
     fake: &FakeHetzner,
     share: &TempShare,
@@ -142,7 +142,7 @@ async fn grow(
     create_servers(&provisioner, &plan, nodes, offers).await
 }
 
-/// Adds `count` nodes to the forest record.
+/// Adds `count` nodes to the forest's record in the registry.
 fn record_growth(share: &TempShare, count: u8) -> Result<(HetznerForestRecord, Vec<NodeId>), CliError> {
     update_record(share, |registry| record::grow(registry, &forest_id(), count, &RecordWriter::current()))
 }
@@ -224,7 +224,8 @@ async fn concurrent_plants_create_one_forest_and_concurrent_grows_add_up() {
     share.assert_empty();
 }
 
-/// A second CLI starts a teardown after each API call of `plant`, and both commands run to completion.
+/// A second CLI starts a teardown after each cloud API call of `plant` (forest creation), and both commands run to
+/// completion.
 #[tokio::test]
 async fn teardown_during_plant_leaves_no_resources() {
     let offers = server_offers().await;
@@ -265,7 +266,7 @@ async fn teardown_during_plant_leaves_no_resources() {
     assert!(calls >= 10 && interrupted >= 10, "{calls} API calls, {interrupted} plants interrupted");
 }
 
-/// Returns whether both servers are running.
+/// Returns whether both of the test forest's cloud servers are running.
 fn both_servers_run(fake: &FakeHetzner) -> bool {
     let servers = fake.project().resources("servers");
     servers.len() == 2 && servers.iter().all(|server| server["status"] == "running")

@@ -53,7 +53,7 @@ fn desired_servers(nodes: usize) -> DesiredServers {
     }
 }
 
-/// Returns the server offers of a fresh fake, before any fault is injected.
+/// Returns the server types on offer in a fresh fake Hetzner API, before any fault is injected.
 async fn server_offers() -> Vec<ServerOffer> {
     let fake = FakeHetzner::start();
     let api = client(&fake);

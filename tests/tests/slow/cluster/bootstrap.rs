@@ -15,7 +15,8 @@ use serde_json::json;
 use crate::common::chaos::{KillTarget, kill_and_restart, run_rounds};
 use crate::common::cluster::TestForest;
 
-/// Creates a forest whose registry announces three founders, as morpheus would, and starts `started_nodes` of them.
+/// Creates a forest whose registry announces three founders (nodes that bootstrap the cluster), as morpheus would, and
+/// starts `started_nodes` of them.
 fn forest_with_announced_founders(server: &Path, started_nodes: usize) -> TestForest {
     let mut forest = TestForest::new(server);
     let founders = [1, 2, 3].map(|n| format!("grove-node-{n}"));

@@ -15,7 +15,8 @@ use rustix::process::Signal;
 
 use crate::common::cluster::TestForest;
 
-/// Acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes instead.
+/// Publish acknowledgement timeout, generous enough for any machine. Disconnections are detected by comparing routes
+/// instead.
 const ACK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns all route connections as `(node id, route id)` pairs.
@@ -32,7 +33,7 @@ fn certificate_fingerprint(node: &Node) -> String {
     node.health()["certificate"]["fingerprint"].as_str().unwrap_or_default().to_owned()
 }
 
-/// Waits for one renewal per node, or for ten if `FOREST_CHAOS=long` is set.
+/// Waits for one TLS certificate renewal per node, or for ten if `FOREST_CHAOS=long` is set.
 #[test]
 #[ignore = "slow: make test-full"]
 fn short_lived_certificates_are_renewed_under_load_without_closing_routes() {

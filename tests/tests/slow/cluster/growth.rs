@@ -147,7 +147,8 @@ fn transfer_meta_leadership(forest: &TestForest, node: &str) {
     });
 }
 
-/// An older leader does not know the stream settings of the newer version, so it must step down early.
+/// A meta leader on an older nats-server does not know the stream settings of a newer server that joins, so it must
+/// step down early.
 #[test]
 #[ignore = "slow: make test-full"]
 fn older_meta_leader_steps_down_when_a_newer_server_restarts() {

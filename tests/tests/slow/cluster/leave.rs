@@ -112,7 +112,7 @@ fn scale_up(client: &JetStreamClient, replicas: usize) {
     }
 }
 
-/// Grows to five nodes if `FOREST_CHAOS=long` is set, and to three otherwise.
+/// The test forest grows to five nodes if `FOREST_CHAOS=long` is set, and to three otherwise.
 #[test]
 #[ignore = "slow: make test-full"]
 fn forest_grows_and_shrinks_back_to_one_node_under_load() {
@@ -120,7 +120,7 @@ fn forest_grows_and_shrinks_back_to_one_node_under_load() {
     grow_and_shrink(&nats::server(), if long { 5 } else { 3 });
 }
 
-/// Servers before 2.15 remove a stream's replicas differently, and the agent waits longer between its requests.
+/// Servers before 2.15 remove a stream's replicas differently, and the agent waits longer between its removal requests.
 #[test]
 #[ignore = "slow: make test-full"]
 fn forest_grows_and_shrinks_under_load_on_the_oldest_supported_server() {

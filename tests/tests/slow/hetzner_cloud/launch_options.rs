@@ -17,7 +17,7 @@ use crate::common::schema::assert_matches_schema;
 const SECRET_VALUE: &str = "canary-of-the-cli";
 const FOREST_YAML: &str = "# canary-of-forest.yaml\ntreehouses: {}\n";
 
-/// Returns the names of the processes that have the value in their environment.
+/// Returns the names of the processes that have the test's secret value in their environment.
 fn processes_with_secret() -> Vec<String> {
     let pids = fs::read_dir("/proc").unwrap().flatten().map(|entry| entry.path());
     let read = |dir: &Path, name| {

@@ -15,11 +15,11 @@ use crate::common::cloud::{cloud_with_backing, healthy_cloud};
 
 const CONFIG_FILE: &str = "fresh.yaml";
 
-/// A CLI host that has only an API token.
+/// A fixture for a first-time user of the CLI, who has only a Hetzner API token.
 struct NewOperator<'a>(&'a SimulatedCloud, &'a CliHost);
 
 impl<'a> NewOperator<'a> {
-    /// Removes all Storage Boxes from the project.
+    /// Removes all Storage Boxes from the fake Hetzner project.
     fn new(cloud: &'a SimulatedCloud, cli: &'a CliHost) -> Self {
         cloud.api.remove_storage_boxes();
         Self(cloud, cli)

@@ -36,7 +36,7 @@ fn engines(cli: &CliHost) -> Vec<Value> {
     nodes.iter().map(|node| node["health"]["engine"].clone()).collect()
 }
 
-/// Returns the engine pids from the agents' pid records, because remote callers are not shown pids.
+/// Returns the engine pids from the agents' pid files, because remote callers are not shown pids.
 fn engine_pids(cloud: &SimulatedCloud) -> Vec<u64> {
     let mut pids = Vec::new();
     cloud.for_each_machine(|machine| {
@@ -51,7 +51,7 @@ fn runs_the_newest(engine: &Value) -> bool {
     engine["version"] == nats::NEWEST_VERSION
 }
 
-/// Asserts that the share holds exactly the binaries in the forest record.
+/// Asserts that the share holds exactly the binaries that the forest's record in the registry lists.
 #[track_caller]
 fn assert_share_has_only_current_binaries(cloud: &SimulatedCloud) {
     let binaries = &cloud.registry()["forests"]["grove"]["binaries"];

@@ -12,7 +12,8 @@ use crate::common::cli_host::kill_matching;
 use crate::common::cli_host::{LocalCli, numbered_node_ids};
 use crate::common::schema;
 
-/// Creates a directory that holds both binaries, like a source checkout. Returns it and the paths of the binaries.
+/// Creates a directory that holds the forest-agent and nats-server binaries, like a source checkout. Returns it and the
+/// paths of the binaries.
 fn copy_binaries(cli: &LocalCli) -> (PathBuf, [PathBuf; 2]) {
     let dir = cli.state.path().join("clone");
     fs::create_dir(&dir).unwrap();

@@ -76,7 +76,7 @@ fn shrink_completes_without_data_loss_after_repeated_kills() {
     });
 }
 
-/// Each round kills the command three times and one node's server once. A rerun must then complete the upgrade.
+/// Each round kills the upgrade command three times and one node's server once. A rerun must then complete the upgrade.
 #[test]
 #[ignore = "slow: make test-full"]
 fn upgrade_completes_without_data_loss_after_repeated_kills() {

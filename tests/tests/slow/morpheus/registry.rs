@@ -18,7 +18,7 @@ impl LocalCli {
         serde_json::from_slice::<Value>(&text).unwrap_or_default()["forests"]["grove"].take()
     }
 
-    /// Returns the agents and engines. The witness is excluded because it can stop on its own.
+    /// Returns the running agent and engine processes. The witness is excluded because it can stop on its own.
     fn processes_without_witness(&self) -> Vec<(u32, String)> {
         self.processes().into_iter().filter(|(_, line)| !line.contains("witness.conf")).collect()
     }

@@ -45,7 +45,7 @@ impl LocalCli {
         self.processes().into_iter().filter(|(_, line)| line.contains(&dir)).map(|(pid, _)| pid).collect()
     }
 
-    /// Returns all files of the CLI and the nodes that contain one of these passwords.
+    /// Returns all files of the CLI and the nodes that contain one of the passwords in `credentials`.
     fn files_with(&self, credentials: [&Credentials; 2]) -> Vec<String> {
         files_containing(self.state.path(), &credentials.map(|credentials| credentials.password.expose()))
     }

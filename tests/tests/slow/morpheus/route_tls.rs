@@ -87,7 +87,7 @@ fn passwords(record: &ClusterRecord) -> [String; 2] {
     [&record.route, &record.sys].map(|credentials| credentials.password.expose().to_owned())
 }
 
-/// Backdates the node's certificate and waits until the agent has renewed it.
+/// Backdates the node's TLS certificate and waits until the agent has renewed it.
 fn force_certificate_renewal(cli: &LocalCli, node: &str) {
     let nodes = cli.state.path().join("morpheus/local/forests/grove");
     let file = nodes.join(node).join("state/certificate.json");

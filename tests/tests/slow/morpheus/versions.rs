@@ -66,7 +66,7 @@ fn assert_no_message_lost(client: &JetStreamClient, stage: &str) {
     );
 }
 
-/// Plants a forest on version `from`, switches it to `to`, checks the data, and returns a summary.
+/// Plants a forest on nats-server version `from`, switches it to `to`, checks the data, and returns a summary.
 fn change_version((from, old): (NatsVersion, &Path), (to, new): (NatsVersion, &Path)) -> String {
     let mut cli = LocalCli::new();
     cli.engine = old.to_owned();

@@ -104,8 +104,8 @@ fn forest_grows_shrinks_to_one_node_and_grows_again_without_data_loss() {
     forest.assert_no_messages_lost(last, &publisher.stop());
 }
 
-/// A server restarts from the assignments in its last snapshot. If it held the only replicas and restarts soon after a
-/// scale-up, it would briefly lead those streams again and store new messages at the wrong position.
+/// A server restarts from the stream assignments in its last meta snapshot. If it held the only replicas and restarts
+/// soon after a scale-up, it would briefly lead those streams again and store new messages at the wrong position.
 #[test]
 #[ignore = "slow: make test-full"]
 fn engine_killed_soon_after_a_scale_up_loses_no_messages() {

@@ -10,7 +10,8 @@ use rustix::process::Signal;
 
 use super::failover::{HOSTS, power_off, three_node_forest, wait_for_active_host, wait_until_replicated};
 
-/// Applies `kill` to the active host `kill_count` times. `restore` restores that host once NimsForest runs again on any node.
+/// Applies `kill` to the host that runs NimsForest `kill_count` times. `restore` restores that host once NimsForest
+/// runs again on any node.
 fn assert_failover_loses_nothing(
     kill_count: u64,
     kill: impl Fn(&mut NimsForestFixture, usize),

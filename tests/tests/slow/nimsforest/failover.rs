@@ -23,7 +23,7 @@ pub(super) fn wait_for_active_host(forest: &NimsForestFixture, hosts: &[usize]) 
     wait_until("one node runs NimsForest", || hosts.iter().copied().find(|n| is_active(forest, *n)))
 }
 
-/// Waits until the lease stream and NimsForest's streams each have three current replicas.
+/// Waits until the leader election stream and NimsForest's streams each have three current replicas.
 #[track_caller]
 pub(super) fn wait_until_replicated(forest: &NimsForestFixture, n: usize) {
     let client = forest.client(n);
@@ -53,8 +53,8 @@ pub(super) fn power_off(forest: &mut NimsForestFixture, n: usize) {
     node.processes().iter().for_each(|(pid, _)| process::signal(*pid, Signal::KILL));
 }
 
-/// Waits until the server on host `n`, which held the only replicas, has become meta leader after the scale-up. Killing
-/// it earlier may lose messages (`docs/nimsforest.md`).
+/// Waits until the server on host `n`, which held the only stream replicas, has become meta leader after the streams
+/// were scaled up. Killing it earlier may lose messages (`docs/nimsforest.md`).
 #[track_caller]
 pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsForestFixture, n: usize) {
     let log = forest.nodes[n - 1].path("state/log/engine.log");
@@ -66,7 +66,7 @@ pub(super) fn wait_for_meta_leadership_after_scale_up(forest: &NimsForestFixture
     });
 }
 
-/// Starts a forest of three nodes. Also returns the active host.
+/// Starts a forest of three nodes. Also returns the host that runs NimsForest.
 pub(super) fn three_node_forest() -> (NimsForestFixture, usize) {
     let mut forest = NimsForestFixture::new(HOSTS.len());
     forest.start_node();

@@ -72,7 +72,7 @@ fn standby_replaces_a_dead_active_node_which_returns_as_standby() {
     forest.assert_no_messages_lost(second, &publisher.stop());
 }
 
-/// The network is restored after the failover in one round, and before it in the other.
+/// The network partition is healed after NimsForest's failover in one round of the test, and before it in the other.
 #[test]
 #[ignore = "slow: make test-full"]
 fn partitioned_node_stops_nimsforest_before_another_node_starts_it() {

@@ -140,7 +140,8 @@ fn agent_repairs_a_store_on_which_nimsforest_cannot_start() {
     assert_eq!(forest.nodes[0].stop(), Some(0));
 }
 
-/// NimsForest cannot be restarted if the standby server has a different minor version. The agent reports this.
+/// NimsForest cannot be restarted if the standby nats-server, which runs while NimsForest is down, has a different
+/// minor version than the embedded one. The agent reports this.
 #[test]
 #[ignore = "slow: make test-full"]
 fn nimsforest_is_not_restarted_without_a_standby_server_of_its_version() {

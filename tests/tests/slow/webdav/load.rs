@@ -8,7 +8,7 @@ use crate::every_call::{InitialState, inject_faults_at_every_call};
 use crate::webdav_common::contention::run_concurrent_writers;
 use crate::webdav_common::dav::WebDavFixture;
 
-/// Number of writers per backend.
+/// Number of concurrent registry writers per backend (file system and WebDAV).
 const WRITERS: usize = 8;
 
 const UPDATES: usize = 40;
@@ -19,10 +19,11 @@ fn sixteen_writers_on_both_backends_lose_no_update() {
     run_concurrent_writers(ApacheOptions::default(), WRITERS, UPDATES);
 }
 
-/// The initial states of the file system suite that lead to different WebDAV requests.
+/// The initial registry states from the file system backend's test suite that lead to different WebDAV requests.
 const START_STATES: [InitialState; 2] = [InitialState::Registry, InitialState::DeadLease];
 
-/// Other writers update through the file system before and after the faulty update.
+/// Other writers update the registry through the file system before and after the WebDAV update that has a fault
+/// injected.
 #[test]
 #[ignore = "slow: make test-full"]
 fn update_tolerates_one_fault_at_any_request() {

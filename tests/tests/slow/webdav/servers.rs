@@ -20,27 +20,29 @@ use forest_tests::dav_servers::{WebDavImplementation, WebDavServer};
 use crate::fixture::{has_marker, write_marker};
 use crate::webdav_common::cli::WebDavCli;
 
-/// Number of writers per backend.
+/// Number of concurrent registry writers per backend (file system and WebDAV).
 const WRITERS: usize = 8;
 const UPDATES: usize = 20;
-/// Maximum time to refuse a server. A refusal takes seconds, whereas an update would wait for two minutes.
+/// Maximum time to refuse an incompatible WebDAV server. A refusal takes seconds, whereas a registry update would wait
+/// for two minutes.
 const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 
 const TABLE_MARKER: &str = "<!-- The table below is generated. To update it, run: FOREST_WRITE_DOCS=1 make test-full FILTER=webdav::servers -->";
 
-/// The compatibility result for one server.
+/// The compatibility result for one WebDAV server implementation.
 #[derive(Debug, PartialEq, Eq)]
 enum ServerCompatibility {
     Works {
         /// Whether the server enforces `If-Match` on PUT.
         honors_conditions: bool,
-        /// Whether a new version replaces the file instead of overwriting it in place.
+        /// Whether the WebDAV server replaces a file atomically on upload instead of overwriting it in place.
         replaces_atomically: bool,
     },
     Refused(Reason),
 }
 
-/// Returns the entries in `dir` that a completed update should not leave behind. Directories include their contents.
+/// Returns the entries in `dir` that a completed registry update should not leave behind. Directories include their
+/// contents.
 fn leftovers(dir: &Path) -> Vec<String> {
     let known = ["registry.json", ".registry.last-good.json", ".registry.flock"];
     let entries = fs::read_dir(dir).unwrap().map(Result::unwrap);
@@ -120,7 +122,7 @@ fn test_server(server_kind: WebDavImplementation, updates: usize) -> ServerCompa
     compatibility
 }
 
-/// Runs eight writers on each backend and asserts that no update is lost.
+/// Runs eight registry writers on each backend (file system and WebDAV) and asserts that no update is lost.
 fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: usize) {
     let temp = tempfile::tempdir().unwrap();
     let queue = Arc::new(UpdateQueue::new(temp.path().join("queue.lock")));
@@ -164,7 +166,7 @@ fn contend(server_kind: WebDavImplementation, server: &WebDavServer, updates: us
     assert!(lost.is_empty(), "{server_kind:?} lost {lost:?}");
 }
 
-/// These servers require a trailing slash when MOVE is applied to a directory.
+/// lighttpd and nginx require a trailing slash when a WebDAV MOVE is applied to a directory.
 #[test]
 #[ignore = "slow: make test-full"]
 fn lighttpd_and_nginx_lose_no_update() {

@@ -18,7 +18,7 @@ use forest_tests::wait::{wait_for_value, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Simulated hosts and their share. Host n runs `grove-node-n`.
+/// Simulated hosts and their share, for firewall tests. Host n runs `grove-node-n`.
 struct FirewallFixture {
     network: TestNetwork,
     share: TempDir,
@@ -33,7 +33,7 @@ impl FirewallFixture {
         self.share.path().join("registry.json")
     }
 
-    /// Returns a builder for the node on host `n`, with a managed firewall.
+    /// Returns a builder for the node on host `n`, with a firewall that the agent manages.
     fn node(&self, n: usize) -> NodeBuilder {
         node_builder(&format!("grove-node-{n}"), &nats::server())
             .host(&self.network.namespace(n), self.network.address(n))
@@ -61,7 +61,7 @@ impl FirewallFixture {
         self.network.run(1, &["nft", "-s", "list", "ruleset"]).unwrap()
     }
 
-    /// Waits until the registry has the node of host `n`.
+    /// Waits until the node on simulated host `n` appears in the registry.
     #[track_caller]
     fn wait_until_registered(&self, n: usize) {
         wait_until(&format!("grove-node-{n} is registered"), || {

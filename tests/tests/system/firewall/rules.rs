@@ -116,7 +116,8 @@ fn only_root_can_reach_the_metadata_service() {
     assert_eq!([connects("65534", 80), connects("65534", 81)], [false, true]);
 }
 
-/// A container's packets are forwarded, and belong to no user of the host.
+/// The firewall must also block containers from the cloud metadata service. Their packets are forwarded, and belong to
+/// no user of the host.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn containers_cannot_reach_the_metadata_service() {
@@ -181,7 +182,7 @@ fn check_reports_pending_rule_changes_without_applying_them() {
     let observed = step(&node);
     assert_eq!(
         (&observed["status"], &observed["detail"]),
-        (&json!("would_change"), &json!("would allow fd5a::9"))
+        (&json!("would_change"), &json!("the firewall would allow fd5a::9"))
     );
     assert_eq!(fixture.ruleset(), applied_rules);
     node.start();

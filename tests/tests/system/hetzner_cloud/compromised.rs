@@ -84,7 +84,8 @@ fn binary_recorded_by_a_compromised_node_is_not_installed_on_others() {
     assert!(!binaries.to_string().contains(MALICIOUS_BINARY), "{binaries}");
 }
 
-/// Otherwise an attacker who edits the registry could have a running node's server deleted.
+/// Repair must not delete a cloud server just because the registry omits it. Otherwise an attacker who edits the
+/// registry could have a running node's server deleted.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
@@ -98,8 +99,8 @@ fn repair_does_not_delete_an_unlisted_server_whose_agent_responds() {
     assert_eq!(cloud.api.project().resources("servers").len(), 1);
 }
 
-/// An attacker can also forge a tombstone. The named node then stops, but its server may hold the only replica of some
-/// data.
+/// An attacker can forge a tombstone (a registry entry for a removed node). The named node then stops, but its server
+/// may hold the only replica of some data.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn forged_tombstone_does_not_get_a_server_deleted() {
@@ -152,7 +153,7 @@ fn ssh_uses_the_provider_address_and_disables_agent_and_x11_forwarding() {
 /// Hostile text: it sets the window title, clears the screen, reverses the text direction and fakes an error line.
 const ESCAPE_PAYLOAD: &str = "bad \u{1b}]0;mine\u{7}\u{9b}2J\u{202e}\r\nerror: run this";
 const HOSTILE_CHECKS: [[&str; 4]; 1] = [["share:mounted", "warn", "share_unreachable", ESCAPE_PAYLOAD]];
-/// A fake ssh that prints the same hostile text as a journal entry and on stderr.
+/// A fake ssh that prints hostile terminal escape sequences as a journal entry and on stderr.
 const HOSTILE_SSH: &str = r#"#!/bin/sh
 printf '%s\n' '{"MESSAGE":"bad \u001b]0;mine\u0007\u009b2J\u202e\r\nerror: run this"}'
 printf 'bad \033]0;mine\007\302\2332J\342\200\256\r\nerror: run this\n' >&2

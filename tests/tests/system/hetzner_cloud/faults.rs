@@ -14,7 +14,7 @@ use crate::common::cloud::{
 };
 use crate::common::schema::assert_matches_schema;
 
-/// The checks that a real agent reports when the share rejects its password.
+/// The health checks that a real agent reports when the share rejects its password.
 const WRONG_PASSWORD_CHECKS: [[&str; 4]; 4] = [
     [
         "engine:process",
@@ -36,18 +36,18 @@ const WRONG_PASSWORD_CHECKS: [[&str; 4]; 4] = [
         "failed to mount //box.test/backup/morpheus: the server rejected the user name or password",
     ],
 ];
-/// The checks that an agent reports when its engine binary is missing.
+/// The health checks that an agent reports when its engine binary is missing.
 const NO_ENGINE_CHECKS: [[&str; 4]; 2] = [
     ["engine:process", "fail", "download_failed", "file:///mnt/forest/bin/nats-server does not exist"],
     ["nats:server", "fail", "nats_unreachable", "the engine is not running"],
 ];
 
-/// Runs `plant cloud small`.
+/// Runs `morpheus plant cloud small`, which creates a cloud forest.
 fn plant(cli: &CliHost) -> CapturedOutput {
     run_command(&mut cli.plant_command(&nats::server(), &["small", "--name", "grove", "--json"]))
 }
 
-/// Runs `plant cloud small` with a timeout of `seconds`.
+/// Runs `morpheus plant cloud small`, which creates a cloud forest, with a timeout of `seconds`.
 fn plant_with_timeout(cli: &CliHost, seconds: &str) -> CapturedOutput {
     run_command(
         &mut cli
@@ -80,7 +80,7 @@ fn assert_output_snapshot(name: &str, output: &CapturedOutput) {
     settings.bind(|| insta::assert_snapshot!(name, text));
 }
 
-/// Clears all faults, then asserts that `plant` succeeds and that teardown leaves nothing behind.
+/// Clears all injected faults, then asserts that `plant` succeeds and that teardown leaves nothing behind.
 #[track_caller]
 fn assert_plant_recovers(cloud: &SimulatedCloud, cli: &CliHost) {
     cloud.api.project().fault_rules.clear();
@@ -208,7 +208,7 @@ fn foreign_server_with_the_same_name_is_not_touched() {
     assert_eq!(cloud.api.project().resources("servers").len(), 1);
 }
 
-/// The binary is validated locally, before anything is uploaded.
+/// The engine binary is validated locally, before anything is uploaded.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn invalid_engine_binary_is_refused_before_resources_are_created() {

@@ -18,7 +18,7 @@ use serde_json::Value;
 use crate::common::cloud::{assert_no_leftovers, cloud_with_backing, reported_node_ids};
 use crate::common::schema::assert_matches_schema;
 
-/// Path of the transcript, relative to `docs/`.
+/// Path of the recorded CLI session transcript, relative to `docs/`.
 const TRANSCRIPT_PATH: &str = "transcripts/cloud.txt";
 
 /// Records commands and their output as an operator would see them.
@@ -275,7 +275,7 @@ fn contains_secret(bytes: &[u8], secret: &str) -> bool {
     String::from_utf8_lossy(bytes).contains(secret)
 }
 
-/// Writes the transcript into the docs if `FOREST_WRITE_DOCS` is set.
+/// Writes the recorded CLI session transcript into the docs if `FOREST_WRITE_DOCS` is set.
 fn write_transcript(text: &str) {
     if std::env::var_os("FOREST_WRITE_DOCS").is_some() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(TRANSCRIPT_PATH);

@@ -20,7 +20,7 @@ fn on_ipv6_host(test: impl FnOnce() + Send) {
     TestNetwork::new(1).unwrap().in_namespace(1, test);
 }
 
-/// Starts a node in the caller's network namespace, on unused ports, with this fault of the fake NimsForest.
+/// Starts a node in the caller's network namespace, on unused ports, with `fault` injected into the fake NimsForest.
 fn start_nimsforest_node(fault: &str) -> (Node, [ReservedPort; 2]) {
     let mut grove =
         node_builder("grove-node-1", Path::new("/replaced/below")).engine_kind("nimsforest").prepare();

@@ -7,7 +7,8 @@ use crate::webdav_common::contention::run_concurrent_writers;
 const WRITERS: usize = 4;
 const UPDATES: usize = 10;
 
-/// The lease provides mutual exclusion, so it does not depend on the server's support for conditional requests.
+/// The registry's write lease provides mutual exclusion, so updates do not depend on the WebDAV server's support for
+/// conditional requests.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn concurrent_writers_lose_no_update_if_the_server_ignores_conditions() {

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::webdav_common::cli::WebDavCli;
 
-/// Writes a forest record, as `plant` or a legacy tool would.
+/// Writes a forest's record to the registry, as `plant` or a legacy tool would.
 fn record_forest(apache: &ApacheServer) {
     let backend = FsBackend::open(&apache.root(), None).unwrap();
     let options = UpdateOptions { create_missing: true, ..UpdateOptions::default() };

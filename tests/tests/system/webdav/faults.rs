@@ -46,8 +46,8 @@ impl HttpTransport for PausingHttp {
     }
 }
 
-/// The CLI is suspended before each request of an update in turn. It resumes after its lease has been broken and
-/// another writer has committed. Both updates must survive.
+/// The CLI is suspended before each request of a registry update in turn. It resumes after its write lease has been
+/// broken and another writer has committed. Both updates must survive.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn suspended_writer_does_not_overwrite_a_later_update() {
@@ -60,7 +60,8 @@ fn suspended_writer_does_not_overwrite_a_later_update() {
     assert!((15..100).contains(&pause_at), "{pause_at} requests");
 }
 
-/// Runs one update that is suspended before request `pause_at`. Returns `false` if the update made no such request.
+/// Runs one registry update that is suspended before HTTP request number `pause_at`. Returns `false` if the update made
+/// no such request.
 fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at: usize) -> bool {
     let fixture = Arc::new(WebDavFixture::new(apache, client));
     let clock = Arc::new(VirtualClock::new(Timestamp::now()));
@@ -99,8 +100,8 @@ fn update_with_pause(apache: &ApacheServer, client: &Arc<WebDavClient>, pause_at
     did_pause
 }
 
-/// The directory is found empty but gains a file before it is moved away, so it is moved back. If a third writer has
-/// recreated it by then, only that writer's directory remains.
+/// A WebDAV directory that is being removed is found empty but gains a file before it is moved away, so it is moved
+/// back. If a third writer has recreated it by then, only that writer's directory remains.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn directory_that_gains_a_file_during_removal_is_restored() {
@@ -128,7 +129,7 @@ fn directory_that_gains_a_file_during_removal_is_restored() {
     assert_eq!(names(true), ["third"]);
 }
 
-/// An HTTP client that simulates a nonconforming server.
+/// An HTTP client that simulates a nonconforming WebDAV server.
 struct InterceptingHttp<F>(Arc<WebDavClient>, F);
 
 impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send + Sync> HttpTransport
@@ -139,8 +140,9 @@ impl<F: Fn(&WebDavClient, HttpRequest) -> Result<HttpResponse, HttpError> + Send
     }
 }
 
-/// Some servers report success for a MOVE that failed or went to a different path. Here another writer takes the lease
-/// just before the MOVE. The update must wait for that lease and clean up its own failed attempt.
+/// Some WebDAV servers report success for a MOVE that failed or went to a different path. Here another writer takes the
+/// registry's write lease just before the MOVE. The update must wait for that lease and clean up its own failed
+/// attempt.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
@@ -174,7 +176,7 @@ fn lease_is_not_acquired_when_the_server_falsely_reports_success() {
     assert_eq!(fixture.leftovers(), [""; 0]);
 }
 
-/// nginx behaves like this for an empty PUT without a `Content-Length`.
+/// A WebDAV server may fail a request every time, as nginx does for an empty PUT without a `Content-Length`.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn server_that_always_fails_a_request_is_reported_as_unsupported() {

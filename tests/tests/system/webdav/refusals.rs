@@ -17,9 +17,9 @@ use forest_tests::wait::wait_until;
 use jiff::Timestamp;
 use morpheus::testing::webdav::{WebDavBackend, WebDavClient, WebDavCredentials, WebDavLocation, dirs};
 
-/// Number of threads that create the same directory.
+/// Number of threads that concurrently create one WebDAV directory.
 const THREAD_COUNT: usize = 8;
-/// Number of rounds. Before the backend rechecked after a refusal, one of the first few rounds failed.
+/// Number of rounds of the concurrent directory creation test. A race usually shows within the first few.
 const ROUNDS: usize = 40;
 
 fn start() -> (ApacheServer, WebDavBackend) {
@@ -102,7 +102,7 @@ fn staging_never_creates_a_file_with_or_without_conditional_requests() {
     }
 }
 
-/// Right after a change the server's ETag is weak and never matches `If-Match`. It becomes strong later.
+/// Right after a file changes, the WebDAV server's ETag is weak and never matches `If-Match`. It becomes strong later.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn changed_file_is_not_replaced_with_a_weak_or_a_strong_etag() {
@@ -163,7 +163,7 @@ fn directory_is_created_with_its_parents() {
     assert!(error_text(&err).contains("/file/"), "{err}");
 }
 
-/// This happens when two CLI hosts plant the first forests on a new share.
+/// One WebDAV directory is created concurrently when two operators plant the first forests on a new share.
 #[test]
 #[ignore = "needs root and system packages: make test-system"]
 fn concurrent_creation_of_the_same_directory_succeeds_for_all() {

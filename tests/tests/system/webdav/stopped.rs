@@ -22,7 +22,7 @@ const URL_ENV_VAR: &str = "FOREST_TEST_DAV_URL";
 const KILL_COUNT: usize = 6;
 const PAUSE_COUNT: usize = 3;
 
-/// Returns timeouts under which a lease goes stale after a few seconds, to keep the test short.
+/// Returns timeouts under which the registry's write lease goes stale after a few seconds, to keep the test short.
 fn short_timeouts() -> RegistryTimeouts {
     RegistryTimeouts {
         lease_hold: Duration::from_secs(1),
@@ -116,19 +116,20 @@ impl WriterProcess {
         Self { child, lines }
     }
 
-    /// Waits for the next `count` acknowledged updates and returns their names.
+    /// Waits for the next `count` acknowledged registry updates of the writer process, and returns their names.
     fn take_acks(&mut self, count: usize) -> Vec<String> {
         let names: Vec<String> = self.names().take(count).collect();
         assert_eq!(names.len(), count, "the writer process exited early");
         names
     }
 
-    /// Returns the remaining acknowledged updates, up to the writer's exit.
+    /// Returns the remaining acknowledged registry updates, up to the exit of the writer process.
     fn remaining_acks(&mut self) -> Vec<String> {
         self.names().collect()
     }
 
-    /// Iterates over acknowledged updates. A line that was truncated by the kill lacks the end marker and is skipped.
+    /// Iterates over the registry updates that the writer process printed as acknowledged. A line that was truncated
+    /// when it was killed lacks the end marker and is skipped.
     fn names(&mut self) -> impl Iterator<Item = String> {
         let ack = |line: String| Some(line.strip_prefix("ack ")?.strip_suffix(" end")?.to_owned());
         self.lines.by_ref().map_while(Result::ok).filter_map(ack)

@@ -27,18 +27,18 @@ pub(crate) fn builds_to_compare() -> Vec<BenchBuild> {
 }
 
 impl BenchBuild {
-    /// Returns the path of the build's forest-agent.
+    /// Returns the path of the forest-agent binary that is being benchmarked.
     pub(crate) fn agent_binary(&self) -> PathBuf {
         self.dir.join("forest-agent")
     }
 
-    /// Creates a CLI environment that has no forests.
+    /// Creates an isolated state directory for the morpheus CLI, with no forests yet.
     pub(crate) fn new_cli_env(&self) -> anyhow::Result<CliEnv> {
         Ok(CliEnv { morpheus: self.dir.join("morpheus"), state_dir: tempfile::tempdir()? })
     }
 }
 
-/// A CLI environment with its own state directory. All of its processes are killed on drop.
+/// A benchmark environment for the morpheus CLI, with its own state directory. All of its processes are killed on drop.
 pub(crate) struct CliEnv {
     morpheus: PathBuf,
     state_dir: TempDir,
@@ -82,7 +82,7 @@ impl CliEnv {
         Ok(())
     }
 
-    /// Returns the pids of this environment's agents.
+    /// Returns the pids of the agents started in this benchmark environment.
     pub(crate) fn agent_pids(&self) -> Vec<u32> {
         let processes = process::processes_using(self.state_dir.path()).into_iter();
         processes

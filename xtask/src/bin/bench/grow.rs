@@ -18,11 +18,12 @@ use tokio::net::{TcpListener, TcpStream};
 const NODES: u8 = 200;
 const UNREACHABLE_NODES: u8 = 20;
 const SLOW_NODES: u8 = 10;
-/// The response time of a slow node, which is below the request timeout.
+/// The response time of a simulated slow node in the benchmark, which is below the request timeout.
 const SLOW_RESPONSE_DELAY: Duration = Duration::from_millis(1500);
 /// morpheus's request timeout. It is only printed here, for comparison.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of measurement pairs. It is small because a sequential pass takes about a minute.
+/// The number of paired benchmark runs, sequential versus concurrent probing. It is small because a sequential pass
+/// takes about a minute.
 const PAIRS: usize = 3;
 
 pub(crate) fn run() -> anyhow::Result<()> {

@@ -13,7 +13,7 @@ use forest_tests::node::node_builder;
 use crate::print_latency_row;
 
 const CONNECTIONS: usize = 8;
-/// Requests per connection and round.
+/// Number of HTTP requests per connection in each round of the `/health` latency benchmark.
 const REQUESTS: usize = 1000;
 const ROUNDS: usize = 5;
 
@@ -57,7 +57,7 @@ struct LatencySamples {
 }
 
 impl LatencySamples {
-    /// Runs one more round, over new connections.
+    /// Runs one more round of the HTTP latency benchmark, over new connections.
     fn measure_round(&mut self, (address, path): (SocketAddr, &str)) -> anyhow::Result<()> {
         let started_at = Instant::now();
         let latencies = std::thread::scope(|scope| {

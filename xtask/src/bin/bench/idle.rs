@@ -16,11 +16,11 @@ use forest_tests::{http, nats, process};
 use crate::build::builds_to_compare;
 use crate::plant::ChildProcesses;
 
-/// Warm-up time for startup activity to finish.
+/// Warm-up time for startup activity to finish before idle resource usage is measured.
 const WARM_UP_DELAY: Duration = Duration::from_secs(60);
-/// The length of the measurement.
+/// The length of the measurement of idle resource usage.
 const MEASUREMENT_DURATION: Duration = Duration::from_secs(60);
-/// The exporter's scrape interval, in seconds.
+/// The Prometheus exporter's scrape interval, in seconds.
 const SCRAPE_INTERVAL_SECS: u64 = 15;
 
 pub(crate) fn run() -> anyhow::Result<()> {

@@ -22,7 +22,8 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use crate::{plant, print_latency_row};
 
-/// The number of rounds. Each has its own forest, so that all of them can warm up during the same minute.
+/// The number of rounds in the crash recovery benchmark. Each has its own forest, so that all of them can warm up
+/// during the same minute.
 const ROUNDS: u8 = 5;
 const WARM_UP_DELAY: Duration = Duration::from_secs(65);
 const STREAM: &str = "orders";

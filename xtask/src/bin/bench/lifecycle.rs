@@ -20,7 +20,7 @@ use crate::print_latency_row;
 const ROUNDS: usize = 3;
 /// The number of idle clients connected to the server that is restarted.
 const IDLE_CLIENTS: usize = 25;
-/// The streams, as (name, replicas). The name is also the stream's subject.
+/// The benchmark's streams, as (name, replicas). The name is also the stream's subject.
 const STREAMS: [(&str, usize); 2] = [("one", 1), ("three", 3)];
 
 type LabeledDurations = Vec<(String, Duration)>;
@@ -83,7 +83,7 @@ fn run_lifecycle(cli: &CliEnv) -> anyhow::Result<LabeledDurations> {
     Ok(times)
 }
 
-/// Runs `change` while publishing to both streams. Returns its duration and each stream's longest gap between
+/// Runs `change` while publishing to both benchmark streams. Returns its duration and each stream's longest gap between
 /// acknowledgements. Fails if an acknowledged message is lost.
 fn measure_under_load<T>(
     label: &str,

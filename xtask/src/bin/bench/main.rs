@@ -28,7 +28,7 @@ use forest_tests::node::node_builder;
 use forest_tests::wait::wait_until;
 use forest_tests::{http, nats};
 
-/// The number of measurement pairs in each comparison.
+/// The number of paired runs, ours and the baseline's, in each benchmark comparison.
 const PAIRS: usize = 9;
 const THREADS: usize = 16;
 const UPDATES: usize = 20;
@@ -122,7 +122,7 @@ fn bench_registry_updates() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs all updates concurrently and returns the total time. Fails if an update is lost.
+/// Runs all registry updates concurrently and returns the total time. Fails if an update is lost.
 fn run_concurrent_updates(dir: &Path, update_fn: fn(&Path, &str)) -> anyhow::Result<Duration> {
     fs::write(dir.join("registry.json"), "{}")?;
     let started_at = Instant::now();

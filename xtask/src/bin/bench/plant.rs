@@ -14,7 +14,7 @@ use crate::print_latency_row;
 
 const ROUNDS: usize = 9;
 const BOOTSTRAP_RUNS: usize = 50;
-/// The minimum time before a server starts another election.
+/// The minimum time before a server starts another Raft election.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(crate) fn run() -> anyhow::Result<()> {
@@ -61,7 +61,7 @@ fn time_plant(build: &BenchBuild, nodes: u8, server: &Path) -> anyhow::Result<Du
     Ok(elapsed)
 }
 
-/// The servers of one round, which are killed on drop.
+/// The server processes of one benchmark round, which are killed on drop.
 pub(crate) struct ChildProcesses(pub(crate) Vec<Child>);
 
 impl Drop for ChildProcesses {
@@ -96,7 +96,7 @@ fn time_bare_cluster(nodes: u8) -> anyhow::Result<Duration> {
     Ok(started_at.elapsed())
 }
 
-/// Returns the configuration of bare server `n` out of `nodes`.
+/// Returns the configuration of the agentless baseline nats-server `n` out of `nodes`.
 pub(crate) fn bare_server_config(dir: &Path, n: u8, nodes: u8, address: impl Fn(u8) -> Ipv4Addr) -> String {
     let routes: Vec<_> = (1..=nodes).map(|n| format!("\"nats://{}:6222\"", address(n))).collect();
     let ip = address(n);

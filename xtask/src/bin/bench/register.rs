@@ -14,7 +14,7 @@ use crate::print_latency_row;
 
 const ROUNDS: usize = 10;
 const NODES: usize = 64;
-/// The number of concurrent processes.
+/// The number of concurrent processes in the node registration benchmark.
 const CONCURRENCY: usize = 16;
 /// The registration script of `xtask/vm/baseline.yaml`, generalized to any node. Its arguments are the registry path,
 /// the node id and the node's address.

@@ -50,7 +50,7 @@ impl Drop for ServerProcess {
     }
 }
 
-/// Sends all messages over a route. Returns the duration and the sending server's memory in bytes.
+/// Sends all benchmark messages over a route. Returns the duration and the sending server's memory in bytes.
 fn measure_route(server: &Path, ca: Option<&CertificateAuthority>) -> anyhow::Result<(Duration, u64)> {
     let dir = tempfile::tempdir()?;
     let mut servers = Vec::new();

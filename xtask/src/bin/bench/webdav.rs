@@ -66,8 +66,8 @@ pub(crate) fn bench_concurrent_register() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the full update algorithm. Returns the number of updates that were preserved, the number attempted, and the
-/// duration.
+/// Runs concurrent registry updates under the write lease. Returns the number of updates that were preserved, the
+/// number attempted, and the duration.
 fn run_leased_updates(with_fs_writers: bool) -> anyhow::Result<(usize, usize, Duration)> {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = Arc::new(apache.client());
@@ -110,7 +110,7 @@ fn write_updates(backend: &dyn Backend, name: &str) {
     }
 }
 
-/// Lets all writers increment one counter. Returns its final value and the duration.
+/// Lets all benchmark writers increment one counter file over WebDAV. Returns its final value and the duration.
 fn run_naive_updates() -> anyhow::Result<(usize, Duration)> {
     let apache = ApacheServer::start(ApacheOptions::default());
     let client = apache.client();
@@ -127,7 +127,8 @@ fn run_naive_updates() -> anyhow::Result<(usize, Duration)> {
     Ok((std::fs::read_to_string(apache.root().join("count.json"))?.parse()?, elapsed))
 }
 
-/// Increments the counter with `If-Match` and retries on 412. A weak ETag never matches, so it waits for a strong one.
+/// Increments the counter file on the WebDAV server with `If-Match` and retries on 412. A weak ETag never matches, so
+/// it waits for a strong one.
 fn increment(client: &WebDavClient, url: &Url) -> anyhow::Result<()> {
     loop {
         let response = send(client, "GET", url, Vec::new(), Vec::new())?;

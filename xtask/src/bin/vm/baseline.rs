@@ -17,12 +17,13 @@ use forest_tests::http;
 use crate::fixture::{FOREST, VmFixture, env_number, print_observation};
 
 const BASELINE_USER_DATA: &str = include_str!("../../../vm/baseline.yaml");
-/// A password that needs no escaping in fstab. The lab's default password contains spaces, punctuation and quotes.
+/// A share password that needs no escaping in fstab. The VM lab's default password contains spaces, punctuation and
+/// quotes.
 const PASSWORD: &str = "plain-7f3a-battery";
-/// The default number of measurement pairs. `FOREST_VM_ROUNDS` overrides it.
+/// The default number of paired VM boots, with the agent and with the baseline. `FOREST_VM_ROUNDS` overrides it.
 const PAIRS: u64 = 1;
-/// A cloud-config that records every command line containing the password, from early boot on. It slows the VM down, so
-/// it is not used in timed runs.
+/// A cloud-config that records every command line containing the share password, from early boot on. It slows the VM
+/// down, so it is not used in timed runs.
 const CMDLINE_WATCHER: &str = r"#cloud-config
 bootcmd:
 - - sh
@@ -37,7 +38,8 @@ bootcmd:
 struct BootTimes {
     /// Time from power-on until NATS and JetStream respond and the node is in the registry.
     until_serving: Duration,
-    /// Time until that same point, counted from the VM's first response on the network.
+    /// Time until NATS and JetStream respond and the node is in the registry, counted from the VM's first response on
+    /// the network.
     since_network: Duration,
     /// Time from power-on until cloud-init has finished.
     until_cloud_init_done: Duration,
@@ -131,7 +133,7 @@ fn jetstream_is_usable(jsz: &str) -> bool {
         && (meta_group.is_null() || meta_group["leader"].as_str().is_some_and(|name| !name.is_empty()))
 }
 
-/// Reports where non-root users can read the password: in files after the boot, and in command lines during it.
+/// Reports where non-root users can read the share password: in files after the boot, and in command lines during it.
 fn check_password_exposure(guest: &GuestVm, with_agent: bool) -> anyhow::Result<()> {
     let name = if with_agent { "forest-agent" } else { "baseline" };
     ensure!(

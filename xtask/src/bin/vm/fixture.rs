@@ -14,10 +14,10 @@ use forest_tests::executables::built_binary;
 use forest_tests::nats;
 use serde_json::{Value, json};
 
-/// The forest id in every scenario.
+/// The forest id in every VM test scenario.
 pub(super) const FOREST: &str = "grove";
 
-/// The lab and the binaries for its VMs.
+/// The VM test network with its simulated Storage Box, and the binaries for the VMs.
 pub(super) struct VmFixture {
     pub(super) lab: VmLab,
     pub(super) dir: PathBuf,
@@ -31,7 +31,7 @@ struct BinaryFile {
 }
 
 impl VmFixture {
-    /// Creates the fixture, with the workspace's own agent build and the newest nats-server.
+    /// Creates the VM test fixture, with the workspace's own agent build and the newest nats-server.
     pub(super) fn new(dir: &Path, image: &Path, log_dir: &Path) -> anyhow::Result<Self> {
         let agent = dir.join("forest-agent");
         let engine = nats::server();
@@ -69,7 +69,7 @@ impl VmFixture {
         self.dir.join("forest-agent")
     }
 
-    /// Returns the user data for node `n`.
+    /// Returns the cloud-init user data for node `n`.
     pub(super) fn user_data(&self, n: u8) -> UserData {
         UserData {
             forest: FOREST.parse().expect("invalid ID"),
@@ -149,7 +149,7 @@ fn strip(from: &Path, to: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints one observation.
+/// Prints one labelled observation of a VM test scenario.
 pub(super) fn print_observation(label: &str, value: impl std::fmt::Display) {
     println!("    {label}: {value}");
 }

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::fixture::{FOREST, VmFixture, print_observation};
 
-/// Time for an inactive node to switch to its idle schedule.
+/// Time for an inactive node to switch to its slower idle polling schedule.
 const IDLE_DELAY: Duration = Duration::from_secs(45);
 const MEASUREMENT_MINUTES: u64 = 2;
 /// Prints the number of SMB commands and of round trips. The kernel counts each command, but sends up to three in one

@@ -27,10 +27,10 @@ use crate::machines::GuestVm;
 use anyhow::{Context, ensure};
 use fixture::VmFixture;
 
-/// A scenario, as (name, the lane in which `make vm` runs it by default, function).
+/// A VM test scenario, as (name, the parallel lane in which `make vm` runs it by default, function).
 type Scenario = (&'static str, Option<u8>, fn(&mut VmFixture, &mut Vec<GuestVm>) -> anyhow::Result<()>);
 
-/// All scenarios. The default ones form two lanes of similar duration, for two cores.
+/// All VM test scenarios. The default ones form two parallel lanes of similar duration, for two cores.
 const SCENARIOS: &[Scenario] = &[
     ("power-on", Some(1), power_on::run),
     ("unit", Some(1), unit::run),
@@ -92,8 +92,8 @@ fn join_lines(failures: &[String]) -> String {
     failures.iter().map(|failure| format!("{failure}\n")).collect()
 }
 
-/// Runs a scenario once. The inner error is the scenario's failure. The outer error means that its logs could not be
-/// saved.
+/// Runs a VM test scenario once. The inner error is the scenario's failure. The outer error means that its logs could
+/// not be saved.
 fn run_attempt(
     fixture: &mut VmFixture,
     (name, _, scenario): &Scenario,

@@ -17,7 +17,7 @@ use serde_json::Value;
 
 use crate::fixture::{FOREST, VmFixture, print_observation};
 
-/// The minimum duration of an outage.
+/// The minimum duration of a simulated share outage.
 const MIN_OUTAGE_DURATION: Duration = Duration::from_secs(60);
 /// Maximum `/health` latency. A response that waited for the share would exceed it, while one from memory takes
 /// milliseconds.
@@ -26,7 +26,7 @@ const MAX_HEALTH_LATENCY: Duration = Duration::from_secs(5);
 struct ShareOutage {
     name: &'static str,
     begin: fn(&mut VmFixture, &GuestVm) -> anyhow::Result<()>,
-    /// The health check that must report the outage, with one of the reason codes below.
+    /// The health check that must report the share outage, with one of the codes in `reasons`.
     check: &'static str,
     reasons: &'static [&'static str],
     end: fn(&mut VmFixture, &GuestVm) -> anyhow::Result<()>,

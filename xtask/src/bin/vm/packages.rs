@@ -46,7 +46,7 @@ pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow:
     Ok(())
 }
 
-/// Packages the current agent and puts the package on the share. Returns the path to which the VM copies it.
+/// Builds a Debian package of the current agent and puts it on the share. Returns the path to which the VM copies it.
 fn publish_package(fixture: &VmFixture, version: &str, is_newer: bool) -> anyhow::Result<String> {
     let build_dir = fixture.dir.join(version);
     fs::create_dir_all(&build_dir)?;

@@ -14,13 +14,13 @@ use rand::{RngExt as _, SeedableRng as _};
 
 use crate::fixture::{FOREST, VmFixture, env_number, print_observation};
 
-/// The default number of power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
+/// The default number of simulated VM power cuts, one of each kind. `FOREST_VM_ROUNDS` overrides it.
 const ROUNDS: u64 = 2;
 /// The maximum duration of a first registration, which also bootstraps the forest and starts the engine. Later ones are
 /// shorter.
 const FIRST_REGISTRATION_WINDOW: Duration = Duration::from_millis(1500);
 const REREGISTRATION_WINDOW: Duration = Duration::from_millis(100);
-/// The number of messages published in each round.
+/// The number of messages published in each round of the power cut test.
 const MESSAGES: u64 = 50;
 const STREAM: &str = "orders";
 

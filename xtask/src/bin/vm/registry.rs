@@ -28,15 +28,15 @@ use serde_json::Value;
 
 use crate::fixture::{FOREST, VmFixture, print_observation};
 
-/// The number of updates per writer.
+/// The number of registry updates per writer in the VM test.
 const UPDATES: usize = 100;
 /// The duration of the Samba outage.
 const SAMBA_OUTAGE_DURATION: Duration = Duration::from_secs(5);
-/// Maximum number of power cuts to try until the VM dies while it holds the lease.
+/// Maximum number of power cuts to try until the VM dies while it holds the registry's write lease.
 const MAX_POWER_CUTS: usize = 5;
 /// The number of nodes that each VM registers concurrently.
 const NODES_PER_VM: usize = 50;
-/// Delay between reads on the host.
+/// Delay between registry reads on the VM host.
 const READ_INTERVAL: Duration = Duration::from_millis(20);
 
 pub(super) fn run(fixture: &mut VmFixture, guests: &mut Vec<GuestVm>) -> anyhow::Result<()> {
@@ -138,8 +138,8 @@ fn write_during_samba_outage(fixture: &mut VmFixture, guests: &[GuestVm]) -> any
     Ok(acknowledged)
 }
 
-/// Cuts the power of the VM that holds the lease. The VM may release the lease between the check and the cut, in which
-/// case the attempt is repeated.
+/// Cuts the power of the VM that holds the registry's write lease. The VM may release the lease between the check and
+/// the cut, in which case the attempt is repeated.
 fn kill_lease_holder(fixture: &mut VmFixture, guests: &mut [GuestVm]) -> anyhow::Result<Vec<String>> {
     let mut acknowledged = Vec::new();
     for round in 1..=MAX_POWER_CUTS {
@@ -156,7 +156,8 @@ fn kill_lease_holder(fixture: &mut VmFixture, guests: &mut [GuestVm]) -> anyhow:
     bail!("the VM did not hold the registry lease at any of {MAX_POWER_CUTS} power cuts")
 }
 
-/// Makes one attempt. Returns `false` if the VM did not hold the lease when it died.
+/// Makes one attempt to cut the power of the VM that holds the registry's write lease. Returns `false` if the VM did
+/// not hold the lease when it died.
 fn try_kill_lease_holder(
     fixture: &VmFixture,
     guests: &mut [GuestVm],
@@ -211,7 +212,7 @@ fn wait_for(description: &str, mut condition: impl FnMut() -> bool) -> anyhow::R
     Ok(())
 }
 
-/// Returns the lease holder recorded in the lease's file.
+/// Returns the holder of the registry's write lease, as recorded in the lease file.
 fn lease_holder(lease: &std::path::Path) -> Option<String> {
     let file = std::fs::read_dir(lease)
         .ok()?
@@ -362,7 +363,7 @@ impl RegistryReaders {
         Ok(Self { vm_readers, stop, host_readers })
     }
 
-    /// Stops the readers and prints their counts. Fails if any of them saw a corrupt or missing registry.
+    /// Stops the registry readers and prints their counts. Fails if any of them saw a corrupt or missing registry.
     fn stop(self, phase: &str) -> anyhow::Result<()> {
         self.stop.store(true, Ordering::Relaxed);
         let mut results = Vec::new();

@@ -10,34 +10,35 @@ use serde_json::Value;
 
 use crate::fixture::{VmFixture, print_observation};
 
-/// A startup error and its expected symptoms.
+/// A VM test case: an injected node startup error and its expected symptoms.
 struct StartupErrorCase {
     name: &'static str,
-    /// Introduces the error into the user data.
+    /// Introduces the startup error under test into the VM's cloud-init user data.
     edit_user_data: fn(&mut UserData),
     /// Whether the agent manages the firewall, as it does by default.
     manages_firewall: bool,
-    /// Vendor data that introduces the error into the machine.
+    /// Cloud-init vendor data that introduces the startup error under test into the VM.
     vendor_data: &'static str,
-    /// Introduces the error into the Storage Box before the node boots.
+    /// Introduces the startup error under test into the Storage Box before the node boots.
     inject_fault: fn(&VmFixture, &GuestVm) -> anyhow::Result<()>,
-    /// Text that must appear on the console.
+    /// Text that must appear on the VM's console after the injected startup error.
     console_text: &'static [&'static str],
-    /// The agent's expected report, or `None` if the error prevents the agent from being installed.
+    /// The agent's expected report, or `None` if the injected startup error prevents the agent from being installed.
     agent: Option<ExpectedAgentReport>,
 }
 
-/// The agent's expected report of an error, and the fix.
+/// The agent's expected report of an injected startup error, and the fix.
 struct ExpectedAgentReport {
-    /// The `/health` check that reports the error.
+    /// The `/health` check that reports the injected startup error.
     check: &'static str,
-    /// The reason code in that check and in `forest-agent check`.
+    /// The reason code that `/health` and `forest-agent check` must report for the injected startup error.
     reason: &'static str,
-    /// Fixes the error.
+    /// Fixes the injected startup error, so that the node can recover.
     fix: fn(&VmFixture, &GuestVm) -> anyhow::Result<()>,
 }
 
-/// The errors, grouped into rounds. The VMs of one round run concurrently, because their errors do not interfere.
+/// The startup errors to inject, grouped into rounds. The VMs of one round run concurrently, because their errors do
+/// not interfere.
 const ROUNDS: &[&[StartupErrorCase]] = &[
     &[
         StartupErrorCase {

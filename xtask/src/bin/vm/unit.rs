@@ -8,9 +8,9 @@ use anyhow::{Context, ensure};
 
 use crate::fixture::{VmFixture, print_observation};
 
-/// The maximum exposure level that `systemd-analyze security` may report.
+/// The maximum exposure level that `systemd-analyze security` may report for the agent's unit.
 const MAX_EXPOSURE: f32 = 3.0;
-/// Twice the unit's `TimeoutStartSec`.
+/// Maximum wait for systemd to restart the agent: twice the unit's `TimeoutStartSec`.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(120);
 const UNIT_DIR: &str = "/etc/systemd/system";
 /// The bit for `CAP_SYS_ADMIN` in a capability mask.

@@ -128,7 +128,8 @@ struct ForestModel {
 }
 
 impl ForestModel {
-    /// Creates the model. `just_grew` means that the forest has just grown and still has its witness.
+    /// Creates the model of a forest with one leaving node. `just_grew` means that the forest has just grown and still
+    /// has its witness.
     fn new(count: usize, leaving_node: usize, witness_host: usize, just_grew: bool) -> Self {
         let nodes = names(count);
         let mut document = bootstrapped_document().unassign_witness("w-n1-1").unwrap();

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::engine::nats_config::RouteUrl;
 
-/// Upper limit on the consecutive checks that any change needs to converge.
+/// Upper limit on the consecutive reconcile checks that any change to the simulated engine needs to converge.
 const MAX_CHECKS_TO_CONVERGE: usize = 6;
 
 #[derive(Clone)]
@@ -86,7 +86,7 @@ impl EngineModel {
         decide(&inputs, &desired_run(&self.spec), &mut self.state)
     }
 
-    /// Runs one check and, if needed, one apply. Returns `true` if the step is in sync.
+    /// Reconciles the simulated engine once: one check and, if needed, one apply. Returns `true` if it is in sync.
     fn reconcile(&mut self) -> bool {
         self.advance_time(1000);
         let (decision, updates) = self.decide();
@@ -299,7 +299,7 @@ fn running_engine_is_stopped_by_an_id_conflict_but_not_by_do_not_start() {
     }
 }
 
-/// A launch digest recorded from the wrong launch spec would report a pending restart forever.
+/// A launch options hash recorded from the wrong server's command would report a pending restart forever.
 #[test]
 fn nimsforest_without_a_launch_spec_is_not_reported_as_needing_a_restart() {
     let spec = EngineModel::new().spec;

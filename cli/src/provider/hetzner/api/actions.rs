@@ -9,16 +9,16 @@ use super::endpoints::HetznerClient;
 use super::error::{ApiError, ApiErrorCode};
 use super::types::{ActionStatus, ApiAction};
 
-/// Maximum number of actions per poll request.
+/// Maximum number of asynchronous Hetzner actions whose status one request polls.
 const MAX_ACTIONS_PER_POLL: usize = 25;
 
 impl ApiAction {
-    /// Returns the error if the action has failed.
+    /// Returns the error if the asynchronous Hetzner action has failed.
     pub fn failure(&self) -> Option<ApiError> {
         (self.status == ActionStatus::Error).then(|| {
             let (code, message) = match &self.error {
                 Some(error) => (ApiErrorCode::from_api_code(&error.code), error.describe()),
-                None => (ApiErrorCode::Other("unknown".to_owned()), "the API reported no cause".to_owned()),
+                None => (ApiErrorCode::Other("unknown".to_owned()), "the API reported no cause for the failure".to_owned()),
             };
             ApiError::ActionFailed { command: self.command.clone(), code, message }
         })
@@ -26,7 +26,8 @@ impl ApiAction {
 }
 
 impl HetznerClient {
-    /// Waits up to `timeout` for all actions to succeed or fail. Returns their final states by ID.
+    /// Waits up to `timeout` for the given asynchronous Hetzner actions to succeed or fail. Returns their final states
+    /// by ID.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if polling fails or the actions do not finish in time.

@@ -11,19 +11,19 @@ use super::transport::ApiTiming;
 use crate::environment::Environment;
 use crate::error::CliError;
 
-/// Default endpoint of the Cloud API.
+/// Default endpoint of the Hetzner Cloud API.
 const CLOUD_API_ENDPOINT: &str = "https://api.hetzner.cloud/v1";
-/// Default endpoint of the Storage Box API, which accepts the same token.
+/// Default endpoint of Hetzner's Storage Box API, which accepts the same token as the Cloud API.
 const STORAGE_API_ENDPOINT: &str = "https://api.hetzner.com/v1";
 
-/// An API endpoint and its token.
+/// A Hetzner API endpoint and its token.
 #[derive(Debug, Clone)]
 pub struct ApiCredentials {
-    /// Base URL without a trailing slash.
+    /// Base URL of the Hetzner API, without a trailing slash.
     pub(super) endpoint: String,
-    /// Whether the endpoint is a loopback address.
+    /// Whether the Hetzner API endpoint is a loopback address.
     pub(super) is_loopback: bool,
-    /// Whether the endpoint uses HTTP without TLS.
+    /// Whether the Hetzner API endpoint uses HTTP without TLS.
     pub(super) is_plain_http: bool,
     pub(super) token: Secret,
 }
@@ -73,10 +73,10 @@ impl ApiCredentials {
             let escaped = endpoint.escape_default();
             CliError::new(
                 Reason::ConfigInvalid,
-                format!("{variable} {escaped} {problem}; the default is {default_endpoint}"),
+                format!("invalid {variable} {escaped}: {problem}; the default is {default_endpoint}"),
             )
         };
-        let url = Url::parse(endpoint).map_err(|_| invalid("is not a valid URL"))?;
+        let url = Url::parse(endpoint).map_err(|_| invalid("the endpoint is not a valid URL"))?;
         if !url.username().is_empty() || url.password().is_some() || url.query().is_some() {
             // The URL is not displayed because these parts may contain a secret.
             let message = format!(
@@ -88,12 +88,12 @@ impl ApiCredentials {
             Some(Host::Ipv4(ip)) => ip.is_loopback(),
             Some(Host::Ipv6(ip)) => ip.is_loopback(),
             Some(Host::Domain(name)) => name == "localhost",
-            None => return Err(invalid("has no host")),
+            None => return Err(invalid("the endpoint URL has no host")),
         };
         match url.scheme() {
             "https" => {}
             "http" if is_loopback => {}
-            _ => return Err(invalid("would send the token unencrypted")),
+            _ => return Err(invalid("the endpoint would receive the API token unencrypted")),
         }
         if !is_valid_token(&token) {
             let message = "the Hetzner Cloud API token is empty or contains whitespace or invalid characters; copy it \
@@ -110,8 +110,8 @@ impl ApiCredentials {
     }
 }
 
-/// Returns the client's timing, scaled by `HCLOUD_POLL_INTERVAL`. The format is that of the `hcloud` CLI, such as
-/// `500ms` or `2s`.
+/// Returns the Hetzner API client's poll and retry delays, scaled by `HCLOUD_POLL_INTERVAL`. The format is that of the
+/// `hcloud` CLI, such as `500ms` or `2s`.
 pub fn timing_from_env(env: &Environment) -> Result<ApiTiming, CliError> {
     let Some(text) = env.get("HCLOUD_POLL_INTERVAL") else {
         return Ok(ApiTiming::default());
@@ -132,7 +132,7 @@ pub fn timing_from_env(env: &Environment) -> Result<ApiTiming, CliError> {
     })
 }
 
-/// Returns whether the token is valid in an HTTP header.
+/// Returns whether the API token is valid in an HTTP header.
 fn is_valid_token(token: &Secret) -> bool {
     let text = token.expose();
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())

@@ -14,18 +14,18 @@ use super::types::{
 };
 use crate::error::CliError;
 
-/// Page size, the maximum that the API allows.
+/// Items per page of a Hetzner API listing, the maximum that the API allows.
 const PER_PAGE: &str = "50";
 /// Page limit that guards against endless pagination.
 const MAX_PAGES: usize = 400;
 
 pub struct HetznerClient {
     pub(super) transport: ApiTransport,
-    /// Path from which actions are polled.
+    /// URL path at which the status of Hetzner's asynchronous actions is polled.
     pub(super) actions_path: &'static str,
 }
 
-/// Response to a request to create a server.
+/// Hetzner's response to a request to create a server.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CreateServerResponse {
     pub server: CloudServer,
@@ -35,24 +35,24 @@ pub struct CreateServerResponse {
 }
 
 impl CreateServerResponse {
-    /// Returns the actions that must finish before the server is ready.
+    /// Returns the asynchronous Hetzner actions that must finish before the new server is ready.
     pub fn actions(&self) -> impl Iterator<Item = &ApiAction> {
         std::iter::once(&self.action).chain(self.next_actions.iter().flatten())
     }
 }
 
-/// Builds a label selector that requires all of these labels.
+/// Builds a Hetzner API label selector that requires all of the given labels.
 pub fn label_selector(labels: &[(&str, &str)]) -> String {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",")
 }
 
 impl HetznerClient {
-    /// Creates a client. The TLS provider must already be installed.
+    /// Creates a Hetzner Cloud API client. The TLS provider must already be installed.
     pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
         Ok(Self { transport: ApiTransport::new(credentials, timing)?, actions_path: "actions" })
     }
 
-    /// Lists the servers that match the label selector. An empty selector matches all servers.
+    /// Lists the Hetzner servers that match the label selector. An empty selector matches all servers.
     pub async fn servers(&self, selector: &str) -> Result<Vec<CloudServer>, ApiError> {
         match selector {
             "" => self.list_all_pages("servers", &[]).await,
@@ -60,12 +60,12 @@ impl HetznerClient {
         }
     }
 
-    /// Returns the server with this name, if it exists.
+    /// Returns the Hetzner server with this name, if it exists.
     pub async fn server_by_name(&self, name: &str) -> Result<Option<CloudServer>, ApiError> {
         Ok(self.list_all_pages("servers", &[("name", name)]).await?.into_iter().next())
     }
 
-    /// Creates a server.
+    /// Creates a Hetzner Cloud server.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if the request fails. If no response arrived, the server may have been created anyway.
@@ -73,14 +73,14 @@ impl HetznerClient {
         self.post("/servers", json!(params)).await
     }
 
-    /// Powers a server on.
+    /// Powers a Hetzner Cloud server on.
     pub async fn power_on(&self, server: u64) -> Result<ApiAction, ApiError> {
         let response: SingleActionResponse =
             self.post(format!("/servers/{server}/actions/poweron"), json!({})).await?;
         Ok(response.action)
     }
 
-    /// Replaces a server's labels.
+    /// Replaces a Hetzner Cloud server's labels.
     pub async fn set_labels(&self, server: u64, labels: &ResourceLabels) -> Result<(), ApiError> {
         let request = ApiRequest {
             body: Some(json!({"labels": labels})),
@@ -89,40 +89,40 @@ impl HetznerClient {
         self.transport.send_with_retries(&request).await.map(drop)
     }
 
-    /// Deletes a server. Returns `None` if it is already gone.
+    /// Deletes a Hetzner Cloud server. Returns `None` if it is already gone.
     pub async fn delete_server(&self, server: u64) -> Result<Option<ApiAction>, ApiError> {
         let response: Option<SingleActionResponse> = self.delete(format!("/servers/{server}")).await?;
         Ok(response.map(|response| response.action))
     }
 
-    /// Lists all server types with their prices.
+    /// Lists all Hetzner server types with their prices.
     pub async fn server_types(&self) -> Result<Vec<ServerType>, ApiError> {
         self.list_all_pages("server_types", &[]).await
     }
 
-    /// Lists all locations.
+    /// Lists all Hetzner data center locations.
     pub async fn locations(&self) -> Result<Vec<DatacenterLocation>, ApiError> {
         self.list_all_pages("locations", &[]).await
     }
 
-    /// Lists the system images with this name, one per architecture.
+    /// Lists Hetzner's OS images with this name, one per architecture.
     pub async fn images(&self, name: &str) -> Result<Vec<OsImage>, ApiError> {
         self.list_all_pages("images", &[("name", name), ("include_deprecated", "true")]).await
     }
 
-    /// Returns the currency of the project's prices.
+    /// Returns the currency of the Hetzner project's prices.
     pub async fn currency(&self) -> Result<String, ApiError> {
         let response = self.transport.send_with_retries(&ApiRequest::new(Method::GET, "/pricing")).await?;
         let currency = response.pointer("/pricing/currency").and_then(Value::as_str);
         Ok(currency.unwrap_or("EUR").to_owned())
     }
 
-    /// Lists all SSH public keys.
+    /// Lists all SSH public keys of the Hetzner project.
     pub async fn ssh_keys(&self) -> Result<Vec<SshKey>, ApiError> {
         self.list_all_pages("ssh_keys", &[]).await
     }
 
-    /// Uploads a public key.
+    /// Uploads an SSH public key to the Hetzner project.
     pub async fn create_ssh_key(
         &self,
         name: &str,
@@ -133,17 +133,17 @@ impl HetznerClient {
         self.post_and_extract("/ssh_keys", body, "ssh_key").await
     }
 
-    /// Deletes a public key.
+    /// Deletes an SSH public key from the Hetzner project.
     pub async fn delete_ssh_key(&self, key: u64) -> Result<(), ApiError> {
         self.delete::<Value>(format!("/ssh_keys/{key}")).await.map(drop)
     }
 
-    /// Lists the firewalls that match the label selector.
+    /// Lists the Hetzner firewalls that match the label selector.
     pub async fn firewalls(&self, selector: &str) -> Result<Vec<CloudFirewall>, ApiError> {
         self.list_all_pages("firewalls", &[("label_selector", selector)]).await
     }
 
-    /// Creates a firewall that applies to all current and future servers that match `server_selector`.
+    /// Creates a Hetzner firewall that applies to all current and future servers that match `server_selector`.
     pub async fn create_firewall(
         &self,
         name: &str,
@@ -155,7 +155,7 @@ impl HetznerClient {
         self.post_and_extract("/firewalls", body, "firewall").await
     }
 
-    /// Replaces a firewall's rules.
+    /// Replaces a Hetzner firewall's rules.
     pub async fn set_rules(&self, firewall: u64, rules: &[FirewallRule]) -> Result<Vec<ApiAction>, ApiError> {
         let path = format!("/firewalls/{firewall}/actions/set_rules");
         self.post_and_extract(path, json!({"rules": rules}), "actions").await
@@ -176,12 +176,12 @@ impl HetznerClient {
         }
     }
 
-    /// Deletes a firewall, which must be detached first.
+    /// Deletes a Hetzner firewall, which must be detached from its servers first.
     pub async fn delete_firewall(&self, firewall: u64) -> Result<(), ApiError> {
         self.delete::<Value>(format!("/firewalls/{firewall}")).await.map(drop)
     }
 
-    /// Lists the placement groups that match the label selector.
+    /// Lists the Hetzner placement groups that match the label selector.
     pub async fn placement_groups(&self, selector: &str) -> Result<Vec<PlacementGroup>, ApiError> {
         self.list_all_pages("placement_groups", &[("label_selector", selector)]).await
     }
@@ -196,13 +196,13 @@ impl HetznerClient {
         self.post_and_extract("/placement_groups", body, "placement_group").await
     }
 
-    /// Deletes a placement group.
+    /// Deletes a Hetzner placement group.
     pub async fn delete_placement_group(&self, group: u64) -> Result<(), ApiError> {
         self.delete::<Value>(format!("/placement_groups/{group}")).await.map(drop)
     }
 
-    /// Fetches all pages of a listing. `resource` is the path, and its last segment is the key of the items in each
-    /// response.
+    /// Fetches all pages of a Hetzner API listing. `resource` is the path, and its last segment is the key of the items
+    /// in each response.
     pub(super) async fn list_all_pages<T: DeserializeOwned>(
         &self,
         resource: &str,
@@ -260,7 +260,8 @@ impl HetznerClient {
         self.extract_field(&request, &mut response, key)
     }
 
-    /// Sends a DELETE. Returns `None` if the resource is already gone or the response is empty.
+    /// Sends a DELETE request to the Hetzner API. Returns `None` if the resource is already gone or the response is
+    /// empty.
     pub(super) async fn delete<T: DeserializeOwned>(&self, path: String) -> Result<Option<T>, ApiError> {
         let request = ApiRequest::new(Method::DELETE, path);
         match self.transport.send_with_retries(&request).await {
@@ -307,7 +308,7 @@ fn label_selector_target(selector: &str) -> Value {
     json!({"type": "label_selector", "label_selector": {"selector": selector}})
 }
 
-/// Returns whether the error means that the firewall or its attachment no longer exists.
+/// Returns whether a Hetzner API error means that the firewall or its attachment no longer exists.
 fn is_firewall_gone(err: &ApiError) -> bool {
     match err.code() {
         Some(ApiErrorCode::NotFound) => true,

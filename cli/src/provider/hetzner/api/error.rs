@@ -10,36 +10,36 @@ use serde_json::Value;
 use super::transport::RequestLine;
 use crate::error::CliError;
 
-/// An error code returned by the API.
+/// An error code returned by the Hetzner API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ApiErrorCode {
-    /// The token is invalid.
+    /// The Hetzner API token is invalid.
     Unauthorized,
-    /// The token lacks permission for the request.
+    /// The Hetzner API token lacks permission for the request.
     Forbidden,
-    /// The project has exceeded its rate limit.
+    /// The Hetzner project has exceeded its API rate limit.
     RateLimit,
-    /// The project has reached a resource limit.
+    /// The Hetzner project has reached a resource limit.
     ResourceLimit,
-    /// The server type is currently unavailable in this location.
+    /// The Hetzner server type is currently unavailable in the requested location.
     Unavailable,
-    /// The name or another unique field is already in use.
+    /// A new Hetzner resource's name or another unique field is already in use.
     Uniqueness,
-    /// Another action is running on the resource.
+    /// Another asynchronous action is running on the Hetzner resource.
     Locked,
-    /// The resource changed during the request.
+    /// The Hetzner resource changed during the API request.
     Conflict,
-    /// The request timed out inside the API.
+    /// The request timed out inside the Hetzner API.
     Timeout,
-    /// The API's backend did not respond.
+    /// The Hetzner API's backend did not respond.
     BadGateway,
-    /// The resource does not exist.
+    /// The requested Hetzner resource does not exist.
     NotFound,
-    /// The resource is still in use.
+    /// The Hetzner resource cannot be deleted because it is still in use.
     InUse,
-    /// The resource is protected against this operation.
+    /// The Hetzner resource is protected against the requested operation.
     Protected,
-    /// Any other code.
+    /// A Hetzner API error code that has no variant of its own.
     Other(String),
 }
 
@@ -63,7 +63,7 @@ impl ApiErrorCode {
         }
     }
 
-    /// Derives a code from the HTTP status, for responses without an API error body.
+    /// Derives a Hetzner API error code from the HTTP status, for responses without an API error body.
     fn from_status(status: u16) -> Self {
         match status {
             401 => Self::Unauthorized,
@@ -94,7 +94,7 @@ impl ApiErrorCode {
     }
 }
 
-/// Reason why no response arrived.
+/// Reason why no response arrived from the Hetzner API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NoResponseKind {
     /// No connection was established: it was refused, the name did not resolve, or the certificate was not trusted.
@@ -103,49 +103,49 @@ pub enum NoResponseKind {
     TimedOutOrDropped,
 }
 
-/// A failed API request or action.
+/// A failed Hetzner API request or asynchronous action.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApiError {
-    /// The API rejected the request.
+    /// The Hetzner API rejected the request.
     #[error("{request} was rejected: {message}")]
     Rejected {
         request: RequestLine,
         status: u16,
-        /// The API's error code.
+        /// The Hetzner API's error code.
         code: ApiErrorCode,
         message: String,
     },
-    /// No response arrived.
+    /// No response arrived from the Hetzner API.
     #[error("no response to {request}: {cause}")]
     NoResponse { request: RequestLine, kind: NoResponseKind, cause: String },
-    /// The response is not valid for this API.
+    /// The Hetzner API's response does not have the expected format.
     #[error("invalid response to {request}: {cause}")]
     InvalidResponse {
         request: RequestLine,
-        /// Description of the problem.
+        /// Description of what is wrong with the Hetzner API's response.
         cause: String,
     },
-    /// An action started and then failed.
+    /// An asynchronous Hetzner action started and then failed.
     #[error("action {command} failed: {message}")]
     ActionFailed {
-        /// Name of the action.
+        /// Name of the Hetzner action that failed, such as `create_server`.
         command: String,
-        /// The API's error code.
+        /// The Hetzner API's error code.
         code: ApiErrorCode,
         message: String,
     },
-    /// Actions did not finish in time.
-    #[error("timed out after {} s waiting for actions: {commands}", .waited.as_secs())]
+    /// Asynchronous Hetzner actions did not finish in time.
+    #[error("timed out after {} s waiting for Hetzner actions: {commands}", .waited.as_secs())]
     ActionTimeout {
-        /// Comma-separated names of the unfinished actions.
+        /// Comma-separated names of the unfinished Hetzner actions.
         commands: String,
-        /// The timeout that expired.
+        /// The timeout that expired while waiting for Hetzner's asynchronous actions.
         waited: Duration,
     },
 }
 
 impl ApiError {
-    /// Returns the API's error code, if there is one.
+    /// Returns the Hetzner API's error code, if there is one.
     pub fn code(&self) -> Option<&ApiErrorCode> {
         match self {
             Self::Rejected { code, .. } | Self::ActionFailed { code, .. } => Some(code),
@@ -153,7 +153,7 @@ impl ApiError {
         }
     }
 
-    /// Returns whether the error has this API error code.
+    /// Returns whether the error has the given Hetzner API error code.
     pub fn has_code(&self, code: &ApiErrorCode) -> bool {
         self.code() == Some(code)
     }
@@ -190,7 +190,7 @@ impl ApiError {
         }
     }
 
-    /// Parses the body of an error response.
+    /// Parses the body of an error response from the Hetzner API.
     pub(super) fn from_response(request: RequestLine, status: u16, body: &[u8]) -> Self {
         let parsed: Option<ErrorResponse> = serde_json::from_slice(body).ok();
         let (code, message) = match parsed {
@@ -216,7 +216,7 @@ struct ErrorResponse {
     error: ApiErrorDetails,
 }
 
-/// The error object in an API response.
+/// The error object in a Hetzner API response.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub(super) struct ApiErrorDetails {
     pub(super) code: String,
@@ -227,7 +227,7 @@ pub(super) struct ApiErrorDetails {
 }
 
 impl ApiErrorDetails {
-    /// Formats the message, the code and the names of any rejected fields.
+    /// Formats a Hetzner API error: the message, the code and the names of any rejected fields.
     pub(super) fn describe(&self) -> String {
         let fields = self.details.get("fields").and_then(Value::as_array);
         let names = fields.into_iter().flatten().filter_map(|field| field.get("name")?.as_str());
@@ -240,7 +240,7 @@ impl ApiErrorDetails {
     }
 }
 
-/// Reduces text from the API to one line of at most 300 characters.
+/// Reduces text from the Hetzner API to one line of at most 300 characters.
 fn sanitize_line(text: &str) -> String {
     let line: String = text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(300).collect();
     line.trim().to_owned()

@@ -15,16 +15,16 @@ use super::transport::ApiTiming;
 use super::types::{ApiAction, DeprecationNotice, LocationPrice, NamedResource, ResourceLabels};
 use crate::error::CliError;
 
-/// A Storage Box.
+/// A Hetzner Storage Box: hosted file storage that is accessible over SMB and WebDAV.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct StorageBox {
     pub id: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
-    /// Name of the main account. `None` while the box is being created.
+    /// Name of the Storage Box's main account. `None` while the box is being created.
     #[serde(default)]
     pub username: Option<String>,
-    /// Host name. `None` while the box is being created.
+    /// Host name of the Storage Box. `None` while the box is being created.
     #[serde(default)]
     pub server: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
@@ -43,19 +43,19 @@ pub struct StorageBox {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AccessSettings {
-    /// Whether access from outside Hetzner's network is allowed.
+    /// Whether access to the Storage Box from outside Hetzner's network is allowed.
     pub reachable_externally: bool,
-    /// Whether SMB, which nodes use, is enabled.
+    /// Whether SMB, which nodes use, is enabled on the Storage Box.
     pub samba_enabled: bool,
-    /// Whether WebDAV, which the CLI uses, is enabled.
+    /// Whether WebDAV, which the CLI uses, is enabled on the Storage Box.
     pub webdav_enabled: bool,
 }
 
 impl AccessSettings {
-    /// The settings that forests require.
+    /// The Storage Box access settings that forests require.
     pub const REQUIRED: Self = Self { reachable_externally: true, samba_enabled: true, webdav_enabled: true };
 
-    /// Returns the disabled settings, by their names in the Hetzner console.
+    /// Returns the disabled Storage Box access settings, by their names in the Hetzner console.
     #[must_use]
     pub fn disabled_names(self) -> Vec<&'static str> {
         let settings = [
@@ -71,15 +71,15 @@ impl AccessSettings {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct BoxProtection {
-    /// Whether deletion protection is enabled.
+    /// Whether deletion protection is enabled on the Storage Box.
     pub delete: bool,
 }
 
-/// A Storage Box type.
+/// A Hetzner Storage Box product, with its capacity and prices.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct StorageBoxType {
     pub name: String,
-    /// Capacity in bytes.
+    /// Capacity of the Storage Box type, in bytes.
     #[serde(default)]
     pub size: u64,
     #[serde(default, deserialize_with = "or_default")]
@@ -113,7 +113,7 @@ pub(super) struct StorageActionResponse {
 pub struct StorageBoxClient(pub(super) HetznerClient);
 
 impl StorageBoxClient {
-    /// Creates a client. The TLS provider must already be installed.
+    /// Creates a client for Hetzner's Storage Box API. The TLS provider must already be installed.
     pub fn new(credentials: ApiCredentials, timing: ApiTiming) -> Result<Self, CliError> {
         Ok(Self(HetznerClient {
             actions_path: "storage_boxes/actions",
@@ -121,7 +121,7 @@ impl StorageBoxClient {
         }))
     }
 
-    /// Returns the interval for polling slow operations.
+    /// Returns the interval for polling slow Storage Box operations.
     pub fn poll_interval(&self) -> Duration {
         self.0.transport.timing.poll_interval
     }
@@ -155,12 +155,12 @@ impl StorageBoxClient {
             .map(|response| response.action)
     }
 
-    /// Enables the access settings that forests require, and leaves the others unchanged.
+    /// Enables the Storage Box access settings that forests require, and leaves the others unchanged.
     pub async fn enable_access(&self, storage_box: u64) -> Result<ApiAction, ApiError> {
         self.post_action(storage_box, "update_access_settings", json!(AccessSettings::REQUIRED)).await
     }
 
-    /// Enables deletion protection.
+    /// Enables deletion protection on a Storage Box.
     pub async fn enable_delete_protection(&self, storage_box: u64) -> Result<ApiAction, ApiError> {
         self.post_action(storage_box, "change_protection", json!({"delete": true})).await
     }
@@ -174,7 +174,7 @@ impl StorageBoxClient {
         self.0.post_and_extract(format!("/storage_boxes/{id}/actions/{action}"), body, "action").await
     }
 
-    /// Waits for an action; see [`HetznerClient::wait_for_actions`].
+    /// Waits for an asynchronous Storage Box action to finish; see [`HetznerClient::wait_for_actions`].
     pub async fn wait_for_action(
         &self,
         action: ApiAction,

@@ -11,17 +11,18 @@ use super::storage::{AccessSettings, StorageActionResponse, StorageBoxClient, or
 use super::transport::ApiRequest;
 use super::types::{ApiAction, ResourceLabels};
 
-/// A Storage Box subaccount.
+/// A Storage Box subaccount: a separate login that is confined to one directory.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct Subaccount {
     pub id: u64,
-    /// User name, such as `u1337-sub2`. `None` while the account is being created.
+    /// The Storage Box subaccount's user name, such as `u1337-sub2`. `None` while the account is being created.
     #[serde(default)]
     pub username: Option<String>,
-    /// Host name, such as `u1337-sub2.your-storagebox.de`. `None` while the account is being created.
+    /// The Storage Box subaccount's host name, such as `u1337-sub2.your-storagebox.de`. `None` while the account is
+    /// being created.
     #[serde(default)]
     pub server: Option<String>,
-    /// The directory that the account can access, relative to the root of the box.
+    /// The directory that the subaccount can access, relative to the root of the Storage Box.
     #[serde(default, deserialize_with = "or_default")]
     pub home_directory: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -33,22 +34,23 @@ pub struct Subaccount {
 }
 
 impl Subaccount {
-    /// Returns the ID of the node that the account was created for, or an empty string if it is not a node account.
+    /// Returns the ID of the node that the Storage Box subaccount was created for, or an empty string if it is not a
+    /// node account.
     pub fn node(&self) -> &str {
         self.labels.get("node").map_or("", String::as_str)
     }
 }
 
-/// Parameters for creating a subaccount.
+/// Parameters for creating a Storage Box subaccount.
 #[derive(Debug, Clone)]
 pub struct NewSubaccount<'a> {
-    /// The directory that the account can access. Hetzner creates it if it is missing.
+    /// The directory that the Storage Box subaccount can access. Hetzner creates it if it is missing.
     pub home_directory: &'a str,
-    /// Description shown in the Hetzner console.
+    /// Description of the Storage Box subaccount, shown in the Hetzner console.
     pub description: String,
     pub password: &'a Secret,
     pub labels: ResourceLabels,
-    /// The account's access settings.
+    /// The protocols and networks through which the Storage Box subaccount is accessible.
     pub access_settings: AccessSettings,
 }
 
@@ -64,14 +66,14 @@ struct ResourceId {
 }
 
 impl StorageBoxClient {
-    /// Lists the subaccounts of a box that match the label selector. An empty selector matches all.
+    /// Lists the subaccounts of a Storage Box that match the label selector. An empty selector matches all.
     pub async fn subaccounts(&self, storage_box: u64, selector: &str) -> Result<Vec<Subaccount>, ApiError> {
         let query = [("label_selector", selector)];
         let query = if selector.is_empty() { &[][..] } else { &query[..] };
         self.0.list_all_pages(&format!("storage_boxes/{storage_box}/subaccounts"), query).await
     }
 
-    /// Creates a subaccount. Returns its ID and the action that must finish before it can be used.
+    /// Creates a Storage Box subaccount. Returns its ID and the action that must finish before it can be used.
     ///
     /// # Errors
     /// Returns an [`ApiError`] if the request fails. If no response arrived, the account may have been created anyway.
@@ -92,7 +94,7 @@ impl StorageBoxClient {
         Ok((subaccount.id, action))
     }
 
-    /// Enables the access settings that the CLI requires on a subaccount.
+    /// Enables the access settings that the CLI requires on a Storage Box subaccount.
     pub async fn enable_subaccount_access(
         &self,
         storage_box: u64,
@@ -103,7 +105,7 @@ impl StorageBoxClient {
         self.0.post_and_extract(path, json!(AccessSettings::REQUIRED), "action").await
     }
 
-    /// Deletes a subaccount. Returns `None` if it is already gone.
+    /// Deletes a Storage Box subaccount. Returns `None` if it is already gone.
     pub async fn delete_subaccount(
         &self,
         storage_box: u64,
@@ -113,7 +115,7 @@ impl StorageBoxClient {
         Ok(self.0.delete::<StorageActionResponse>(path).await?.map(|response| response.action))
     }
 
-    /// Builds the error for an invalid response about a box's subaccounts.
+    /// Builds the error for an invalid API response about a Storage Box's subaccounts.
     pub fn invalid_response_error(&self, storage_box: u64, cause: &str) -> ApiError {
         let request = ApiRequest::new(Method::GET, format!("/storage_boxes/{storage_box}/subaccounts"));
         ApiError::InvalidResponse {

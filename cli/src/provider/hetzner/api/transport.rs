@@ -17,23 +17,23 @@ use super::error::{ApiError, ApiErrorCode, NoResponseKind};
 use super::rate_limit::RateLimiter;
 use crate::error::{CliError, format_error_chain};
 
-/// Maximum size of a response body, in bytes.
+/// Maximum size of a Hetzner API response body, in bytes.
 const MAX_BODY_BYTES: usize = 16 << 20;
 /// Maximum number of concurrent requests. Hetzner may suspend an account whose traffic looks like an attack.
 const MAX_CONCURRENT_REQUESTS: usize = 6;
 
-/// Timeouts and retry delays. Tests use shorter ones.
+/// Timeouts and retry delays of the Hetzner API client. Tests use shorter ones.
 #[derive(Debug, Clone, Copy)]
 pub struct ApiTiming {
-    /// Timeout for one request, including its response.
+    /// Timeout for one Hetzner API request, including its response.
     pub request_timeout: Duration,
-    /// Delay before the first retry. It doubles with each further retry.
+    /// Delay before the first retry of a Hetzner API request. It doubles with each further retry.
     pub min_retry_delay: Duration,
-    /// Maximum delay between retries.
+    /// Maximum delay between retries of a Hetzner API request.
     pub max_retry_delay: Duration,
-    /// Minimum interval between polls of running actions.
+    /// Minimum interval between polls of running asynchronous Hetzner actions.
     pub poll_interval: Duration,
-    /// Delay between retries while a resource is locked.
+    /// Delay between retries while a Hetzner resource is locked by another action.
     pub locked_retry_delay: Duration,
 }
 
@@ -50,7 +50,7 @@ impl Default for ApiTiming {
 }
 
 impl ApiTiming {
-    /// Returns the timing for a custom poll interval, with all retry delays scaled in proportion.
+    /// Returns the Hetzner API client's timing for a custom poll interval, with all retry delays scaled in proportion.
     pub fn from_poll_interval(poll_interval: Duration) -> Self {
         let defaults = Self::default();
         let scale = poll_interval.as_secs_f64() / defaults.poll_interval.as_secs_f64();
@@ -71,14 +71,14 @@ impl ApiTiming {
         builder.with_max_times(5).with_jitter().build()
     }
 
-    /// Returns the retry policy for a locked resource. An action usually holds its lock for seconds, and rarely for a
-    /// minute.
+    /// Returns the retry policy for a locked Hetzner resource. An action usually holds its lock for seconds, and rarely
+    /// for a minute.
     fn locked_retry_policy(&self) -> ConstantBuilder {
         ConstantBuilder::new().with_delay(self.locked_retry_delay).with_max_times(45)
     }
 }
 
-/// Method and URL of a request, for messages.
+/// Method and URL of a Hetzner API request, for error and log messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestLine {
     method: String,
@@ -99,7 +99,7 @@ impl fmt::Display for RequestLine {
 
 pub(super) struct ApiRequest<'a> {
     pub(super) method: Method,
-    /// Path with a leading slash.
+    /// URL path of the API request, with a leading slash.
     pub(super) path: String,
     pub(super) query: Vec<(&'a str, String)>,
     pub(super) body: Option<Value>,
@@ -111,7 +111,7 @@ impl ApiRequest<'_> {
     }
 }
 
-/// The HTTP client and its limits.
+/// The HTTP client for the Hetzner API, with its rate and concurrency limits.
 pub(super) struct ApiTransport {
     client: Client,
     credentials: ApiCredentials,
@@ -198,7 +198,7 @@ impl ApiTransport {
             if body.len() > MAX_BODY_BYTES {
                 return Err(ApiError::InvalidResponse {
                     request: request_line,
-                    cause: "the body exceeds the size limit".to_owned(),
+                    cause: "the response body exceeds the size limit".to_owned(),
                 });
             }
         }
@@ -206,7 +206,7 @@ impl ApiTransport {
             true if body.is_empty() => Ok(Value::Null),
             true => serde_json::from_slice(&body).map_err(|err| ApiError::InvalidResponse {
                 request: request_line,
-                cause: format!("the body is not JSON: {err}"),
+                cause: format!("the response body is not JSON: {err}"),
             }),
             false => Err(ApiError::from_response(request_line, status.as_u16(), &body)),
         }
@@ -216,7 +216,7 @@ impl ApiTransport {
         self.rate_limiter.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Describes the request for messages.
+    /// Returns the method and URL of an API request, for error and log messages.
     pub(super) fn request_line(&self, api_request: &ApiRequest<'_>) -> RequestLine {
         RequestLine::new(
             api_request.method.as_str(),

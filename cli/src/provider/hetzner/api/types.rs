@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::error::ApiErrorDetails;
 
-/// Labels of a resource.
+/// Key-value labels of a Hetzner resource.
 pub type ResourceLabels = BTreeMap<String, String>;
 
 /// Deserializes null as the default value, like a missing field.
@@ -23,7 +23,7 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CloudServer {
     pub id: u64,
-    /// Name, unique within the project.
+    /// Name of the server, unique within the Hetzner project.
     pub name: String,
     #[serde(default)]
     pub status: ServerStatus,
@@ -40,36 +40,36 @@ pub struct CloudServer {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerStatus {
-    /// The server is being created.
+    /// The Hetzner server is being created.
     Initializing,
     Starting,
-    /// The server is powered on.
+    /// The Hetzner server is powered on.
     Running,
     Stopping,
-    /// The server is powered off.
+    /// The Hetzner server is powered off.
     Off,
     Deleting,
-    /// Any other status.
+    /// A Hetzner server status that has no variant of its own.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// Public addresses of a server.
+/// Public IP addresses of a Hetzner server.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct PublicNet {
-    /// The IPv4 address, if the server has one.
+    /// The public IPv4 address, if the Hetzner server has one.
     #[serde(default)]
     pub ipv4: Option<PublicAddress>,
-    /// The IPv6 network. The server uses its first address.
+    /// The Hetzner server's public IPv6 network. The server uses its first address.
     #[serde(default)]
     pub ipv6: Option<PublicAddress>,
 }
 
-/// An address, or a network.
+/// A Hetzner server's public IPv4 address or IPv6 network.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct PublicAddress {
-    /// The address or CIDR network, unparsed.
+    /// The server's public IP address or CIDR network, unparsed.
     #[serde(default, deserialize_with = "or_default")]
     pub ip: String,
 }
@@ -97,67 +97,67 @@ fn first_host_address(network: &str) -> Option<Ipv6Addr> {
     Some(if network.contains('/') { Ipv6Addr::from(u128::from(address) | 1) } else { address })
 }
 
-/// A resource of which only the name is needed.
+/// A Hetzner API resource of which only the name is needed.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct NamedResource {
     #[serde(default)]
     pub name: String,
 }
 
-/// An asynchronous operation of the API.
+/// An asynchronous operation of the Hetzner API.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct ApiAction {
     pub id: u64,
-    /// Name of the operation.
+    /// Name of the asynchronous Hetzner operation, such as `create_server`.
     #[serde(default, deserialize_with = "or_default")]
     pub command: String,
     #[serde(default)]
     pub status: ActionStatus,
-    /// The error, if the action failed.
+    /// The error, if the asynchronous Hetzner action failed.
     #[serde(default)]
     pub(super) error: Option<ApiErrorDetails>,
 }
 
-/// Status of an action. An unknown status is treated as running.
+/// Status of an asynchronous Hetzner action. An unknown status is treated as running.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ActionStatus {
     Success,
     Error,
-    /// The action has not finished.
+    /// The asynchronous Hetzner action has not finished.
     #[default]
     #[serde(other)]
     Running,
 }
 
-/// A server type.
+/// A Hetzner server type: a virtual machine size with its prices.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct ServerType {
     pub name: String,
-    /// Number of virtual cores.
+    /// Number of virtual cores of the server type.
     #[serde(default)]
     pub cores: u32,
-    /// Memory in GB.
+    /// Memory of the server type, in GB.
     #[serde(default)]
     pub memory: f64,
-    /// Disk size in GB.
+    /// Disk size of the server type, in GB.
     #[serde(default)]
     pub disk: f64,
-    /// `x86` or `arm`.
+    /// CPU architecture of the server type: `x86` or `arm`.
     #[serde(default, deserialize_with = "or_default")]
     pub architecture: String,
-    /// Prices by location.
+    /// Prices of the server type, by location.
     #[serde(default, deserialize_with = "or_default")]
     pub prices: Vec<LocationPrice>,
-    /// Locations that offer the type.
+    /// Hetzner locations that offer the server type.
     #[serde(default, deserialize_with = "or_default")]
     pub locations: Vec<LocationAvailability>,
-    /// Deprecation notice, if the type is being retired.
+    /// Deprecation notice, if the Hetzner server type is being retired.
     #[serde(default)]
     pub deprecation: Option<DeprecationNotice>,
 }
 
-/// The price of a type in one location.
+/// The price of a Hetzner server or Storage Box type in one location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct LocationPrice {
     pub location: String,
@@ -167,13 +167,13 @@ pub struct LocationPrice {
     pub price_monthly: PriceAmount,
 }
 
-/// An amount, as decimal text.
+/// A price with and without tax, as decimal text.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 pub struct PriceAmount {
-    /// Without tax.
+    /// The price without tax.
     #[serde(default)]
     pub net: String,
-    /// With tax.
+    /// The price with tax.
     #[serde(default)]
     pub gross: String,
 }
@@ -181,55 +181,56 @@ pub struct PriceAmount {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct LocationAvailability {
     pub name: String,
-    /// Reported availability. It is only a hint: it has been observed to be wrong in both directions.
+    /// Whether Hetzner reports the server type as available in the location. It is only a hint: it has been observed to
+    /// be wrong in both directions.
     #[serde(default)]
     pub available: Option<bool>,
-    /// Deprecation notice, if the type is being retired in this location.
+    /// Deprecation notice, if the Hetzner server type is being retired in this location.
     #[serde(default)]
     pub deprecation: Option<DeprecationNotice>,
 }
 
-/// A deprecation notice.
+/// Hetzner's notice that a server type is being retired.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct DeprecationNotice {
-    /// RFC 3339 time after which the type can no longer be ordered.
+    /// RFC 3339 time after which the deprecated server type can no longer be ordered.
     #[serde(default, deserialize_with = "or_default")]
     pub unavailable_after: String,
 }
 
-/// A data center location.
+/// A Hetzner data center location.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct DatacenterLocation {
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
     pub city: String,
-    /// Network zone, which nearby locations share.
+    /// Hetzner network zone, which nearby locations share.
     #[serde(default, deserialize_with = "or_default")]
     pub network_zone: String,
 }
 
-/// An OS image.
+/// An OS image from which Hetzner servers are created.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct OsImage {
     pub id: u64,
-    /// Name of the image. Snapshots have none.
+    /// Name of the Hetzner OS image. Snapshots have none.
     #[serde(default)]
     pub name: Option<String>,
-    /// `x86` or `arm`.
+    /// CPU architecture of the OS image: `x86` or `arm`.
     #[serde(default, deserialize_with = "or_default")]
     pub architecture: String,
-    /// RFC 3339 time of deprecation, if the image is deprecated.
+    /// RFC 3339 time of deprecation, if the OS image is deprecated.
     #[serde(default)]
     pub deprecated: Option<String>,
 }
 
-/// A public key.
+/// An SSH public key in the Hetzner project.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct SshKey {
     pub id: u64,
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
-    /// The key in the format of a `.pub` file.
+    /// The SSH public key in the format of a `.pub` file.
     #[serde(default, deserialize_with = "or_default")]
     pub public_key: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -239,7 +240,7 @@ pub struct SshKey {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct CloudFirewall {
     pub id: u64,
-    /// Name, unique within the project.
+    /// Name of the firewall, unique within the Hetzner project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -255,38 +256,38 @@ pub struct CloudFirewall {
 /// A firewall rule that allows traffic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FirewallRule {
-    /// Traffic direction, always `in` in the rules that morpheus creates.
+    /// Traffic direction of a firewall rule, always `in` in the rules that morpheus creates.
     pub direction: String,
-    /// Protocol, such as `tcp` or `icmp`.
+    /// Protocol that a firewall rule allows, such as `tcp` or `icmp`.
     pub protocol: String,
-    /// A port or port range. `None` for `icmp`.
+    /// The port or port range that a firewall rule opens. `None` for `icmp`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<String>,
-    /// Allowed source networks, in CIDR notation.
+    /// Source networks that a firewall rule allows, in CIDR notation.
     #[serde(default)]
     pub source_ips: Vec<String>,
-    /// Human-readable description.
+    /// Human-readable description of a firewall rule.
     #[serde(default)]
     pub description: Option<String>,
 }
 
-/// A target that a firewall applies to.
+/// A server or label selector that a Hetzner firewall applies to.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct FirewallTarget {
-    /// Target type: `label_selector` or `server`.
+    /// What a Hetzner firewall is applied to: `label_selector` or `server`.
     #[serde(default, rename = "type", deserialize_with = "or_default")]
     pub kind: String,
-    /// The selector, if the type is `label_selector`.
+    /// The label selector for the servers that a firewall applies to, if the target's type is `label_selector`.
     #[serde(default)]
     pub label_selector: Option<LabelSelector>,
     #[serde(default)]
     pub server: Option<Value>,
 }
 
-/// A label selector for servers.
+/// A label selector for Hetzner servers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LabelSelector {
-    /// Selector expression, such as `key=value`.
+    /// Label selector expression, such as `key=value`.
     pub selector: String,
 }
 
@@ -294,7 +295,7 @@ pub struct LabelSelector {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 pub struct PlacementGroup {
     pub id: u64,
-    /// Name, unique within the project.
+    /// Name of the placement group, unique within the Hetzner project.
     #[serde(default, deserialize_with = "or_default")]
     pub name: String,
     #[serde(default, deserialize_with = "or_default")]
@@ -303,15 +304,15 @@ pub struct PlacementGroup {
     pub servers: Vec<u64>,
 }
 
-/// Parameters for creating a server.
+/// Parameters for creating a Hetzner Cloud server.
 #[derive(Debug, Clone, Serialize)]
 pub struct NewServer {
     pub name: String,
     pub server_type: String,
     pub location: String,
-    /// ID of the image.
+    /// ID of the OS image for the new server.
     pub image: u64,
-    /// IDs of the SSH keys that may log in.
+    /// IDs of the SSH keys that may log in to the new server.
     pub ssh_keys: Vec<u64>,
     /// User data for cloud-init.
     #[serde(serialize_with = "serialize_secret")]
@@ -321,7 +322,7 @@ pub struct NewServer {
     pub firewalls: Vec<FirewallRef>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement_group: Option<u64>,
-    /// Public address families to enable.
+    /// Public IP address families to enable on the new server.
     pub public_net: NewPublicNet,
     /// Whether to power the server on as soon as it is created.
     pub start_after_create: bool,
@@ -340,9 +341,9 @@ pub struct FirewallRef {
 /// Public address families of a new server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct NewPublicNet {
-    /// Whether to assign an IPv4 address, which costs extra.
+    /// Whether to give the new server an IPv4 address, which costs extra.
     pub enable_ipv4: bool,
-    /// Whether to assign an IPv6 network, which is free.
+    /// Whether to give the new server an IPv6 network, which is free.
     pub enable_ipv6: bool,
 }
 

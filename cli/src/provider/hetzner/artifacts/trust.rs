@@ -18,10 +18,10 @@ use crate::forest::artifacts::{Artifact, Binaries};
 use crate::forest::launch_options::LaunchOptions;
 use crate::provider::hetzner::labels::ForestLabels;
 
-/// Directory of the records, relative to the user's state directory.
+/// Directory of the records of which binaries this CLI host deployed, relative to the user's state directory.
 const RECORDS_DIR: &str = "morpheus/binaries";
 
-/// Role of a binary.
+/// What a binary runs as on a node: agent, engine or witness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BinaryRole {
     /// The `forest-agent` binary.
@@ -33,7 +33,7 @@ pub enum BinaryRole {
 }
 
 impl BinaryRole {
-    /// Returns the role's key in the record.
+    /// Returns the key under which the local deployment record stores the binary of this role.
     fn key(self) -> &'static str {
         match self {
             Self::Agent => "agent",
@@ -63,7 +63,7 @@ impl BinaryRole {
 }
 
 impl Binaries {
-    /// Returns each binary with its role.
+    /// Returns each binary with its role: agent, engine or witness.
     pub fn with_roles(&self) -> impl Iterator<Item = (BinaryRole, &Artifact)> {
         let witness = self.witness.iter().map(|binary| (BinaryRole::Witness, binary));
         [(BinaryRole::Agent, &self.agent), (BinaryRole::Engine(self.engine_kind), &self.engine)]
@@ -84,18 +84,18 @@ impl Binaries {
     }
 }
 
-/// The binaries that this CLI host last deployed to a forest instance, by role.
+/// The binaries that this CLI host last deployed to a forest instance, by role (agent, engine or witness).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeployedBinaries(BTreeMap<String, Artifact>);
 
 impl DeployedBinaries {
-    /// Returns whether this binary was deployed in this role.
+    /// Returns whether this CLI host deployed the given binary in the given role (agent, engine or witness).
     #[must_use]
     pub fn contains(&self, role: BinaryRole, binary: &Artifact) -> bool {
         self.0.get(role.key()) == Some(binary)
     }
 
-    /// Returns whether all of these binaries were deployed in their roles.
+    /// Returns whether this CLI host deployed all of the given binaries, each in its role (agent, engine or witness).
     #[must_use]
     pub fn contains_all(&self, binaries: &Binaries) -> bool {
         binaries.with_roles().all(|(role, binary)| self.contains(role, binary))
@@ -140,12 +140,12 @@ pub fn select_trusted_binaries(
     Err(CliError::new(Reason::BinaryMissing, message))
 }
 
-/// Local records of what this CLI host has deployed.
+/// Local records of the binaries and launch options that this CLI host has deployed to each forest.
 #[derive(Debug, Clone)]
 pub struct DeploymentRecords(Option<PathBuf>);
 
 impl DeploymentRecords {
-    /// Uses the user's state directory. If there is none, nothing is recorded.
+    /// Opens the deployment records in the user's state directory. If there is none, nothing is recorded.
     #[must_use]
     pub fn new(env: &Environment) -> Self {
         Self(env.xdg_dir("XDG_STATE_HOME", ".local/state").map(|state| state.join(RECORDS_DIR)))
@@ -162,7 +162,7 @@ impl DeploymentRecords {
         DeployedBinaries(text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default())
     }
 
-    /// Records the binaries that are being deployed.
+    /// Records on this CLI host which binaries are being deployed to a forest.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the record cannot be written.
@@ -194,7 +194,7 @@ impl DeploymentRecords {
         text.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
     }
 
-    /// Records the engine launch options.
+    /// Records on this CLI host the launch options (variables, arguments, files) of a forest's engines.
     ///
     /// # Errors
     /// Returns a [`CliError`] if the record cannot be written.
@@ -210,7 +210,7 @@ impl DeploymentRecords {
         atomic_file::replace(&path, &serde_json::to_string_pretty(launch_options).unwrap_or_default())
     }
 
-    /// Deletes the records of a forest instance that no longer exists.
+    /// Deletes the local deployment records of a forest instance that no longer exists.
     pub fn delete(&self, forest_labels: &ForestLabels) {
         if let Some(path) = self.launch_options_path(forest_labels) {
             // The file may not exist.

@@ -23,7 +23,7 @@ use crate::provider::hetzner::user_data::download_from_share;
 use crate::sanitize;
 use crate::ui::progress::ProgressReporter;
 
-/// The binaries of an upgrade.
+/// The binaries that a Hetzner forest is being upgraded to.
 pub(crate) struct HetznerUpgrade {
     /// All binaries that the nodes will run, including the new files.
     pub(crate) binary_set: BinarySet,
@@ -74,8 +74,8 @@ impl HetznerProvider {
         Ok(HetznerUpgrade { binary_set, changed_binaries })
     }
 
-    /// Uploads the launch options: variables into the forest's secrets, and files next to the binaries. Returns the
-    /// options for new nodes, which never rely on the registry alone.
+    /// Uploads the engines' launch options: variables into the forest's secrets, and files next to the binaries.
+    /// Returns the options for new nodes, which never rely on the registry alone.
     pub(crate) async fn upload_launch_options(
         &self,
         record: &HetznerForestRecord,

@@ -12,30 +12,30 @@ use crate::provider::hetzner::api::{ApiError, ApiErrorCode};
 use crate::provider::hetzner::inventory::CloudInventory;
 use crate::provider::hetzner::labels::ForestLabels;
 
-/// The desired cloud resources.
+/// The desired Hetzner resources of a forest: servers, firewall rules and SSH key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct DesiredServers {
-    /// The forest instance that owns the resources.
+    /// The forest instance that owns the Hetzner resources.
     pub forest_labels: ForestLabels,
-    /// The nodes that need a server.
+    /// The nodes that need a Hetzner server.
     pub nodes: Vec<NodeId>,
-    /// SSH key that may log in.
+    /// SSH key that may log in to the new servers.
     pub key: Option<SshPublicKey>,
-    /// Firewall rules.
+    /// Desired rules of the forest's Hetzner firewall.
     pub rules: Vec<FirewallRule>,
 }
 
 /// The operator's SSH public key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshPublicKey {
-    /// Name under which the key is uploaded, unless the project already has it under another name.
+    /// Name under which the SSH key is uploaded to Hetzner, unless the project already has it under another name.
     pub name: String,
-    /// The key in the format of a `.pub` file.
+    /// The SSH public key in the format of a `.pub` file.
     pub text: String,
 }
 
 impl SshPublicKey {
-    /// Finds this key in `keys` by its key data, ignoring name and comment.
+    /// Finds this SSH public key in `keys` by its key data, ignoring name and comment.
     pub fn find_in<'a>(&self, keys: &'a [SshKey]) -> Option<&'a SshKey> {
         let data = |text: &str| text.split_whitespace().nth(1).map(str::to_owned);
         let own_data = data(&self.text)?;
@@ -43,7 +43,7 @@ impl SshPublicKey {
     }
 }
 
-/// One step of the plan.
+/// One step of the plan that creates a forest's Hetzner servers and their supporting resources.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum CreateStep {
     UploadSshKey,
@@ -52,14 +52,14 @@ pub enum CreateStep {
     SetFirewallRules(u64),
     /// Create the placement group with this name.
     CreatePlacementGroup(String),
-    /// Create a node's server.
+    /// Create a node's Hetzner server.
     CreateServer {
         node: NodeId,
         offer: usize,
-        /// ID of the firewall to apply.
+        /// ID of the Hetzner firewall to apply to the new server.
         firewall: u64,
         group: u64,
-        /// ID of the SSH key that may log in.
+        /// ID of the SSH key that may log in to the new server.
         key: Option<u64>,
     },
     /// Power on the server with this ID.
@@ -70,31 +70,31 @@ pub enum CreateStep {
     Wait,
 }
 
-/// Failures that this command has encountered and that API listings do not reveal.
+/// Server creation failures that this command has encountered and that Hetzner's API listings do not reveal.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct FailedAttempts {
-    /// Indexes of the offers that are sold out.
+    /// Indexes of the offers (pairs of server type and location) that are sold out.
     pub sold_out_offers: BTreeSet<usize>,
-    /// Names that the API rejected as already in use.
+    /// Resource names that the Hetzner API rejected as already in use.
     pub taken_names: BTreeSet<String>,
     /// IDs of the servers whose creation failed.
     pub failed_servers: BTreeSet<u64>,
 }
 
-/// Reason why the plan cannot proceed.
+/// Reason why a forest's Hetzner servers cannot be created.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CreationBlocked {
-    /// The project has resources of another forest instance with the same name.
+    /// The Hetzner project has resources of another forest instance with the same name.
     #[error("the project has resources of another forest named {forest}: {}", .names.join(", "))]
     ForeignResources {
         forest: String,
-        /// Names of those resources.
+        /// Names of the Hetzner resources that belong to another forest with the same name.
         names: Vec<String>,
     },
-    /// A resource without this forest's labels already has the name.
+    /// A Hetzner resource without this forest's labels already has the name that a new resource needs.
     #[error("the project already has an unrelated resource named {0}")]
     NameTaken(String),
-    /// All offers are sold out.
+    /// All candidate server types are sold out in all candidate locations.
     #[error("all requested server types are sold out")]
     SoldOut,
 }
@@ -112,7 +112,8 @@ impl From<CreationBlocked> for CliError {
 }
 
 impl FailedAttempts {
-    /// Records a failed step. Returns `false` if planning again cannot help, in which case the command must fail.
+    /// Records a failed server creation step. Returns `false` if planning again cannot help, in which case the command
+    /// must fail.
     pub fn record_failure(&mut self, desired: &DesiredServers, step: &CreateStep, err: &ApiError) -> bool {
         match (step, err.code()) {
             (CreateStep::CreateServer { offer, .. }, Some(ApiErrorCode::Unavailable)) => {
@@ -134,7 +135,7 @@ impl FailedAttempts {
 }
 
 impl CreateStep {
-    /// Returns the name of the resource that the step creates.
+    /// Returns the name of the Hetzner resource that a plan step creates.
     fn created_resource_name(&self, desired: &DesiredServers) -> Option<String> {
         match self {
             Self::UploadSshKey => desired.key.as_ref().map(|key| key.name.clone()),
@@ -146,8 +147,8 @@ impl CreateStep {
     }
 }
 
-/// Returns the next steps, which can run concurrently. `offer_count` is the number of offers, which are tried in index
-/// order.
+/// Returns the next steps towards creating a forest's Hetzner servers, which can run concurrently. `offer_count` is the
+/// number of offers (pairs of server type and location), which are tried in index order.
 pub fn next_steps(
     desired: &DesiredServers,
     offer_count: usize,
@@ -173,14 +174,15 @@ pub fn next_steps(
     }
 }
 
-/// The supporting resources that must exist before servers are created.
+/// The supporting Hetzner resources, such as the firewall, that must exist before servers are created.
 struct ServerPrerequisites<'a> {
     firewall: &'a CloudFirewall,
     key: Option<u64>,
 }
 
 impl<'a> ServerPrerequisites<'a> {
-    /// Returns the supporting resources, or the steps that are needed to complete them.
+    /// Returns the supporting Hetzner resources that servers need, such as the firewall, or the steps that are needed
+    /// to complete them.
     fn find(desired: &DesiredServers, inventory: &'a CloudInventory) -> Result<Self, Vec<CreateStep>> {
         let mut missing = Vec::new();
         let key = desired.key.as_ref().map(|key| key.find_in(&inventory.ssh_keys));
@@ -234,7 +236,7 @@ fn server_steps(
     Ok(steps)
 }
 
-/// Returns the step that an existing server needs, if any.
+/// Returns the step, such as powering on, that an existing Hetzner server still needs, if any.
 fn step_for_existing_server(server: &CloudServer, failed_attempts: &FailedAttempts) -> Option<CreateStep> {
     match server.status {
         ServerStatus::Deleting => Some(CreateStep::Wait),
@@ -246,7 +248,7 @@ fn step_for_existing_server(server: &CloudServer, failed_attempts: &FailedAttemp
     }
 }
 
-/// Compares rule sets, ignoring descriptions and the order of rules and source networks.
+/// Compares firewall rule sets, ignoring descriptions and the order of rules and source networks.
 fn are_rules_equivalent(one: &[FirewallRule], other: &[FirewallRule]) -> bool {
     let normalize = |rules: &[FirewallRule]| -> BTreeSet<FirewallRule> {
         let normalize = |rule: &FirewallRule| {

@@ -5,11 +5,11 @@ use crate::provider::hetzner::api::types::{ServerStatus, SshKey};
 use crate::provider::hetzner::inventory::CloudInventory;
 use crate::provider::hetzner::labels::{ForestLabels, MANAGED_BY_LABEL};
 
-/// One deletion step.
+/// One step of the plan that deletes a forest's Hetzner resources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DestroyStep {
     DeleteServer(u64),
-    /// Detach the firewall from its label selector.
+    /// Detach the Hetzner firewall from the servers that its label selector matches, so that it can be deleted.
     DetachFirewall(u64),
     DeleteFirewall(u64),
     DeletePlacementGroup(u64),
@@ -17,8 +17,8 @@ pub enum DestroyStep {
     Wait,
 }
 
-/// Returns the next steps, which can run concurrently. Servers are deleted first because the firewall and placement
-/// groups are in use until then.
+/// Returns the next steps towards deleting a forest's Hetzner resources, which can run concurrently. Servers are
+/// deleted first because the firewall and placement groups are in use until then.
 pub fn next_steps(forest_labels: &ForestLabels, inventory: &CloudInventory) -> Vec<DestroyStep> {
     let owned = inventory.owned_by(forest_labels);
     if !owned.servers.is_empty() {
@@ -36,7 +36,8 @@ pub fn next_steps(forest_labels: &ForestLabels, inventory: &CloudInventory) -> V
         .collect()
 }
 
-/// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with its last server.
+/// Returns the IDs of the SSH keys that morpheus uploaded. They are deleted with the last Hetzner server that morpheus
+/// manages.
 pub fn managed_key_ids(keys: &[SshKey]) -> Vec<u64> {
     let is_managed =
         |key: &&SshKey| key.labels.get(MANAGED_BY_LABEL.0).map(String::as_str) == Some(MANAGED_BY_LABEL.1);

@@ -13,7 +13,7 @@ use crate::common::streams::replicated_stream_config;
 
 const MESSAGES: u64 = 500;
 
-/// Servers before 2.15 have no `META.RESCUE`.
+/// Versions of nats-server before 2.15 have no `META.RESCUE` API for recovering from a lost quorum.
 #[test]
 #[ignore = "slow: make test-full"]
 fn rescue_is_refused_and_records_nothing_on_the_oldest_supported_server() {

@@ -26,7 +26,7 @@ use project::{CloudProject, CommandResult};
 
 /// The number of nodes in a `medium` forest.
 const NODES: usize = 3;
-/// The files that remain after teardown: those of the empty registry, and Apache's own.
+/// The files that remain on the share after teardown: those of the empty registry, and Apache's own.
 const FILES_AFTER_TEARDOWN: [&str; 4] =
     ["registry.json", ".registry.last-good.json", ".registry.flock", ".DAV"];
 
@@ -196,8 +196,8 @@ fn check_logs(
     Ok(())
 }
 
-/// Checks that each node has its own sub-account on the share. Rotation replaces it while the node runs and revokes the
-/// old one. Removing the node revokes the new one.
+/// Checks that each node has its own sub-account on the share. Credential rotation replaces it while the node runs and
+/// revokes the old one. Removing the node revokes the new one.
 fn check_subaccounts(
     fixture: &VmFixture,
     guests: &mut Vec<GuestVm>,

@@ -41,41 +41,41 @@ bootcmd:
     chmod 755 /etc/no-firewall
 "#;
 
-/// A change requested through the API, and the channel that reports its completion.
+/// A VM creation or deletion requested through the fake Hetzner API, and the channel that reports its completion.
 struct VmRequest {
     event: ServerEvent,
     done: Sender<()>,
 }
 
 enum ServerEvent {
-    /// A server was created. Holds its id and the request body.
+    /// A server was created through the fake Hetzner API. Holds its id and the request body.
     Created(u64, Value),
-    /// The server with this id was deleted.
+    /// The server with this id was deleted through the fake Hetzner API.
     Deleted(u64),
 }
 
-/// The fake project and its CLI environment.
+/// The fake Hetzner Cloud project, and the environment in which morpheus runs against it.
 pub(super) struct CloudProject {
     pub(super) api: FakeHetzner,
-    /// Every server that was created, as (id, request body).
+    /// Every server that was created through the fake Hetzner API, as (id, request body).
     pub(super) created_servers: Vec<(u64, Value)>,
     requests: Receiver<VmRequest>,
     home: PathBuf,
     certificate: PathBuf,
 }
 
-/// The result of a command.
+/// The result of a morpheus command.
 pub(super) struct CommandResult {
-    /// The exit code.
+    /// The exit code of the morpheus command.
     pub(super) code: Option<i32>,
-    /// The command's stdout and stderr, interleaved in order.
+    /// The morpheus command's stdout and stderr, interleaved in order.
     pub(super) output: String,
-    /// The command's duration.
+    /// The morpheus command's duration.
     pub(super) elapsed: Duration,
 }
 
 impl CloudProject {
-    /// Creates an empty project and a new CLI environment.
+    /// Creates an empty fake Hetzner Cloud project and a new CLI environment.
     pub(super) fn new(fixture: &VmFixture) -> anyhow::Result<Self> {
         // Add a route to the servers' networks, and a default route so that the CLI sees IPv6 connectivity.
         run_ip(&["-6", "route", "replace", &format!("{}/{PREFIX_LEN}", lab_address(0, 0)), "dev", "br0"])?;
@@ -111,7 +111,8 @@ impl CloudProject {
         Ok(command)
     }
 
-    /// Runs a command to completion, while creating and deleting the VMs that it requests from the API.
+    /// Runs a morpheus command to completion, while creating and deleting the VMs that it requests from the fake
+    /// Hetzner API.
     pub(super) fn run(
         &mut self,
         fixture: &VmFixture,
@@ -142,7 +143,7 @@ impl CloudProject {
         Ok(CommandResult { code: status.code(), output, elapsed: started_at.elapsed() })
     }
 
-    /// Processes API deletions until no VM is left.
+    /// Processes server deletions from the fake Hetzner API until no VM is left.
     pub(super) fn wait_until_all_deleted(
         &mut self,
         fixture: &VmFixture,
@@ -194,7 +195,8 @@ impl CloudProject {
     }
 }
 
-/// Returns hooks that forward server creation and deletion to `sender`, and make the API report each VM's real address.
+/// Returns hooks that forward server creation and deletion to `sender`, and make the fake Hetzner API report each VM's
+/// real address.
 fn hooks(sender: Sender<VmRequest>) -> ApiHooks {
     let created_sender = sender.clone();
     let deleted_sender = sender;
@@ -208,7 +210,7 @@ fn hooks(sender: Sender<VmRequest>) -> ApiHooks {
     }
 }
 
-/// Sends a request and waits until it is complete or the receiver is gone.
+/// Sends a request to create or delete a VM and waits until it is complete or the receiver is gone.
 fn send_and_wait(requests: &Sender<VmRequest>, event: ServerEvent) {
     let (done, completion) = channel();
     if requests.send(VmRequest { event, done }).is_ok() {
@@ -242,7 +244,7 @@ fn subnet_number(id: u64) -> u16 {
     u16::try_from(id % 60_000).unwrap_or_default() + 1
 }
 
-/// Returns the lab address of `host` in `subnet`.
+/// Returns the IPv6 address, on the VM test network, of `host` in `subnet`.
 fn lab_address(subnet: u16, host: u16) -> Ipv6Addr {
     Ipv6Addr::new(0xfd77, 0, 0, subnet, 0, 0, 0, host)
 }

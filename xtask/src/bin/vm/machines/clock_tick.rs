@@ -23,7 +23,7 @@ pub(super) struct ClockTicker(
 );
 
 impl ClockTicker {
-    /// Starts sending ticks to the VM whose kernel process is `child`. It stops if that process exits.
+    /// Starts sending periodic SIGALRM ticks to the VM whose kernel process is `child`. It stops if that process exits.
     pub(super) fn start(child: &Child) -> io::Result<Self> {
         let pid =
             i32::try_from(child.id()).ok().and_then(Pid::from_raw).ok_or(io::ErrorKind::InvalidInput)?;

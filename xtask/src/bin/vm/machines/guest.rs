@@ -19,23 +19,23 @@ use forest_tests::wait::{sleep_poll_interval, sleep_poll_intervals, wait_until};
 
 /// Text in cloud-init's final console line.
 const CLOUD_INIT_FINISHED: &str = "finished at";
-/// Timeout for a boot, far longer than one takes on a loaded host.
+/// Timeout for a VM's boot, far longer than one takes on a loaded host.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(1500);
 /// Timeout for waiting on the agent of a running VM. It is generous, but leaves time for a second attempt.
 const AGENT_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The poll interval, as a multiple of the base interval. A VM has one slow CPU, so each poll delays the work that is
-/// being waited for.
+/// The interval for polling a VM, as a multiple of the base interval. A VM has one slow CPU, so each poll delays the
+/// work that is being waited for.
 const POLL_INTERVAL_FACTOR: u64 = 10;
 
 /// A VM's network identity.
 #[derive(Debug, Clone)]
 pub(crate) struct VmHost {
-    /// The hostname.
+    /// The VM's hostname.
     pub(crate) name: String,
-    /// The IPv6 address.
+    /// The VM's IPv6 address.
     pub(crate) ip: Ipv6Addr,
-    /// The network's prefix length.
+    /// The prefix length of the VM's IPv6 network.
     pub(crate) prefix_len: u8,
 }
 
@@ -100,13 +100,13 @@ impl GuestVm {
         result.map(drop)
     }
 
-    /// Returns the hostname.
+    /// Returns the VM's hostname.
     #[must_use]
     pub(crate) fn name(&self) -> String {
         self.host.name.clone()
     }
 
-    /// Returns the IPv6 address.
+    /// Returns the VM's IPv6 address.
     #[must_use]
     pub(crate) fn ip(&self) -> Ipv6Addr {
         self.host.ip
@@ -156,7 +156,7 @@ impl GuestVm {
         Ok(())
     }
 
-    /// Cuts the power. Data that was not written to disk is lost.
+    /// Cuts the VM's power. Data that was not written to disk is lost.
     pub(crate) fn power_cut(&mut self) {
         let Some(mut child) = self.process.take() else { return };
         if let Some(group) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {

@@ -13,19 +13,19 @@ use super::{GuestVm, run};
 /// The host's address on the bridge, where the Storage Box listens. The image's `/etc/hosts` maps `box.test` to it.
 pub(crate) const STORAGE_BOX_IP: &str = "fd77::1";
 
-/// A bridge with a Storage Box.
+/// The VM test environment: a network bridge with a simulated Hetzner Storage Box.
 #[derive(Debug)]
 pub(crate) struct VmLab {
     dir: PathBuf,
     image: PathBuf,
     log_dir: PathBuf,
-    /// The Storage Box.
+    /// The simulated Hetzner Storage Box that serves the share to the VMs.
     pub(crate) storage: StorageBox,
 }
 
 impl VmLab {
-    /// Creates a lab in `dir`, which must be a file system private to this process. VMs boot from `image`, and saved
-    /// logs go to `log_dir`.
+    /// Creates a VM test environment in `dir`, which must be a file system private to this process. VMs boot from
+    /// `image`, and saved logs go to `log_dir`.
     ///
     /// # Errors
     /// Fails if this process is not in a private network namespace, or if the bridge or the Storage Box cannot be set
@@ -42,7 +42,7 @@ impl VmLab {
         Ok(Self { dir: dir.to_owned(), image: image.to_owned(), log_dir: log_dir.to_owned(), storage })
     }
 
-    /// Returns the image directory, which also holds the Storage Box's certificate and the ssh key for all VMs.
+    /// Returns the VM image directory, which also holds the Storage Box's certificate and the ssh key for all VMs.
     #[must_use]
     pub(crate) fn image(&self) -> &Path {
         &self.image

@@ -17,22 +17,22 @@ use super::lab::STORAGE_BOX_IP;
 use super::run;
 use forest_tests::wait::wait_until;
 
-/// The main account's user name, for both SMB and WebDAV.
+/// The simulated Storage Box's main account's user name, for both SMB and WebDAV.
 pub(crate) const USER: &str = "u12345";
-/// The main account's password. It is distinctive, so that leaks can be found.
+/// The simulated Storage Box's main account's password. It is distinctive, so that leaks can be found.
 pub(crate) const PASSWORD: &str = "Zq7'\"$x #: battery";
-/// A part of the password that no quoting changes. Leak scans search for it.
+/// A part of the Storage Box password that no quoting changes. Leak scans search for it.
 pub(crate) const PASSWORD_FRAGMENT: &str = "#: battery";
-/// The system user that owns the files, for both Samba and Apache.
+/// The system user that owns the share's files, for both Samba and Apache.
 const FILE_OWNER: &str = "www-data";
-/// Maximum number of sub-accounts. Their names are the main account's plus `-sub1`, `-sub2` and so on.
+/// Maximum number of Storage Box sub-accounts. Their names are the main account's plus `-sub1`, `-sub2` and so on.
 const MAX_SUBACCOUNTS: u32 = 40;
 /// The WebDAV host and port at which sub-accounts reach the forests' directory.
 pub(crate) const SUBACCOUNT_HOST: &str = "box.test:8443";
 /// Size of the share in MB, enough for the binaries and a registry.
 const SHARE_SIZE_MB: u32 = 192;
 
-/// A handle for managing the sub-accounts.
+/// A handle for managing the simulated Storage Box's sub-accounts.
 #[derive(Debug, Clone)]
 pub(crate) struct Subaccounts {
     dir: PathBuf,
@@ -40,7 +40,8 @@ pub(crate) struct Subaccounts {
 }
 
 impl Subaccounts {
-    /// Sets a sub-account's password, or deletes the sub-account if `password` is `None`. Existing sessions stay open.
+    /// Sets a Storage Box sub-account's password, or deletes the sub-account if `password` is `None`. Existing sessions
+    /// stay open.
     ///
     /// # Errors
     /// Fails if `smbpasswd` or `htpasswd` fails.
@@ -94,7 +95,7 @@ impl StorageBox {
         Ok(this)
     }
 
-    /// Returns a handle for managing the sub-accounts.
+    /// Returns a handle for managing the simulated Storage Box's sub-accounts.
     ///
     /// # Errors
     /// Fails if Samba's configuration cannot be written.
@@ -130,7 +131,7 @@ impl StorageBox {
         self.chown_share()
     }
 
-    /// Writes the file `name` in the forest's directory.
+    /// Writes the file `name` in the forest's directory on the simulated Storage Box.
     ///
     /// # Errors
     /// Fails if the file cannot be written.
@@ -145,7 +146,8 @@ impl StorageBox {
         run("chown", &["-R", &format!("{FILE_OWNER}:"), &share.to_string_lossy()]).map(drop)
     }
 
-    /// Sets the password for both SMB and WebDAV. Existing sessions stay open until Samba is killed.
+    /// Sets the simulated Storage Box's password for both SMB and WebDAV. Existing sessions stay open until Samba is
+    /// killed.
     ///
     /// # Errors
     /// Fails if `smbpasswd` or `htpasswd` fails.
@@ -155,7 +157,7 @@ impl StorageBox {
         run_with_stdin("htpasswd", &["-ciB", &users.to_string_lossy(), USER], password)
     }
 
-    /// Sets the password for SMB only.
+    /// Sets the simulated Storage Box's password for SMB only.
     ///
     /// # Errors
     /// Fails if `smbpasswd` fails.
@@ -185,7 +187,7 @@ impl StorageBox {
         kill_server(&mut self.samba);
     }
 
-    /// Accepts or silently drops packets to port 445.
+    /// Accepts or silently drops packets to the simulated Storage Box's SMB port, 445.
     ///
     /// # Errors
     /// Fails if `nft` fails.
@@ -215,7 +217,7 @@ impl StorageBox {
         fs::rename(&new, &path).with_context(|| format!("failed to replace {}", path.display()))
     }
 
-    /// Fills the share completely. It can be called again to fill space that was freed.
+    /// Fills the share with a filler file to simulate a full disk. It can be called again to fill space that was freed.
     ///
     /// # Errors
     /// Fails if the filler file cannot be created.
@@ -226,7 +228,7 @@ impl StorageBox {
         self.chown_share()
     }
 
-    /// Frees `bytes` on a share that was filled.
+    /// Frees `bytes` on a share that was filled to simulate a full disk.
     ///
     /// # Errors
     /// Fails if the share was not filled.
@@ -235,7 +237,7 @@ impl StorageBox {
         Ok(file.set_len(file.metadata()?.len().saturating_sub(bytes))?)
     }
 
-    /// Frees all the space that was filled.
+    /// Deletes the filler file that simulated a full share.
     ///
     /// # Errors
     /// Fails if the filler file cannot be removed.

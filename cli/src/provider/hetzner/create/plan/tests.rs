@@ -33,7 +33,7 @@ fn desired_servers(nodes: usize) -> DesiredServers {
 struct FakeProject {
     inventory: CloudInventory,
     stock: Vec<usize>,
-    /// Number of upcoming server creations, per offer, that start and then fail.
+    /// Number of upcoming server creations, per server type and location, that start and then fail.
     failing_creations: BTreeMap<usize, usize>,
     next_id: u64,
     created_names: Vec<String>,
@@ -76,7 +76,8 @@ impl FakeProject {
         servers.chain(firewalls).chain(groups).chain(keys).cloned().collect()
     }
 
-    /// Executes a step. Returns the server's ID if its creation started and then failed.
+    /// Executes a server creation step against the fake Hetzner project. Returns the server's ID if its creation
+    /// started and then failed.
     fn apply_create_step(
         &mut self,
         desired: &DesiredServers,
@@ -177,7 +178,8 @@ impl FakeProject {
     }
 }
 
-/// One running CLI command, with its recorded failures and the remaining steps of its current round.
+/// One simulated CLI command that creates servers, with its recorded failures and the remaining steps of its current
+/// round.
 #[derive(Debug, Default)]
 struct SimulatedCommand {
     failed_attempts: FailedAttempts,
@@ -186,7 +188,7 @@ struct SimulatedCommand {
 }
 
 impl SimulatedCommand {
-    /// Executes one step, or plans the next round if none is left.
+    /// Executes one server creation step of a simulated command, or plans the next round if none is left.
     fn advance(&mut self, project: &mut FakeProject, desired: &DesiredServers, is_response_lost: bool) {
         if self.outcome.is_some() {
             return;
@@ -238,7 +240,7 @@ fn events() -> impl Strategy<Value = Vec<SimulationEvent>> {
     prop::collection::vec(event, 0..120)
 }
 
-/// Drives two CLI commands through the events, then runs both to completion.
+/// Drives two simulated CLI commands that create servers through the given events, then runs both to completion.
 fn run(
     project: &mut FakeProject,
     desired: &DesiredServers,
